@@ -113,7 +113,7 @@ pub use log::SubscriptionStream;
 pub use log::Unfinished;
 pub use log::{
     AgeClock, Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Log, Lost,
-    Next, Repair, Scan, SetAside, SetAsideReason, Subscription,
+    Next, Repair, Scan, Sequencer, SetAside, SetAsideReason, Subscription,
 };
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};

@@ -52,6 +52,7 @@ pub use self::{
         AgeClock, Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost,
         Repair, SetAside, SetAsideReason,
     },
+    producers::Sequencer,
     scan::Scan,
     subscribe::{Next, Subscription},
 };

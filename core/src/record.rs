@@ -1,12 +1,12 @@
 //! Records: [`NewRecord`] is what a user appends, and [`Record`] is what a read returns.
 
-use std::fmt;
+use std::{borrow::Cow, fmt, ops::Range};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Gap, Offset,
+    Error, Gap, Offset,
     error::Damaged,
     format::{Check, Framed, Layout, Times, frame_bytes, parse_frame, parse_framed, parse_gap},
 };
@@ -413,6 +413,26 @@ pub enum Frame {
     Gap(Gap),
 }
 
+impl Frame {
+    /// Returns the offset of the record, or those of the gap.
+    #[must_use]
+    pub fn offsets(&self) -> Range<Offset> {
+        match self {
+            Self::Record(record) => record.offset()..record.offset().next(),
+            Self::Gap(gap) => gap.first..gap.next(),
+        }
+    }
+
+    /// Returns the frame as it is in a store.
+    #[must_use]
+    pub fn bytes(&self) -> Cow<'_, [u8]> {
+        match self {
+            Self::Record(record) => record.frame().into(),
+            Self::Gap(gap) => gap.to_frame().into(),
+        }
+    }
+}
+
 /// Frames of consecutive records in one buffer, as they are in the store. There may be gap frames ([`Gap`]) between
 /// them, which the iterator skips.
 ///
@@ -472,6 +492,33 @@ impl Frames {
             Framed::Record(layout) => Frame::Record(Record { frame, layout }),
             Framed::Gap(gap) => Frame::Gap(gap),
         }))
+    }
+
+    /// Returns all frames, after checking that they can continue a log that ends at `next`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Conflict`] if a frame does not begin where the one before it ends. [`Error::InvalidArgument`] if one is
+    /// damaged or has no checksum.
+    pub fn checked_from(mut self, mut next: Offset) -> Result<Vec<Frame>, Error> {
+        let mut frames = Vec::new();
+        while let Some(frame) = self.next_frame() {
+            let invalid = |what: &str| Error::InvalidArgument(format!("record {next} {what}"));
+            let frame = frame.map_err(|reason| invalid(&format!("is damaged: {reason}")))?;
+            if matches!(&frame, Frame::Record(record) if !record.is_checked()) {
+                return Err(invalid("has no checksum; `proglog upgrade` adds them"));
+            }
+            let offsets = frame.offsets();
+            if offsets.start != next || offsets.is_empty() {
+                return Err(Error::Conflict {
+                    expected: offsets.start,
+                    next_offset: next,
+                });
+            }
+            next = offsets.end;
+            frames.push(frame);
+        }
+        Ok(frames)
     }
 
     /// Takes the bytes of the next frame.

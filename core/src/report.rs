@@ -271,6 +271,18 @@ pub struct SegmentSummary {
     pub store_bytes: u64,
 }
 
+impl SegmentSummary {
+    /// Creates the summary of a segment with the offsets `base..next`.
+    #[must_use]
+    pub fn new(base: Offset, next: Offset, store_bytes: u64) -> Self {
+        Self {
+            base,
+            next,
+            store_bytes,
+        }
+    }
+}
+
 /// The place of a record in the files of its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {

@@ -29,9 +29,9 @@ pub use drafts::Drafts;
 #[cfg(doc)]
 use crate::Error;
 use crate::{
-    Durability, Gap, NewRecord, Offset, Options, Record, Result,
+    Durability, NewRecord, Offset, Options, Record, Result,
     error::{BoxedError, Damaged},
-    format::{FRAME_BYTES_MIN, encode_gap, frame_bytes_max},
+    format::{FRAME_BYTES_MIN, frame_bytes_max},
     index::{ENTRY_BYTES, Index},
     storage::Backend,
     store::{StoreFile, StoreWriter, out_of_memory},
@@ -229,35 +229,35 @@ impl<B: Backend> Segment<B> {
         Ok(batch.first..self.next)
     }
 
-    /// Does the same as [`Segment::append_frames`] for a gap that begins at the next offset. The caller must first
-    /// check that there is [room](Self::has_room_for) for it.
-    pub(crate) fn append_gap(
+    /// Does the same as [`Segment::append_frames`] for one encoded frame, whose offsets reach from the next one to `end`.
+    /// The caller must first check that there is [room](Self::has_room_for) for it.
+    pub(crate) fn append_encoded(
         &mut self,
-        gap: Gap,
+        frame: &[u8],
+        end: Offset,
         durability: Durability,
         mapped: bool,
     ) -> Result<Range<Offset>, BoxedError> {
-        debug_assert_eq!(gap.first, self.next);
+        let first = self.next;
         let Self { reader, writer, .. } = self;
         let (store, index) = (&reader.store, &reader.index);
         let position = writer.end();
-        for _ in 0..gap.offsets() {
+        for _ in 0..end.since(first) {
             index.push(position)?;
         }
-        let frame = encode_gap(gap);
         let mapped = mapped && durability != Durability::Synced;
         match writer.spare(store, frame.len(), mapped)? {
             Some(spare) => {
-                spare[..frame.len()].copy_from_slice(&frame);
+                spare[..frame.len()].copy_from_slice(frame);
                 writer.fill(store, frame.len());
             }
-            None => writer.write(store, &frame)?,
+            None => writer.write(store, frame)?,
         }
         if durability == Durability::Written {
             writer.flush(store)?;
         }
-        self.next = gap.next();
-        Ok(gap.first..self.next)
+        self.next = end;
+        Ok(first..end)
     }
 
     /// Returns the part of the file that the writer will soon need in memory, if any: its position and its length in

@@ -103,6 +103,11 @@ impl<B: Backend> Writer<B> {
     /// may be among the removed ones.
     pub(super) fn replace_after_removal(&mut self, active: Segment<B>) {
         self.replace(active);
+        self.forget_producers();
+    }
+
+    /// Forgets the producers' last records, also those that a running search finds.
+    pub(super) fn forget_producers(&mut self) {
         self.producers = None;
         self.removals += 1;
     }

@@ -1,6 +1,7 @@
 //! Operations on a whole log: truncating, skipping offsets, retention, compaction, redaction, repair, verification and snapshots.
 
 mod compact;
+mod copy;
 mod redact;
 mod repair;
 pub(super) mod retain;

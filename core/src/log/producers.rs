@@ -3,6 +3,7 @@
 //! The files have no data for this except the producer id and sequence in each record. They are read from the end of
 //! the log when they are first needed. After that, appends keep them up to date in memory.
 
+mod sequencer;
 mod window;
 
 use std::{
@@ -11,6 +12,7 @@ use std::{
     sync::{Arc, MutexGuard, PoisonError},
 };
 
+pub use self::sequencer::Sequencer;
 use self::window::{WINDOW, first_in};
 use super::{Shared, append::Writer};
 use crate::{
@@ -118,6 +120,15 @@ impl ProducerBatch {
             numbered.sequences = numbered.sequences.and(Sequences::one(sequence));
         }
         Ok(Some(numbered))
+    }
+
+    /// Returns the error for a batch that does not come after its producer's last record.
+    fn conflict(&self, last: ProducerLast) -> Error {
+        Error::SequenceConflict {
+            sequence: self.sequences.first,
+            last_sequence: last.sequence,
+            last_offset: last.offset,
+        }
     }
 }
 
@@ -275,12 +286,7 @@ impl<B: Backend> Shared<B> {
                 }
                 Known::Passed(last) => {
                     self.keep_promise_of_before(writer, last.offset.next(), durability)?;
-                    return Err(Error::SequenceConflict {
-                        sequence: numbered.sequences.first,
-                        last_sequence: last.sequence,
-                        last_offset: last.offset,
-                    }
-                    .into());
+                    return Err(numbered.conflict(last).into());
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use std::slice;
 
+use super::zeros;
 use crate::{
     Clock, Error, NewRecord, Offset, Options,
     error::BoxedError,
@@ -119,6 +120,18 @@ impl<'a> Batch<'a> {
         self.frames()
             .map(|frame| LENGTH_BYTES as u64 + frame.record_bytes())
             .sum()
+    }
+
+    /// Returns all frames, one after the other.
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, BoxedError> {
+        let bytes_max = usize::try_from(self.bytes_max).unwrap_or(usize::MAX);
+        let mut frames = zeros(bytes_max, "a batch")?;
+        let mut filled = 0;
+        for frame in self.frames() {
+            filled += frame.encode(&mut frames[filled..]);
+        }
+        frames.truncate(filled);
+        Ok(frames)
     }
 
     /// Returns the number of records.

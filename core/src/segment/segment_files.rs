@@ -569,9 +569,12 @@ mod tests {
                 }
             }
             let gap = Gap::new(reader.next_offset(), last.plus(4), GapCause::Skipped);
-            let appended = segment
-                .borrow_mut()
-                .append_gap(gap, Durability::Buffered, true);
+            let appended = segment.borrow_mut().append_encoded(
+                &gap.to_frame(),
+                gap.next(),
+                Durability::Buffered,
+                true,
+            );
             reader.publish(appended.unwrap().end);
         }
     }

@@ -3,6 +3,7 @@
 mod at_rest;
 mod compacting;
 mod compaction;
+mod copying;
 mod damage_found;
 mod drafts;
 mod examples;

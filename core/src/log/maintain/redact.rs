@@ -45,6 +45,7 @@ impl<B: Backend> Log<B> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         self.read(offset)?;
+        // Only sealed segments can be rewritten.
         self.seal_with(offset)?;
         let list = shared.segments.load_full();
         let entry = list
@@ -63,8 +64,8 @@ impl<B: Backend> Log<B> {
         Ok(is_shared)
     }
 
-    /// Seals the segment of a record, because only sealed segments can be rewritten.
-    fn seal_with(&self, offset: Offset) -> Result<(), BoxedError> {
+    /// Seals the segment of a record.
+    pub(super) fn seal_with(&self, offset: Offset) -> Result<(), BoxedError> {
         let shared = &self.shared;
         let leading = shared.lead();
         let mut writer = shared.writer()?;

@@ -106,7 +106,10 @@ impl<B: Backend> Shared<B> {
         let durability = self.options.durability;
         let mapped = writer.maps();
         let before = writer.active().store_bytes();
-        let appended = writer.active().append_gap(gap, durability, mapped);
+        let appended =
+            writer
+                .active()
+                .append_encoded(&gap.to_frame(), gap.next(), durability, mapped);
         let offsets = self.poison_if_failed(appended)?;
         let bytes = writer.active().store_bytes() - before;
         self.wait_for_durability(writer, offsets, bytes, durability)

@@ -196,7 +196,7 @@ impl<B: Backend> Shared<B> {
         }
         let mut active = opened.segment;
         if let Some(gap) = among_records {
-            active.append_gap(gap, Durability::Synced, false)?;
+            active.append_encoded(&gap.to_frame(), gap.next(), Durability::Synced, false)?;
             active.sync()?;
             active.reader().publish(next);
         }
