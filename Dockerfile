@@ -4,7 +4,7 @@ FROM rust:1.95-slim-bookworm AS build
 RUN rustup target add wasm32-wasip1 wasm32-unknown-unknown
 WORKDIR /proglog
 COPY . .
-RUN cargo build --release --locked --package proglog-host --features grpc
+RUN cargo build --release --locked --package proglog-host --features grpc,nats
 
 FROM debian:bookworm-slim
 COPY --from=build /proglog/target/release/proglog /usr/local/bin/

@@ -1,6 +1,6 @@
 # Start with `make run` or `make test`. Both install the tools that they need, or say how to install them.
 
-# Settings of `make run`: the server's address, the log's directory, and the engine (wasm or native).
+# Settings of `make run`: the server's address, the log's directory, and the engine (wasm, native or nats).
 LISTEN ?= 127.0.0.1:8080
 DATA ?= ./data
 ENGINE ?= wasm
@@ -9,7 +9,7 @@ WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
 
-.PHONY: help run test setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-checksum bench-tail \
+.PHONY: help run test setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
 	instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -19,13 +19,14 @@ help: ## show this list
 
 run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./data (LISTEN=, DATA=, ENGINE=)
 	@echo '==> Building the server and serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
-	@exec cargo run --release --package proglog-host -- \
+	@exec cargo run --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
 test: setup lint types doc instructions ## install missing tools, then run all checks and tests
 	@exec .ci/test
 
-setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox
+setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox, nats-server
+	@.ci/setup nats
 
 setup-rust:
 	@.ci/setup rust $(WASM_TARGETS)
@@ -99,9 +100,12 @@ bench-browser: setup-rust setup-node ## compare the log in Chromium with Indexed
 	@npm --prefix www run --silent build
 	@npm --prefix www run --silent bench
 
-bench-server: setup-rust ## measure the server beside Redis and NATS JetStream (needs wrk and redis; NATS_SERVER=, ROUNDS=)
-	@cargo build --release --package proglog-host
-	@cargo run --release --manifest-path tests/bench-server/Cargo.toml -- \
+bench-server: ## measure the server beside Redis and NATS JetStream (needs wrk and redis; ROUNDS=)
+bench-nats: ## measure the nats engine beside the native one and a bare NATS client (needs wrk; ROUNDS=)
+bench-server bench-nats: setup-rust
+	@.ci/setup nats
+	@cargo build --release --package proglog-host --features nats
+	@cargo run --release --manifest-path tests/bench-server/Cargo.toml -- $@ \
 		"$$(cargo metadata --format-version 1 --no-deps | node -p 'JSON.parse(fs.readFileSync(0, "utf8")).target_directory')/release/proglog" \
 		. $(ROUNDS)
 

@@ -18,6 +18,8 @@ mod info;
 mod input;
 mod log_format;
 mod man;
+mod mirror;
+mod nats;
 mod options;
 mod progress;
 mod read;
@@ -39,7 +41,10 @@ mod verify;
 
 use std::{env, process::ExitCode};
 
-use clap::{Arg, ArgAction, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{
+    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
+    parser::ValueSource,
+};
 
 use self::failure::Failure;
 
@@ -53,7 +58,7 @@ Exit codes:
     3  no record has the requested offset
     4  another failure, such as a missing log, a record that is too large, or a full disk
     5  another writer has the log open
-    6  the first record would not get the offset given by --expect-next
+    6  the first record would not get the offset given by --expect-next; after mirror: the copy differs
   130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
   143  stopped by SIGTERM (likewise)";
 
@@ -92,6 +97,7 @@ enum Verb {
     Repair(repair::Repair),
     Export(export::Export),
     Import(import::Import),
+    Mirror(mirror::Mirror),
     Truncate(truncate::Truncate),
     Compact(compact::Compact),
     Redact(redact::Redact),
@@ -120,6 +126,7 @@ pub(crate) fn run() -> ExitCode {
         Verb::Repair(repair) => (repair.json, repair.run()),
         Verb::Export(export) => (export.json, export.run()),
         Verb::Import(import) => (import.json, import.run()),
+        Verb::Mirror(mirror) => (mirror.json, mirror.run()),
         Verb::Truncate(truncate) => (truncate.json, truncate.run()),
         Verb::Compact(compact) => (compact.json, compact.run()),
         Verb::Redact(redact) => (redact.json, redact.run()),
@@ -138,6 +145,7 @@ fn parse() -> Result<Cli, ExitCode> {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(env::args_os());
     matches
+        .and_then(refuse_unused_nats_url)
         .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches))
         .map_err(|error| {
             let args: Vec<_> = env::args_os()
@@ -145,6 +153,21 @@ fn parse() -> Result<Cli, ExitCode> {
                 .collect();
             usage::report(&error, &command, &args)
         })
+}
+
+/// Refuses `--nats-url` without `--engine nats`. Otherwise records that were meant for a cluster would go to a directory.
+fn refuse_unused_nats_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
+    if let Some((_, verb)) = matches.subcommand()
+        && verb.ids().any(|id| id == "nats_url")
+        && verb.value_source("nats_url") == Some(ValueSource::CommandLine)
+        && verb
+            .get_raw("engine")
+            .is_some_and(|mut it| it.all(|engine| engine != "nats"))
+    {
+        let kind = clap::error::ErrorKind::ArgumentConflict;
+        return Err(clap::Error::raw(kind, "--nats-url needs --engine nats"));
+    }
+    Ok(matches)
 }
 
 /// Describes the command line to clap. `--help` of a verb prints a summary that fits on a screen; `proglog help VERB`
@@ -160,15 +183,18 @@ fn command() -> Command {
             .long_help("Print a summary of this help")
             .help_heading(None::<&str>);
         let verb = verb.disable_help_flag(true).arg(help);
-        if verb.get_name() != "serve" {
-            return verb;
-        }
-        verb.mut_args(|option| match option.get_long() {
-            Some(name) if name != "help" => {
-                let variable = format!("PROGLOG_{}", name.replace('-', "_").to_uppercase());
+        let is_server = verb.get_name() == "serve";
+        verb.mut_args(|option| {
+            let name = option.get_long().unwrap_or("help");
+            let variable = format!("PROGLOG_{}", name.replace('-', "_").to_uppercase());
+            if name.starts_with("nats-") {
+                let option = option.help_heading(nats::HEADING).hide_short_help(true);
                 option.env(variable).hide_env(true)
+            } else if is_server && name != "help" {
+                option.env(variable).hide_env(true)
+            } else {
+                option
             }
-            _ => option,
         })
     })
 }

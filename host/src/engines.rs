@@ -1,17 +1,21 @@
-//! The engines that run a log for the command line and the REST server: natively, or in a wasm module.
+//! The engines that run a log for the command line and the REST server: natively, in a wasm module, or elsewhere.
 
+pub(crate) mod copy;
 mod native;
+#[cfg(feature = "nats")]
+pub(crate) mod nats;
 mod outage;
 mod remote;
 mod reopening;
 mod sandbox;
+mod scan;
 
 use std::{num::NonZero, ops::Range, path::Path, time::Duration};
 
 use proglog::{
-    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Limitation,
-    Location, NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention,
-    SegmentReport, SegmentSummary,
+    AppendOptions, Compacted, Compaction, Durability, Frames, Gap, GapCause, Limitation, Location,
+    NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentReport,
+    SegmentSummary,
 };
 
 pub use self::remote::{RemoteAccess, RemoteLog};
@@ -29,6 +33,13 @@ pub trait Engine: Send + Sync {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>>;
+    /// Appends the frames of another log, like [`proglog::Log::append_frames`]. The default fails, for engines that
+    /// cannot do this.
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        let _ = frames;
+        let message = "this engine cannot append frames; use the native one";
+        Err(crate::Error::new(ErrorKind::Unsupported, message))
+    }
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
@@ -156,12 +167,19 @@ pub(crate) fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Re
 fn end_of(frames: &Frames) -> Option<Offset> {
     let (mut frames, mut end) = (frames.clone(), None);
     while let Some(frame) = frames.next_frame() {
-        end = Some(match frame.ok()? {
-            Frame::Gap(gap) => gap.next(),
-            Frame::Record(record) => record.offset().next(),
-        });
+        end = Some(frame.ok()?.offsets().end);
     }
     end
+}
+
+/// Returns the error of a read of an offset in a gap.
+fn gap_error(gap: Gap, offset: Offset) -> crate::Error {
+    crate::Error::from(proglog::Error::Gap {
+        offset,
+        cause: gap.cause,
+        first: gap.first,
+        next: gap.next(),
+    })
 }
 
 /// Reads the records of a log from some offset on, and waits for new ones. The methods behave like those of

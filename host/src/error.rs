@@ -51,6 +51,23 @@ pub enum ErrorKind {
     /// The wasm module stopped working and was discarded, or could not be started. The operation may or may not have
     /// been carried out.
     Trapped,
+    /// The cluster cannot be reached or has no majority. The operation may still be carried out when it is back.
+    Unavailable,
+    /// The cluster has no room for more records. Buffered records may be missing.
+    Full,
+    /// The engine cannot do this, or cannot keep a promise with its present settings. Nothing was changed.
+    Unsupported,
+}
+
+impl ErrorKind {
+    /// Returns whether the log itself failed, so that the records of an append may or may not be in it.
+    #[must_use]
+    pub fn leaves_outcome_unknown(self) -> bool {
+        matches!(
+            self,
+            Self::Io | Self::Poisoned | Self::Trapped | Self::Unavailable | Self::Full
+        )
+    }
 }
 
 impl Error {

@@ -19,20 +19,42 @@
 mod access;
 mod engines;
 mod error;
+mod home;
 pub mod http;
 mod metrics;
+mod mirror;
 mod page;
 mod posted;
 mod queue;
 mod streams;
 
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+
 pub use access::{Token, Tokens};
+#[cfg(feature = "nats")]
+pub use engines::nats::{NatsCluster, NatsOptions};
 pub use engines::{
     Engine, EngineKind, Limits, Mode, Records, RemoteAccess, RemoteLog, Subscription, WasmLog,
     open, open_telling,
 };
 pub use error::{Error, ErrorKind, Result};
+pub use home::Home;
+pub use mirror::{Mirror, Mirrored};
 #[doc(inline)]
 pub use proglog_modules::{browser_js, browser_wasm, guest_wasm};
 pub use proglog_wasm::abi::Conflict;
 pub use streams::{StreamLimits, Streams, snapshot_streams};
+
+/// Locks a mutex, even if a thread panicked while it held it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns a random number for an id. It is not fit for secrets.
+fn random() -> u64 {
+    RandomState::new().hash_one(SystemTime::now())
+}

@@ -1,11 +1,10 @@
 //! Jobs that one thread at a time carries out together.
 
+mod holding_up;
+
 use std::{
     mem,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -14,8 +13,15 @@ use tokio::{
     task::{block_in_place, spawn_blocking},
 };
 
+use self::holding_up::HoldingUp;
+
 /// A job that takes less time than this may hold up one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
+
+/// How long to wait for clients that were just answered.
+const GATHER: Duration = Duration::from_micros(120);
+/// With fewer jobs at a time, waiting costs as much as a shared sync saves.
+const GATHERED_MIN: usize = 8;
 
 /// Something that carries out the jobs of a queue.
 pub(crate) trait Worker: Send + Sync + 'static {
@@ -46,18 +52,6 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job) {
     }
 }
 
-/// The right to block a thread of the runtime without a replacement. That saves waking another thread, about 30 µs of an
-/// append. Only one thread has the right at a time, so that a disk that hangs leaves the others.
-struct HoldingUp;
-
-static IS_HELD_UP: AtomicBool = AtomicBool::new(false);
-
-impl Drop for HoldingUp {
-    fn drop(&mut self) {
-        IS_HELD_UP.store(false, SeqCst);
-    }
-}
-
 /// Has a job carried out like [`submit`], but always by another thread, so that the caller can submit more meanwhile.
 #[cfg(feature = "grpc")]
 pub(crate) fn submit_ahead<W: Worker>(worker: &Arc<W>, job: W::Job) {
@@ -68,12 +62,23 @@ pub(crate) fn submit_ahead<W: Worker>(worker: &Arc<W>, job: W::Job) {
 
 fn spawn_worker<W: Worker>(worker: &Arc<W>) {
     let worker = Arc::clone(worker);
-    spawn_blocking(move || while !worker.queue().work_once(|jobs| worker.carry_out(jobs)) {});
+    spawn_blocking(move || {
+        loop {
+            worker.queue().gather();
+            if worker.queue().work_once(|jobs| worker.carry_out(jobs)) {
+                return;
+            }
+        }
+    });
 }
 
 /// Jobs that wait. Those that arrive while others are being carried out are carried out together after them, so that
 /// they share a sync.
-pub(crate) struct Queue<J>(Mutex<Jobs<J>>);
+pub(crate) struct Queue<J> {
+    jobs: Mutex<Jobs<J>>,
+    /// Notified when [`Jobs::enough`] are waiting.
+    are_enough: Condvar,
+}
 
 struct Jobs<J> {
     waiting: Vec<J>,
@@ -81,6 +86,10 @@ struct Jobs<J> {
     is_working: bool,
     /// Whether the last job came alone and took less time than [`SHORT`].
     was_short: bool,
+    /// How many jobs were just carried out, while others came.
+    done: usize,
+    /// How many waiting jobs the worker waits for.
+    enough: Option<usize>,
 }
 
 impl<J> Default for Jobs<J> {
@@ -89,13 +98,18 @@ impl<J> Default for Jobs<J> {
             waiting: Vec::new(),
             is_working: false,
             was_short: false,
+            done: 0,
+            enough: None,
         }
     }
 }
 
 impl<J> Default for Queue<J> {
     fn default() -> Self {
-        Self(Mutex::default())
+        Self {
+            jobs: Mutex::default(),
+            are_enough: Condvar::new(),
+        }
     }
 }
 
@@ -104,13 +118,30 @@ impl<J> Queue<J> {
     fn add(&self, job: J) -> bool {
         let mut jobs = self.lock();
         jobs.waiting.push(job);
+        if jobs.enough == Some(jobs.waiting.len()) {
+            self.are_enough.notify_one();
+        }
         !mem::replace(&mut jobs.is_working, true)
     }
 
     /// Returns whether this thread of the runtime may carry out the jobs without a replacement.
     fn hold_up(&self, runtime: &Handle) -> Option<HoldingUp> {
         let may = self.lock().was_short && runtime.metrics().num_workers() > 1;
-        (may && !IS_HELD_UP.swap(true, SeqCst)).then(|| HoldingUp)
+        may.then(|| HoldingUp::take(runtime))?
+    }
+
+    /// Waits a moment for the clients that were just answered. They often send more at once, which then shares the next
+    /// sync.
+    fn gather(&self) {
+        let mut jobs = self.lock();
+        if jobs.done < GATHERED_MIN {
+            return;
+        }
+        let enough = jobs.waiting.len() + jobs.done;
+        jobs.enough = Some(enough);
+        let are_few = |jobs: &mut Jobs<J>| jobs.waiting.len() < enough;
+        let gathered = self.are_enough.wait_timeout_while(jobs, GATHER, are_few);
+        gathered.unwrap_or_else(PoisonError::into_inner).0.enough = None;
     }
 
     /// Carries out the jobs that wait. Returns whether no others have come meanwhile; otherwise somebody must go on.
@@ -126,15 +157,16 @@ impl<J> Queue<J> {
         }
         let _working = Working(self);
         let waiting = mem::take(&mut self.lock().waiting);
-        let (began, is_alone) = (Instant::now(), waiting.len() == 1);
+        let (began, count) = (Instant::now(), waiting.len());
         carry_out(waiting);
         let mut jobs = self.lock();
-        jobs.was_short = is_alone && began.elapsed() < SHORT;
+        jobs.was_short = count == 1 && began.elapsed() < SHORT;
         jobs.is_working = !jobs.waiting.is_empty();
+        jobs.done = if jobs.is_working { count } else { 0 };
         !jobs.is_working
     }
 
     fn lock(&self) -> MutexGuard<'_, Jobs<J>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,4 +1,4 @@
-//! Logs with names, in directories of their own. The server offers them at `/v1/stream/{name}`.
+//! Logs with names, in homes of their own. The server offers them at `/v1/stream/{name}`.
 
 mod config;
 mod limits;
@@ -9,33 +9,27 @@ mod stream;
 
 use std::{
     collections::HashMap,
-    fs, io,
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
-use proglog::{FileAccess, FsBackend, Log, Offset, Options};
+use proglog::{Offset, Options};
 use tokio::sync::watch;
 
+use self::stream::Settings;
 pub(crate) use self::{
-    config::{Config, Expiry, Fork, Kept, NAME_CHARS_MAX, media_type, time_of},
+    config::{Config, Expiry, Fork, Kept, NAME_CHARS_MAX, home_of, media_type, time_of},
     readers::{Position, Readers},
-    state::{Append, Appended, ProducerSeq, is_reserved},
+    state::{Append, Appended, FILES, ProducerSeq, is_reserved},
     stream::{Chunk, Stream, Tail},
 };
-use self::{
-    config::{directory_name, sync_directory},
-    stream::Settings,
-};
 pub use self::{limits::StreamLimits, snapshot::snapshot_streams};
-use crate::{EngineKind, Error, ErrorKind, Result, posted::PostedRecord};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Mode, Result, engines::copy::copy_portion, lock,
+    posted::PostedRecord,
+};
 
-/// The directory of all streams, in the server's directory.
-const DIRECTORY: &str = "streams";
-/// Begins the names of directories that are no streams: unfinished ones and removed ones. No stream's name begins so.
-const UNFINISHED: &str = ".unfinished-";
-const REMOVED: &str = ".removed-";
 /// How long the files of a removed stream are kept while the server runs. If a wrong clock has expired it, they can be
 /// put back by hand.
 const REMOVED_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -47,13 +41,13 @@ const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 /// The streams of a server. Each is a log with a name, in a directory of its own below `streams/` in the server's
 /// directory.
 pub struct Streams {
-    directory: PathBuf,
+    home: Home,
     settings: Arc<Settings>,
     named: Mutex<HashMap<String, Arc<Stream>>>,
     /// Held while streams are created or removed.
     changing: Mutex<()>,
     /// The files of removed streams, and the time of their removal, or of the server's start.
-    removed: Mutex<Vec<(Instant, PathBuf)>>,
+    removed: Mutex<Vec<(Instant, Home)>>,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
     retained: Mutex<Instant>,
@@ -122,53 +116,59 @@ impl Streams {
     /// Opens the streams below a server's directory. Nothing is created there before the first stream is.
     #[must_use]
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
-        let directory = server.join(DIRECTORY);
-        let (mut named, mut removed, mut unreadable) = (HashMap::new(), Vec::new(), Vec::new());
+        Self::load(Home::directory(kind, server), options, limits).0
+    }
+
+    /// Opens the streams of a server, like [`Streams::open`], in any home.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unavailable`] if a cluster does not say which streams there are.
+    pub fn open_in(server: Home, options: Options, limits: StreamLimits) -> Result<Self> {
+        let (streams, outage) = Self::load(server, options, limits);
+        outage.map_or(Ok(streams), Err)
+    }
+
+    /// Finds the streams. Stops at an outage of the cluster, and returns it too.
+    fn load(home: Home, options: Options, limits: StreamLimits) -> (Self, Option<Error>) {
         let options = options.initial_offset(Offset(0));
-        let settings = Arc::new(Settings {
-            kind,
-            options,
-            limits,
-        });
-        let entries = fs::read_dir(&directory).and_then(|entries| entries.collect());
-        let entries: Vec<fs::DirEntry> = entries.unwrap_or_else(|error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                unreadable.push(failed("read", &directory, &error).to_string());
-            }
-            Vec::new()
-        });
-        for entry in entries {
-            let path = entry.path();
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if name.starts_with(UNFINISHED) || name.starts_with(REMOVED) {
-                removed.push((Instant::now(), path));
-            } else if path.is_dir() {
-                let config = match Config::read(&path) {
-                    Ok(config) => config,
-                    // Somebody else made this directory.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    Err(error) => {
-                        let error = failed("open the stream in", &path, &error);
-                        unreadable.push(error.to_string());
-                        continue;
-                    }
-                };
-                let name = config.name.clone();
-                let stream = Stream::new(config, path, Arc::clone(&settings));
-                named.insert(name, Arc::new(stream));
-            }
-        }
-        Self {
-            directory,
-            settings,
-            named: Mutex::new(named),
+        let mut streams = Self {
+            settings: Arc::new(Settings { options, limits }),
+            named: Mutex::default(),
             changing: Mutex::new(()),
-            removed: Mutex::new(removed),
+            removed: Mutex::default(),
             stopping: watch::Sender::new(false),
-            unreadable,
+            unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
-            own_readers: Readers::new(server.to_owned()),
+            own_readers: Readers::new(home.clone()),
+            home,
+        };
+        let homes = match streams.home.keeper.streams() {
+            Ok(homes) => homes.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        };
+        for home in homes {
+            match home.and_then(|home| streams.adopt(home)) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    return (streams, Some(error));
+                }
+                Err(error) => streams.unreadable.push(error.to_string()),
+            }
         }
+        (streams, None)
+    }
+
+    /// Takes charge of the stream in a home, or of its remains. Leaves anything else alone.
+    fn adopt(&self, home: Home) -> Result<()> {
+        if home.keeper.is_discarded()? {
+            lock(&self.removed).push((Instant::now(), home));
+        } else if let Some(config) = Config::read(&home)? {
+            let name = config.name.clone();
+            let stream = Stream::new(config, home, Arc::clone(&self.settings));
+            self.named().entry(name).or_insert(Arc::new(stream));
+        }
+        Ok(())
     }
 
     /// Returns for each stream that could not be opened the reason. The others work all the same.
@@ -201,7 +201,7 @@ impl Streams {
     /// ago. Call this every few seconds.
     pub fn tidy(&self) {
         let streams: Vec<_> = self.named().values().cloned().collect();
-        let mut retained = self.retained.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retained = lock(&self.retained);
         let must_retain = retained.elapsed() > RETAIN_EVERY;
         if must_retain {
             *retained = Instant::now();
@@ -217,10 +217,15 @@ impl Streams {
                 let _ = stream.close_if_unused();
             }
         }
-        let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
-        removed.retain(|(since, path)| {
-            since.elapsed() < REMOVED_KEPT || fs::remove_dir_all(path).is_err()
-        });
+        let is_due = |(since, _): &mut (Instant, Home)| since.elapsed() >= REMOVED_KEPT;
+        let due: Vec<_> = lock(&self.removed).extract_if(.., is_due).collect();
+        for (since, home) in due {
+            // On NATS, a new stream of the same name is built in the same home.
+            let _changing = self.changing();
+            if home.keeper.delete().is_err() {
+                lock(&self.removed).push((since, home));
+            }
+        }
     }
 
     /// Returns all streams, sorted by name.
@@ -257,6 +262,12 @@ impl Streams {
         create: Create,
     ) -> Result<(Arc<Stream>, bool), Refusal> {
         let _changing = self.changing();
+        let home =
+            home_of(&self.home, name).map_err(|error| Refusal::Invalid(error.to_string()))?;
+        if !self.named().contains_key(name) {
+            // An earlier request may have created the stream although it got an error.
+            self.adopt(home.clone())?;
+        }
         let found = self.named().get(name).cloned();
         if let Some(stream) = found {
             if stream.is_expired() {
@@ -274,19 +285,13 @@ impl Streams {
                 };
             }
         }
-        let stream = Arc::new(self.make(name, create)?);
+        let stream = Arc::new(self.make(name, home, create)?);
         self.named().insert(name.to_owned(), Arc::clone(&stream));
         Ok((stream, true))
     }
 
-    /// Creates the directory of a stream. It gets its name when it is complete.
-    fn make(&self, name: &str, create: Create) -> Result<Stream, Refusal> {
-        let directory = directory_name(name).ok_or_else(|| {
-            Refusal::Invalid(format!(
-                "a stream's name has 1 to {NAME_CHARS_MAX} characters"
-            ))
-        })?;
-        let directory = self.directory.join(directory);
+    /// Creates a stream. It gets its name when it is complete.
+    fn make(&self, name: &str, home: Home, create: Create) -> Result<Stream, Refusal> {
         let source = match &create.fork {
             None => None,
             Some(fork) => Some(self.source(fork, create.content_type.as_deref())?),
@@ -304,64 +309,42 @@ impl Streams {
         };
         let fork = source.as_ref().map(|(_, fork)| fork.clone());
         let config = Config::new(name, content_type, expiry, create.kept, fork);
-        if self.settings.limits.is_disk_full(&self.directory) {
+        if self.settings.limits.is_disk_full(&self.home) {
             return Err(Refusal::DiskFull);
         }
-        self.make_directory()
-            .map_err(|error| failed("create", &self.directory, &error))?;
-        let unfinished = self
-            .directory
-            .join(format!("{UNFINISHED}{:016x}", config.id));
-        let made = self.fill(
+        let unfinished = home.keeper.begin(config.id)?;
+        let filled = self.fill(
             &unfinished,
-            config,
+            &config,
             source,
             create.messages,
             create.is_closed,
         );
-        let config = match made {
-            Ok(config) => config,
-            Err(refusal) => {
-                let _ = fs::remove_dir_all(&unfinished);
-                return Err(refusal);
-            }
-        };
-        fs::rename(&unfinished, &directory)
-            .and_then(|()| sync_directory(&self.directory))
-            .map_err(|error| failed("create", &directory, &error))?;
-        Ok(Stream::new(config, directory, Arc::clone(&self.settings)))
-    }
-
-    /// Creates the directory of all streams if it is missing, and makes its name durable.
-    fn make_directory(&self) -> io::Result<()> {
-        if self.directory.is_dir() {
-            return Ok(());
+        if let Err(refusal) = filled {
+            // If this fails too, the next start finds the remains.
+            let _ = unfinished.keeper.delete();
+            return Err(refusal);
         }
-        fs::create_dir_all(&self.directory)?;
-        self.directory.parent().map_or(Ok(()), sync_directory)
+        home.keeper.finish(config.id)?;
+        Ok(Stream::new(config, home, Arc::clone(&self.settings)))
     }
 
     fn fill(
         &self,
-        directory: &Path,
-        config: Config,
+        home: &Home,
+        config: &Config,
         source: Option<(Arc<Stream>, Fork)>,
         messages: Vec<Vec<u8>>,
         is_closed: bool,
-    ) -> Result<Config, Refusal> {
-        let io = |error: io::Error| failed("create", directory, &error);
+    ) -> Result<(), Refusal> {
         let mut first = Vec::new();
         if let Some((source, fork)) = &source {
             first = source.beginning_of_next(fork)?;
-            copy(source, fork.offset, directory, &self.settings, &config)?;
+            copy(source, fork.offset, home, &self.settings, config)?;
         }
-        fs::create_dir_all(directory).map_err(io)?;
-        config.write(directory).map_err(io)?;
-        let stream = Stream::new(
-            config.clone(),
-            directory.to_owned(),
-            Arc::clone(&self.settings),
-        );
+        let stream = Stream::new(config.clone(), home.clone(), Arc::clone(&self.settings));
+        // This creates the log.
+        stream.tail()?;
         for (messages, closes) in [(first, false), (messages, is_closed)] {
             if !messages.is_empty() || closes {
                 stream.append_now(Append {
@@ -372,7 +355,7 @@ impl Streams {
             }
         }
         stream.close()?;
-        Ok(config)
+        Ok(config.write(home)?)
     }
 
     /// Finds the source of a fork, and checks that it has the offset.
@@ -427,16 +410,8 @@ impl Streams {
             return Ok(stream.mark_deleted()?);
         }
         stream.leave()?;
-        let removed = self
-            .directory
-            .join(format!("{REMOVED}{:016x}", stream.config.id));
-        fs::rename(&stream.directory, &removed)
-            .and_then(|()| sync_directory(&self.directory))
-            .map_err(|error| failed("remove", &stream.directory, &error))?;
-        self.removed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push((Instant::now(), removed));
+        let remains = stream.home.keeper.discard(stream.config.id)?;
+        lock(&self.removed).extend(remains.map(|home| (Instant::now(), home)));
         self.named().remove(&stream.config.name);
         let source = stream.config.fork.as_ref().and_then(|fork| {
             let source = self.named().get(&fork.from).cloned();
@@ -517,10 +492,10 @@ impl Streams {
     /// Deletes the files of removed streams that belonged to this family: forks of its members, and their forks.
     fn forget_removed(&self, family: &[Arc<Stream>]) {
         let mut ids: Vec<u64> = family.iter().map(|it| it.config.id).collect();
-        let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut removed = lock(&self.removed);
         let configs: Vec<_> = removed
             .iter()
-            .filter_map(|(_, path)| Config::read(path).ok())
+            .filter_map(|(_, home)| Config::read(home).ok().flatten())
             .collect();
         let mut at = 0;
         while let Some(&source) = ids.get(at) {
@@ -528,49 +503,43 @@ impl Streams {
             ids.extend(configs.iter().filter(is_fork).map(|it| it.id));
             at += 1;
         }
-        removed.retain(|(_, path)| {
-            let belongs = Config::read(path).is_ok_and(|it| ids.contains(&it.id));
-            !belongs || fs::remove_dir_all(path).is_err()
+        removed.retain(|(_, home)| {
+            let belongs = matches!(Config::read(home), Ok(Some(it)) if ids.contains(&it.id));
+            !belongs || home.keeper.delete().is_err()
         });
     }
 
     fn named(&self) -> MutexGuard<'_, HashMap<String, Arc<Stream>>> {
-        self.named.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.named)
     }
 
     fn changing(&self) -> MutexGuard<'_, ()> {
-        self.changing.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.changing)
     }
 }
 
-/// Copies the records of a stream below `end` into another directory. The stores of sealed segments are shared.
+/// Copies the records of a stream below `end` into another home. Directories share the stores of sealed segments.
 fn copy(
     source: &Stream,
     end: Offset,
-    directory: &Path,
+    home: &Home,
     settings: &Settings,
     config: &Config,
-) -> Result<()> {
-    let files = FsBackend::open_read_only(&source.directory)?.file_access(FileAccess::Calls);
-    let log = Log::open_read_only_on(files, Options::new())?;
-    let lowest = log.lowest_offset();
-    if end <= lowest {
-        // Nothing is copied. The fork begins at the same offset.
-        let options = settings.options.clone().initial_offset(end);
-        return crate::open(settings.kind, directory, crate::Mode::Write, options)?.close();
+) -> Result<(), Refusal> {
+    let lowest = source.with_untouched(|log| log.lowest_offset())?;
+    let directories = source.home.keeper.path().zip(home.keeper.path());
+    if let Some((from, to)) = directories.filter(|_| lowest < end) {
+        snapshot::snapshot_log(from, to)?;
+        let copy = settings.open(home, config)?;
+        if copy.next_offset()? > end {
+            copy.truncate_after(Offset(end.0 - 1))?;
+        }
+        return Ok(copy.close()?);
     }
-    log.snapshot(directory)?;
-    drop(log);
-    let copy = settings.open(directory, config)?;
-    if copy.next_offset()? > end {
-        copy.truncate_after(Offset(end.0 - 1))?;
+    let options = settings.options.clone().initial_offset(lowest.min(end));
+    let copy = home.open(Mode::Write, options)?;
+    while copy.next_offset()? < end {
+        source.with_untouched(|log| copy_portion(log, &*copy, end))?;
     }
-    copy.close()
-}
-
-fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
-    Error::new(
-        ErrorKind::Io,
-        format!("could not {what} {}: {error}", path.display()),
-    )
+    Ok(copy.close()?)
 }

@@ -80,6 +80,12 @@ impl Running {
         (stdin, stdout, stderr)
     }
 
+    /// Returns the id of the process.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Returns the exit status if the program has ended by itself.
     ///
     /// # Panics
@@ -125,8 +131,7 @@ fn build() -> PathBuf {
     cargo.args([
         "build",
         "--quiet",
-        "--package",
-        "proglog-host",
+        "--workspace",
         "--bin",
         "proglog",
         "--profile",

@@ -3,11 +3,12 @@
 import { fail } from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, readFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, writeFileSync } from "node:fs";
 import { rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
+import { fileURLToPath } from "node:url";
 
 export const PROGRAM =
   process.env["PROGLOG_BIN"] ?? fail("set PROGLOG_BIN to the program `proglog`, or run `make test`");
@@ -77,6 +78,23 @@ export class Server {
     const [code] = await this.#exited;
     return code;
   }
+}
+
+/**
+ * Starts a NATS server on a free port. Returns the options that `proglog` needs for it.
+ *
+ * @param {string} directory a directory for its files
+ */
+export async function startNats(directory) {
+  const installed = fileURLToPath(new URL("../../target/nats/bin/nats-server", import.meta.url));
+  const config = "host: 127.0.0.1, port: -1, max_payload: 16MB, jetstream { store_dir: nats, sync_interval: always }";
+  writeFileSync(join(directory, "nats.conf"), config);
+  const nats = spawn(process.env["NATS_SERVER"] ?? installed, ["-c", "nats.conf"], { cwd: directory });
+  for await (const line of createInterface({ input: nats.stderr })) {
+    const address = line.match(/client connections on (\S+)/)?.[1];
+    if (address) return { args: ["--nats-url", address, "--nats-assume-synced"], stop: () => nats.kill("SIGKILL") };
+  }
+  throw new Error("nats-server ended before it listened");
 }
 
 /**

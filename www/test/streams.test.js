@@ -1,4 +1,4 @@
-// The server's streams pass the suite of their protocol, Durable Streams, with either engine.
+// The server's streams pass the suite of their protocol, Durable Streams, with every engine.
 
 import { deepEqual, ok } from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -7,18 +7,21 @@ import { join } from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
 
-import { Scratch, Server } from "./program.js";
+import { Scratch, Server, startNats } from "./program.js";
 
 const VITEST = fileURLToPath(new URL("../node_modules/vitest/vitest.mjs", import.meta.url));
 const SUITE = fileURLToPath(new URL("./conformance", import.meta.url));
 
 /** @typedef {{ fullName: string, status: string, failureMessages: string[] }} Result */
 
-for (const engine of ["wasm", "native"]) {
-  test(`streams follow their protocol with the ${engine} engine`, async () => {
+for (const engine of ["wasm", "native", "nats"]) {
+  test(`streams follow their protocol with the ${engine} engine`, async (t) => {
     const scratch = new Scratch();
     // The suite asks as a page of this site would.
     const args = ["--engine", engine, "--allow-origin", "https://example.com"];
+    const nats = engine === "nats" ? await startNats(scratch.path) : undefined;
+    t.after(() => nats?.stop());
+    args.push(...(nats?.args ?? []));
     const server = await Server.start(join(scratch.path, "log"), args);
     const report = join(scratch.path, "report.json");
     const options = ["--sequence.concurrent", "--testTimeout=60000", "--reporter=json", `--outputFile=${report}`];
@@ -27,6 +30,7 @@ for (const engine of ["wasm", "native"]) {
       encoding: "utf8",
     });
     await server.stop();
+    nats?.stop();
     ok(ran.status !== null, String(ran.error ?? ran.signal));
     const { testResults } = JSON.parse(readFileSync(report, "utf8"));
     const results = testResults.flatMap((/** @type {{ assertionResults: Result[] }} */ file) => file.assertionResults);

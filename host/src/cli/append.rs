@@ -12,7 +12,7 @@ use std::{
 
 use clap::{Args, ValueHint};
 use proglog::{Header, NewRecord, Offset, Producer};
-use proglog_host::{Error, ErrorKind};
+use proglog_host::Error;
 use serde_json::json;
 
 use self::appender::Appender;
@@ -157,7 +157,7 @@ impl Append {
         };
         let input = Input::open(&self.files, coded)?;
         let place = Place::before(&self.dir);
-        let log = open_to_write(self.engine.engine, &self.dir, self.storage.options())?;
+        let log = open_to_write(&self.engine, &self.dir, self.storage.options())?;
         input.tell_typist("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let mut appender = Appender::new(self, &*log, Progress::of_input(&input));
@@ -186,7 +186,7 @@ impl Append {
     /// After a failure, leaves out the records that are not in the log. With `--durability buffered`, some may not have
     /// been written.
     fn leave_out_lost(&self, appended: &mut Appended) {
-        let log = open_to_read(self.engine.engine, &self.dir).ok();
+        let log = open_to_read(&self.engine, &self.dir).ok();
         // If the log cannot be read either, assume that it has all of them. The error message tells the user to check.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())
             && let Some(Stretch { first, last }) = appended.offsets
@@ -287,10 +287,7 @@ impl Append {
 
 /// Converts the error of an append. After some errors, the records may be in the log all the same: the message says so.
 fn not_acknowledged(error: Error) -> Failure {
-    let is_unknown = matches!(
-        error.kind(),
-        ErrorKind::Io | ErrorKind::Poisoned | ErrorKind::Trapped
-    );
+    let is_unknown = error.kind().leaves_outcome_unknown();
     let failure = Failure::from(error);
     if is_unknown {
         failure.context(

@@ -13,7 +13,7 @@ use proglog_host::Engine;
 
 use super::{
     Done,
-    directory::{open_natively_to_write, open_to_write, require_log, url_in},
+    directory::{open_natively_to_write, open_to_remove, require_log},
     failure::exit,
     options::{EngineArgs, parse_bytes, parse_duration},
     progress::Progress,
@@ -67,10 +67,10 @@ pub(crate) struct Compact {
 
 impl Compact {
     pub(crate) fn run(&self) -> Done {
-        require_log(self.engine.engine, &self.dir)?;
-        let log: Box<dyn Engine> = match url_in(&self.dir) {
-            Some(_) => open_to_write(self.engine.engine, &self.dir, Options::new())?,
-            None => Box::new(open_natively_to_write(&self.dir, Options::new())?),
+        require_log(&self.engine, &self.dir)?;
+        let log: Box<dyn Engine> = match self.engine.is_remote(&self.dir) {
+            true => open_to_remove(&self.engine, &self.dir)?,
+            false => Box::new(open_natively_to_write(&self.dir, Options::new())?),
         };
         let compaction = Compaction::new()
             .tombstones_kept(self.tombstones_kept)

@@ -6,13 +6,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{Backend, FileAccess, FsBackend, Limitation, Log, Offset, Options, Report};
-use proglog_host::{
-    Engine, EngineKind, ErrorKind, Mode, RemoteAccess, RemoteLog, open, open_telling,
+use proglog::{
+    Backend, Durability, FileAccess, FsBackend, Limitation, Log, Offset, Options, Report,
 };
+use proglog_host::{Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog};
 
 use super::{
     failure::Failure,
+    options::EngineArgs,
     text::{count, note},
 };
 
@@ -22,14 +23,18 @@ pub(crate) fn url_in(directory: &Path) -> Option<&str> {
     (text.starts_with("http://") || text.starts_with("https://")).then_some(text)
 }
 
-/// Fails if the argument is a URL, for verbs that work on a log's files.
-pub(crate) fn require_files(directory: &Path) -> Result<(), Failure> {
-    match url_in(directory) {
-        None => Ok(()),
-        Some(_) => Err(Failure::usage(
-            "this command works on the files of a log; give its directory, on the server's machine",
-        )),
-    }
+/// Fails unless the log is in a directory, for verbs that work on its files.
+pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+    let advice = match url_in(directory) {
+        Some(_) => "give its directory, on the server's machine",
+        None if engine.is_nats(directory) => {
+            "`proglog mirror DIR --from URL` copies a log from NATS"
+        }
+        None => return Ok(()),
+    };
+    Err(Failure::usage(format!(
+        "this command works on the files of a log; {advice}"
+    )))
 }
 
 /// Connects to a log on a server. Environment variables say what to show to it.
@@ -50,19 +55,27 @@ fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine
 }
 
 /// Opens a log for reading. Another process may be writing to it.
-pub(crate) fn open_to_read(kind: EngineKind, directory: &Path) -> Result<Box<dyn Engine>, Failure> {
+pub(crate) fn open_to_read(
+    engine: &EngineArgs,
+    directory: &Path,
+) -> Result<Box<dyn Engine>, Failure> {
     if let Some(url) = url_in(directory) {
         return open_remote(url, Mode::Read, Options::new());
     }
-    require_directory(directory)?;
-    open(kind, directory, Mode::Read, Options::new()).map_err(|error| match error.kind() {
-        // The options are valid, so this error means that the directory has no log.
-        ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
-            [] => Failure::no_log(directory),
-            [base, ..] => Failure::no_store(directory, base),
-        },
-        _ => error.into(),
-    })
+    if !engine.is_nats(directory) {
+        require_directory(directory)?;
+    }
+    engine
+        .home(directory)?
+        .open(Mode::Read, Options::new())
+        .map_err(|error| match error.kind() {
+            // The options are valid, so this error means that the directory has no log.
+            ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
+                [] => Failure::no_log(directory),
+                [base, ..] => Failure::no_store(directory, base),
+            },
+            _ => error.into(),
+        })
 }
 
 /// Returns the base offsets of indexes that have entries but no store. There can be one if a removal was interrupted.
@@ -99,25 +112,34 @@ pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
 }
 
 /// Fails if `directory` has no log, for verbs that do not create one.
-pub(crate) fn require_log(kind: EngineKind, directory: &Path) -> Result<(), Failure> {
-    let opened = open_to_read(kind, directory);
-    let opened = opened.map_err(|failure| failure.of_work_on(directory));
+pub(crate) fn require_log(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+    let opened =
+        open_to_read(engine, directory).map_err(|failure| match engine.is_remote(directory) {
+            true => failure,
+            false => failure.of_work_on(directory),
+        });
     Ok(opened?.close()?)
 }
 
 /// Opens a log for appending, and creates its directory if it is missing. Prints notes on standard error about the
 /// limits of the file system, a torn tail that recovery removed, and damage.
 pub(crate) fn open_to_write(
-    kind: EngineKind,
+    engine: &EngineArgs,
     directory: &Path,
     options: Options,
 ) -> Result<Box<dyn Engine>, Failure> {
     if let Some(url) = url_in(directory) {
         return open_remote(url, Mode::Write, options);
     }
-    refuse_file(directory)?;
-    let without_store = indexes_without_store(directory);
-    let log = open(kind, directory, Mode::Write, options).map_err(Failure::of_options)?;
+    let mut without_store = Vec::new();
+    if !engine.is_nats(directory) {
+        refuse_file(directory)?;
+        without_store = indexes_without_store(directory);
+    }
+    let log = engine
+        .home(directory)?
+        .open(Mode::Write, options)
+        .map_err(Failure::of_options)?;
     for base in without_store {
         note(&format!(
             "removed {base}.index, because there is no {base}.store; if that file got lost, its records are missing"
@@ -131,16 +153,31 @@ pub(crate) fn open_to_write(
 /// Opens a log for a server, like [`open_to_write`]. The engine also prints a note on standard error when appends start
 /// to fail and when they work again.
 pub(crate) fn open_to_serve(
-    kind: EngineKind,
+    engine: &EngineArgs,
     directory: &Path,
     options: Options,
-) -> Result<Box<dyn Engine>, Failure> {
-    refuse_file(directory)?;
-    let log = open_telling(kind, directory, Mode::Write, options, note);
+) -> Result<(Box<dyn Engine>, Home), Failure> {
+    if !engine.is_nats(directory) {
+        refuse_file(directory)?;
+    }
+    let home = engine.home(directory)?;
+    let log = home.open_telling(Mode::Write, options, note);
     let log = log.map_err(Failure::of_options)?;
     tell_limitations(&log.limitations());
     tell_recovery(directory, &log.recovery_report()?);
-    Ok(log)
+    Ok((log, home))
+}
+
+/// Opens a log like [`open_to_write`] in order to remove records. This also works on a cluster that does not sync.
+pub(crate) fn open_to_remove(
+    engine: &EngineArgs,
+    directory: &Path,
+) -> Result<Box<dyn Engine>, Failure> {
+    let durability = match engine.is_nats(directory) {
+        true => Durability::Written,
+        false => Durability::Synced,
+    };
+    open_to_write(engine, directory, Options::new().durability(durability))
 }
 
 /// Opens a log like [`open_to_write`], but always as native code, for operations that only the library has.

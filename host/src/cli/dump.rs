@@ -101,8 +101,8 @@ enum Checksum {
 
 impl Dump {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.dir)?;
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        require_files(&self.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let index = match self.segment {
             Some(base) => Some(self.index_of(&*log, base)?),
             None => None,

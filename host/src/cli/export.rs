@@ -91,7 +91,7 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);
         // If the log does not have the offset, this returns the right error.
@@ -255,7 +255,10 @@ impl Exporter<'_> {
             return Err(failure.context(&advice));
         }
         if self.verified.is_none() {
-            self.verified = Some(self.log.verify()?);
+            self.verified = match self.log.verify() {
+                Err(error) if error.kind() == ErrorKind::Unsupported => None,
+                verified => Some(verified?),
+            };
         }
         let next = self.next;
         let known = self.verified.iter().flat_map(Report::damage);
@@ -267,6 +270,7 @@ impl Exporter<'_> {
         let last = damage.map_or(next, |damage| damage.last.min(Offset(end.0 - 1)));
         let reason = match damage {
             Some(damage) => damage.reason.to_string(),
+            None if self.verified.is_none() => failure.message().to_owned(),
             None => "it could not be read, but was sound when it was checked again".to_owned(),
         };
         let skipped = Stretch { first: next, last };

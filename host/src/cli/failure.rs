@@ -13,7 +13,7 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use super::{directory::url_in, text::visible};
+use super::text::visible;
 
 /// The exit codes of failures. `proglog help` lists them.
 pub(crate) mod exit {
@@ -86,7 +86,7 @@ impl Failure {
 
     /// Replaces the advice to create a log, for verbs that need an existing one. Returns other failures unchanged.
     pub(crate) fn of_work_on(self, directory: &Path) -> Self {
-        if !self.is_not_found() || url_in(directory).is_some() {
+        if !self.is_not_found() {
             return self;
         }
         let name = directory.display();
@@ -150,7 +150,15 @@ impl Failure {
 
     /// Returns whether the same may work later: the disk or the server failed, or another writer has the log.
     pub(crate) fn may_pass(&self) -> bool {
-        let kinds = ["io", "poisoned", "trapped", "closed", "locked"];
+        let kinds = [
+            "io",
+            "poisoned",
+            "trapped",
+            "closed",
+            "locked",
+            "unavailable",
+            "full",
+        ];
         matches!(self, Self::Told { kind, .. } if kinds.contains(kind))
     }
 

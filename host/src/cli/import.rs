@@ -8,7 +8,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset, Options};
-use proglog_host::{Engine, EngineKind};
+use proglog_host::Engine;
 
 use self::{
     overlap::{Mismatch, Overlap},
@@ -261,8 +261,8 @@ impl Importer<'_> {
         if self.import.renumber {
             return self.take_renumbered(item);
         }
-        let is_wasm = self.import.engine.engine == EngineKind::Wasm;
-        if is_wasm && held.last.0 > WASM_OFFSET_LAST {
+        let is_wasm = || self.import.engine.name(&self.import.dir) == "wasm";
+        if held.last.0 > WASM_OFFSET_LAST && is_wasm() {
             let what = format!(
                 "has the offset {}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native",
                 held.last
@@ -570,7 +570,7 @@ impl Importer<'_> {
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
     /// the last sync, and adds what the log has after that.
     fn count_again(&mut self) -> Result<(), Failure> {
-        let log = open_to_read(self.import.engine.engine, &self.import.dir)?;
+        let log = open_to_read(&self.import.engine, &self.import.dir)?;
         let (next, buffered_next) = (log.next_offset()?, self.next);
         if next >= buffered_next {
             return Ok(());

@@ -7,14 +7,14 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use proglog::{IndexState, Offset, Report, SegmentSummary, TornTail};
 use proglog_host::Engine;
 use serde::Serialize;
 
 use super::{
     Done,
-    directory::{open_to_read, url_in},
+    directory::open_to_read,
     exchange::Stretch,
     options::EngineArgs,
     text::{bytes, count, offsets, visible},
@@ -66,19 +66,15 @@ struct Summary<'a> {
 
 impl Info {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let (segments, scanned) = (log.segments()?, log.recovery_report()?);
         let missing = missing(&*log, &segments);
         log.close()?;
-        let is_remote = url_in(&self.dir).is_some();
-        let engine = self.engine.engine.to_possible_value();
+        let is_remote = self.engine.is_remote(&self.dir);
         let summary = Summary {
             directory: self.dir.display().to_string(),
-            engine: match engine {
-                Some(value) if !is_remote => value.get_name().to_owned(),
-                _ => "that of the server".to_owned(),
-            },
+            engine: self.engine.name(&self.dir).to_owned(),
             lowest_offset: lowest,
             next_offset: next,
             records: is_verified(&segments, &scanned).then(|| scanned.records()),
@@ -87,6 +83,7 @@ impl Info {
             store_bytes: segments.iter().map(|segment| segment.store_bytes).sum(),
             index_bytes: segments
                 .iter()
+                .filter(|_| !is_remote)
                 .map(|segment| index_bytes(&self.dir, segment))
                 .sum(),
             needs_recovery: !scanned.segments.is_empty(),

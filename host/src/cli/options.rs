@@ -1,10 +1,16 @@
 //! Options that several verbs share.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
-use proglog_host::{EngineKind, http::parse_since};
+use proglog_host::{EngineKind, Home, http::parse_since};
+
+use super::{
+    directory::url_in,
+    failure::Failure,
+    nats::{NatsArgs, split_url},
+};
 
 /// Limits on the size of segments and records.
 #[derive(Clone, Copy, Debug, Args)]
@@ -72,14 +78,81 @@ impl StorageArgs {
     }
 }
 
-/// The option that selects the engine.
-#[derive(Clone, Copy, Debug, Args)]
+/// The options that select the engine.
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct EngineArgs {
     /// Engine that runs the log
     ///
-    /// Both engines read and write the same files.
+    /// wasm and native read and write the same files. With nats, a name takes the place of the directory.
     #[arg(long, value_enum, default_value_t)]
-    pub(crate) engine: EngineKind,
+    engine: EngineArg,
+    /// Nodes for --engine nats, with commas between them: nats://USER:PASSWORD@HOST:PORT
+    #[arg(long, value_name = "URLS")]
+    nats_url: Option<String>,
+    #[command(flatten)]
+    nats: NatsArgs,
+}
+
+/// The values of `--engine`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+enum EngineArg {
+    /// The wasm module under wasmtime, with access to the log's directory and nothing else
+    #[default]
+    Wasm,
+    /// The core as native code
+    Native,
+    /// NATS JetStream, at --nats-url
+    Nats,
+}
+
+impl EngineArgs {
+    pub(crate) fn native() -> Self {
+        Self {
+            engine: EngineArg::Native,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the log of this argument is on NATS.
+    pub(crate) fn is_nats(&self, log: &Path) -> bool {
+        log.to_str().and_then(split_url).is_some()
+            || (self.engine == EngineArg::Nats && url_in(log).is_none())
+    }
+
+    /// Returns whether the log is on a server or on NATS, and not in a directory.
+    pub(crate) fn is_remote(&self, log: &Path) -> bool {
+        self.is_nats(log) || url_in(log).is_some()
+    }
+
+    /// Returns the name of the log's engine.
+    pub(crate) fn name(&self, log: &Path) -> &'static str {
+        match self.engine {
+            _ if self.is_nats(log) => "nats",
+            _ if self.is_remote(log) => "that of the server",
+            EngineArg::Wasm => "wasm",
+            _ => "native",
+        }
+    }
+
+    /// Returns the home of a log that is in a directory or on NATS.
+    pub(crate) fn home(&self, log: &Path) -> Result<Home, Failure> {
+        match (log.to_str().and_then(split_url), self.engine) {
+            // Messages repeat the log's argument, so it must not have a password.
+            (Some((servers, _)), _) if servers.contains('@') => Err(Failure::usage(
+                "a log's URL takes no password; give its name, --engine nats, and the URL in PROGLOG_NATS_URL",
+            )),
+            (Some((servers, name)), _) => self.nats.home(servers, name),
+            (None, EngineArg::Wasm) => Ok(Home::directory(EngineKind::Wasm, log)),
+            (None, EngineArg::Native) => Ok(Home::directory(EngineKind::Native, log)),
+            (None, EngineArg::Nats) => match (&self.nats_url, log.to_str()) {
+                (Some(servers), Some(name)) => self.nats.home(servers, name),
+                (None, _) => Err(Failure::usage(
+                    "--engine nats needs to know the nodes; give --nats-url nats://HOST:PORT",
+                )),
+                (_, None) => Err(Failure::usage("the log's name is not UTF-8; give another")),
+            },
+        }
+    }
 }
 
 /// The values of `--durability`, one for each [`Durability`].
@@ -149,13 +222,13 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     u64::try_from(bytes).map_err(|_| "that is more than 2^64 bytes".to_owned())
 }
 
-/// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let advice = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
     parse_since(text).ok_or_else(|| advice.to_owned())
 }
 
+/// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text);
     duration.map_err(|_| "give a duration, such as 90s, 36h or 7d".to_owned())

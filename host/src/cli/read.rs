@@ -51,7 +51,7 @@ pub(crate) struct Read {
 
 impl Read {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let mut next = match (self.offset, self.since) {
             (Some(offset), _) => offset,
             (None, since) => log.first_since(since.unwrap_or_default())?,

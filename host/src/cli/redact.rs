@@ -3,12 +3,12 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use proglog::{Offset, Options};
+use proglog::Offset;
 use serde_json::json;
 
 use super::{
     Done,
-    directory::{open_to_write, require_log},
+    directory::{open_to_remove, require_log},
     options::{EngineArgs, parse_offset},
     text::{note, print_json, print_report},
 };
@@ -44,8 +44,8 @@ pub(crate) struct Redact {
 
 impl Redact {
     pub(crate) fn run(&self) -> Done {
-        require_log(self.engine.engine, &self.dir)?;
-        let log = open_to_write(self.engine.engine, &self.dir, Options::new())?;
+        require_log(&self.engine, &self.dir)?;
+        let log = open_to_remove(&self.engine, &self.dir)?;
         let redacted = log.redact(self.offset);
         let closed = log.close();
         let copies_left = redacted?;

@@ -68,8 +68,8 @@ struct Told<'a> {
 
 impl Repair {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.dir)?;
-        let engine = self.engine.engine;
+        require_files(&self.engine, &self.dir)?;
+        let engine = &self.engine;
         require_log(engine, &self.dir)?;
         let dir = self.to.as_ref().unwrap_or(&self.dir);
         if let Some(to) = &self.to {

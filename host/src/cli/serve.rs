@@ -10,7 +10,7 @@ use std::{
 };
 
 use axum::http::{HeaderValue, Uri, uri::Authority};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use proglog::Retention;
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles, serve_tls};
@@ -170,18 +170,13 @@ impl Serve {
         let retention = self.retention.retention();
         // With this option, the native engine also removes expired segments whenever a segment is full.
         let options = self.storage.options().retention(retention.clone());
-        let log = open_to_serve(self.engine.engine, &self.dir, options)?;
+        let (log, home) = open_to_serve(&self.engine, &self.dir, options)?;
         let log = Arc::new(log);
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),
             disk_reserve_bytes: self.disk_reserve,
         };
-        let streams = Streams::open(
-            &self.dir,
-            self.engine.engine,
-            self.storage.options(),
-            limits,
-        );
+        let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
         let streams = Arc::new(streams);
         let mut signals = Signals::take()?;
@@ -272,12 +267,11 @@ impl Serve {
         let Ok(address) = listener.local_addr() else {
             return;
         };
-        let engine = self.engine.engine.to_possible_value();
         let _ = writeln!(
             io::stdout(),
             "proglog serves {} at {scheme}://{address} with the {} engine",
             visible(self.dir.display().to_string().as_bytes()),
-            engine.as_ref().map_or("", |value| value.get_name()),
+            self.engine.name(&self.dir),
         );
     }
 }
@@ -321,7 +315,7 @@ impl ReadAgain {
 
 /// Lets this process have as many open files and connections as the system allows. Many systems start a program with
 /// 1,024, which old programs need.
-fn raise_file_limit() {
+pub(super) fn raise_file_limit() {
     #[cfg(unix)]
     {
         use rustix::process::{Resource, getrlimit, setrlimit};

@@ -51,12 +51,12 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.dir)?;
-        require_files(&self.dest)?;
-        require_log(self.engine.engine, &self.dir)?;
+        require_files(&self.engine, &self.dir)?;
+        require_files(&self.engine, &self.dest)?;
+        require_log(&self.engine, &self.dir)?;
         snapshot(&self.dir, &self.dest)?;
         let streams = snapshot_streams(&self.dir, &self.dest)?;
-        let copy = open_to_read(self.engine.engine, &self.dest)?;
+        let copy = open_to_read(&self.engine, &self.dest)?;
         let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);
         let segments = copy.segments()?;
         copy.close()?;

@@ -84,7 +84,7 @@ pub(crate) struct Tail {
 impl Tail {
     pub(crate) fn run(&self) -> Done {
         let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let from = match (self.from, self.since) {
             (Some(offset), _) => offset,
             (None, Some(time_ms)) => log.first_since(time_ms)?,
@@ -114,7 +114,9 @@ impl Tail {
         // The loop below may be busy and miss the first signal for a while. A second one ends the process.
         on_stop(move |_| drop(stop))?;
         let check_there = || {
-            if fs::metadata(&self.dir).ok().as_ref().map(identity) == directory {
+            if self.engine.is_remote(&self.dir)
+                || fs::metadata(&self.dir).ok().as_ref().map(identity) == directory
+            {
                 return Ok(());
             }
             let name = self.dir.display();

@@ -3,13 +3,13 @@
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
-use proglog::{Offset, Options, Retention, SegmentSummary};
+use proglog::{Offset, Retention, SegmentSummary};
 use proglog_host::Engine;
 use serde::Serialize;
 
 use super::{
     Done,
-    directory::{open_to_read, open_to_write, require_log},
+    directory::{open_to_read, open_to_remove, require_log},
     failure::Failure,
     options::{EngineArgs, parse_bytes, parse_duration, parse_offset},
     text::{count, offsets, print_json, print_report},
@@ -99,16 +99,26 @@ struct Removed {
 
 impl Truncate {
     pub(crate) fn run(&self) -> Done {
-        require_log(self.engine.engine, &self.dir)?;
+        require_log(&self.engine, &self.dir)?;
         if self.dry_run {
-            let read = open_to_read(self.engine.engine, &self.dir)?;
+            let read = open_to_read(&self.engine, &self.dir)?;
             let (before, segments) = (Held::by(&*read)?, read.segments()?);
             let cut = self.what.cut(&*read)?;
-            let after = would_hold(&*read, cut, before, &segments)?;
+            let mut after = would_hold(&*read, cut, before, &segments)?;
+            // A log on NATS has one segment, from which blocks are removed.
+            match cut {
+                _ if !self.engine.is_nats(&self.dir) => {}
+                Cut::Before(offset) if (before.lowest..before.next).contains(&offset) => {
+                    after.lowest = read.locate(offset)?.segment
+                }
+                // This returns the right error.
+                Cut::After(offset) if after.next < before.next => read.truncate_after(offset)?,
+                _ => {}
+            }
             read.close()?;
             return self.tell(before, after, &segments);
         }
-        let log = open_to_write(self.engine.engine, &self.dir, Options::new())?;
+        let log = open_to_remove(&self.engine, &self.dir)?;
         let (before, segments) = (Held::by(&*log)?, log.segments()?);
         match self.what.cut(&*log)? {
             Cut::Before(offset) => log.truncate_before(offset)?,
@@ -148,7 +158,15 @@ impl Truncate {
         } else {
             "removed"
         };
+        let is_nats = self.engine.is_nats(&self.dir);
         let removed = match removed {
+            None if is_nats && self.what.after.is_none() && before.lowest < before.next => {
+                "nothing: NATS removes whole blocks of up to 64 KiB, and the first is still needed"
+                    .to_owned()
+            }
+            Some(Removed { first, last }) if is_nats => {
+                format!("{first}..={last} ({})", count(records, "record"))
+            }
             None => format!("nothing: {}", self.what.why_nothing(before, &bases)),
             Some(Removed { first, last }) => format!(
                 "{first}..={last} ({}, {})",

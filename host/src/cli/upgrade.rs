@@ -106,7 +106,7 @@ impl Outcome<'_> {
 
 impl Upgrade {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.dir)?;
+        require_files(&self.engine, &self.dir)?;
         let source = BookLog::open(&self.dir)?;
         let found = &source.found;
         let copy = destination::begin(&self.dir, &self.dest)?;
@@ -156,7 +156,7 @@ impl Upgrade {
 
     /// Verifies the copy with the chosen engine, and checks that all records have a checksum.
     fn check(&self, copy: &Unfinished) -> Result<(), Failure> {
-        let log = open_to_read(self.engine.engine, copy.path())?;
+        let log = open_to_read(&self.engine, copy.path())?;
         let report = log.verify()?;
         log.close()?;
         let mut segments = report.segments.iter();

@@ -66,8 +66,8 @@ struct Verdict<'a> {
 
 impl Verify {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.dir)?;
-        let log = open_to_read(self.engine.engine, &self.dir)?;
+        require_files(&self.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
         let threads = self
             .threads
             .or_else(|| thread::available_parallelism().ok())

@@ -28,6 +28,10 @@ where
         Ok(Log::append_batch_with(self, records, options)?)
     }
 
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        Ok(Log::append_frames(self, frames)?)
+    }
+
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
         Ok(Log::producer_last(self, id)?)
     }

@@ -23,13 +23,15 @@ use ureq::{
     http::{Method, Request, Response, StatusCode},
 };
 
+use super::{
+    gap_error,
+    scan::{READ_BYTES, damaged, scan_batches},
+};
 use crate::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription, http::kind_name};
 
 /// How long a server may take to begin an answer. A large compaction takes long.
 const ANSWER_WAIT: Duration = Duration::from_secs(600);
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
-/// How many bytes of records are asked for at once.
-const READ_BYTES: usize = 1 << 20;
 /// How long a request waits for new records.
 const WAIT_MS: u64 = 5000;
 /// How often, and after what time, a subscription tries again to reach a server that does not answer.
@@ -190,7 +192,7 @@ impl RemoteLog {
     }
 }
 
-fn agent(access: &RemoteAccess) -> Result<Agent> {
+pub(super) fn agent(access: &RemoteAccess) -> Result<Agent> {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -262,7 +264,7 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
         last_sequence: Option<u64>,
         last_offset: Offset,
     }
-    const KINDS: [ErrorKind; 12] = [
+    const KINDS: [ErrorKind; 15] = [
         ErrorKind::InvalidArgument,
         ErrorKind::OffsetOutOfRange,
         ErrorKind::Corrupt,
@@ -275,6 +277,9 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
         ErrorKind::SequenceConflict,
         ErrorKind::Io,
         ErrorKind::Trapped,
+        ErrorKind::Unavailable,
+        ErrorKind::Full,
+        ErrorKind::Unsupported,
     ];
     let told: Told = serde_json::from_slice(answer).unwrap_or_default();
     let known = KINDS.into_iter().find(|&kind| kind_name(kind) == told.kind);
@@ -379,13 +384,7 @@ impl Engine for RemoteLog {
         }
         // The server knows why there is none.
         match self.locate(offset)?.gap {
-            Some(gap) => Err(proglog::Error::Gap {
-                offset,
-                cause: gap.cause,
-                first: gap.first,
-                next: gap.next(),
-            }
-            .into()),
+            Some(gap) => Err(gap_error(gap, offset)),
             None => Err(Error::new(
                 ErrorKind::OffsetOutOfRange,
                 format!("record {offset} was removed while it was read"),
@@ -398,12 +397,7 @@ impl Engine for RemoteLog {
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        Box::new(RemoteScan {
-            log: self,
-            next: from,
-            frames: None,
-            ended: false,
-        })
+        scan_batches(self, from)
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
@@ -536,50 +530,6 @@ fn needs_directory() -> Error {
     invalid("this needs the log's directory; run it on the server".to_owned())
 }
 
-fn damaged(from: Offset, reason: proglog::Damaged) -> Error {
-    let message = format!("a record from {from} on arrived damaged: {reason}");
-    Error::new(ErrorKind::Corrupt, message)
-}
-
-struct RemoteScan<'a> {
-    log: &'a RemoteLog,
-    next: Offset,
-    frames: Option<Frames>,
-    ended: bool,
-}
-
-impl Iterator for RemoteScan<'_> {
-    type Item = Result<Record>;
-
-    fn next(&mut self) -> Option<Result<Record>> {
-        while !self.ended {
-            let Some(frame) = self.frames.as_mut().and_then(Frames::next_frame) else {
-                match self.log.frames(self.next, READ_BYTES, 0) {
-                    Ok((frames, _)) if frames.as_bytes().is_empty() => self.ended = true,
-                    Ok((frames, _)) => self.frames = Some(frames),
-                    Err(error) => {
-                        self.ended = true;
-                        return Some(Err(error));
-                    }
-                }
-                continue;
-            };
-            match frame {
-                Ok(Frame::Gap(gap)) => self.next = gap.next(),
-                Ok(Frame::Record(record)) => {
-                    self.next = record.offset().next();
-                    return Some(Ok(record));
-                }
-                Err(reason) => {
-                    self.ended = true;
-                    return Some(Err(damaged(self.next, reason)));
-                }
-            }
-        }
-        None
-    }
-}
-
 struct RemoteSubscription {
     log: RemoteLog,
     next: Offset,
@@ -614,7 +564,7 @@ impl Subscription for RemoteSubscription {
                 thread::spawn(move || {
                     let mut frames = log.frames(from, READ_BYTES, WAIT_MS);
                     for _ in 0..RETRIES {
-                        if !matches!(&frames, Err(error) if error.kind() == ErrorKind::Io) {
+                        if !matches!(&frames, Err(error) if error.kind().leaves_outcome_unknown()) {
                             break;
                         }
                         // The server may just be starting again.

@@ -339,6 +339,10 @@ impl Engine for NativeLog {
         self.change(|log| Ok(log.reset()?))
     }
 
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        self.change(|log| Ok(log.append_frames(frames.clone())?))
+    }
+
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
         self.change(|log| Ok(log.skip_to_because(next, cause)?))
     }

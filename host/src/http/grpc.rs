@@ -249,6 +249,8 @@ impl From<Problem> for Status {
             403 => Self::permission_denied(message),
             404 => Self::out_of_range(message),
             409 | 410 => Self::failed_precondition(message),
+            501 => Self::unimplemented(message),
+            507 => Self::resource_exhausted(message),
             503 => Self::unavailable(message),
             _ => Self::internal(message),
         }

@@ -18,7 +18,7 @@ use tokio::{
 
 use super::problem::Problem;
 use crate::{
-    Engine, ErrorKind, Result,
+    Engine, Result,
     metrics::{Counted, METRICS},
     posted::PostedRecord,
     queue::{Queue, Worker, submit},
@@ -211,11 +211,9 @@ impl Health {
     pub(super) fn note<T>(&self, appended: &Result<T>) {
         let failure = match appended {
             Ok(_) => None,
-            Err(error) => match error.kind() {
-                ErrorKind::Poisoned | ErrorKind::Io | ErrorKind::Trapped => Some(error.to_string()),
-                // An invalid request says nothing about the log.
-                _ => return,
-            },
+            Err(error) if error.kind().leaves_outcome_unknown() => Some(error.to_string()),
+            // An invalid request says nothing about the log.
+            Err(_) => return,
         };
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
     }

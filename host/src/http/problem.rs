@@ -175,11 +175,15 @@ impl From<Error> for Problem {
             ErrorKind::OffsetOutOfRange | ErrorKind::NotFound => StatusCode::NOT_FOUND,
             ErrorKind::Refused => StatusCode::FORBIDDEN,
             ErrorKind::Gap => StatusCode::GONE,
+            ErrorKind::Full => StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::Unsupported => StatusCode::NOT_IMPLEMENTED,
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorKind::Conflict | ErrorKind::SequenceConflict => StatusCode::CONFLICT,
-            ErrorKind::Poisoned | ErrorKind::Trapped | ErrorKind::Locked | ErrorKind::Closed => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            ErrorKind::Poisoned
+            | ErrorKind::Trapped
+            | ErrorKind::Locked
+            | ErrorKind::Closed
+            | ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Corrupt | ErrorKind::ReadOnly | ErrorKind::Io => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
@@ -360,5 +364,8 @@ pub fn kind_name(kind: ErrorKind) -> &'static str {
         ErrorKind::Refused => "refused",
         ErrorKind::Io => "io",
         ErrorKind::Trapped => "trapped",
+        ErrorKind::Unavailable => "unavailable",
+        ErrorKind::Full => "full",
+        ErrorKind::Unsupported => "unsupported",
     }
 }

@@ -184,6 +184,10 @@ async fn create(
         .run(move |streams| {
             let created = streams.create(&name, create)?;
             let tail = created.0.tail()?;
+            if created.1 {
+                // Opening the log must not use up the stream's time to live.
+                created.0.touch();
+            }
             Ok((created, tail))
         })
         .await?;

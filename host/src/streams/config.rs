@@ -1,19 +1,12 @@
-//! What a stream was created with. It is kept in `stream.json`, in the stream's directory.
+//! What a stream was created with. It is kept in `stream.json`, in the stream's home.
 
-use std::{
-    fs::{self, File},
-    hash::{BuildHasher, RandomState},
-    io::{self, Write},
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use proglog::{Offset, Retention};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
-use crate::access::sha256;
+use crate::{Error, ErrorKind, Home, Result, access::sha256, home::CONFIG_FILE, random};
 
-const FILE: &str = "stream.json";
 const VERSION: u32 = 1;
 /// The longest name of a stream or a reader.
 pub(crate) const NAME_CHARS_MAX: usize = 200;
@@ -91,7 +84,7 @@ impl Config {
         Self {
             version: VERSION,
             name: name.to_owned(),
-            id: RandomState::new().hash_one(SystemTime::now()),
+            id: random(),
             content_type,
             expiry,
             kept,
@@ -100,20 +93,30 @@ impl Config {
         }
     }
 
-    /// Reads the file in a stream's directory.
-    pub(crate) fn read(directory: &Path) -> io::Result<Self> {
-        let config: Self = read_json(&directory.join(FILE))?;
-        if config.version == VERSION {
-            return Ok(config);
+    /// Reads the file of a stream. Returns `None` if this is not the home of a stream.
+    pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
+        match home.read_json(CONFIG_FILE)? {
+            Some(Self { version, .. }) if version != VERSION => {
+                let why = format!("it has version {version}; this program reads version {VERSION}");
+                Err(home.invalid(CONFIG_FILE, &why))
+            }
+            config => Ok(config),
         }
-        let version = config.version;
-        Err(io::Error::other(format!(
-            "it has version {version}; this program reads version {VERSION}"
-        )))
     }
 
-    pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {
-        write_json(directory, FILE, self)
+    /// Returns all streams of a server, with their homes.
+    pub(crate) fn all(server: &Home) -> Result<Vec<(Self, Home)>> {
+        let mut all = Vec::new();
+        for home in server.keeper.streams()? {
+            if !home.keeper.is_discarded()? {
+                all.extend(Self::read(&home)?.map(|config| (config, home)));
+            }
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn write(&self, home: &Home) -> Result<()> {
+        home.write_json(CONFIG_FILE, self)
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -160,7 +163,7 @@ pub(crate) fn time_of(text: &str) -> Option<SystemTime> {
 /// Returns the name of the directory for a stream. Only lower-case letters, digits and `-_.` stand for themselves, so
 /// that names stay different on file systems that ignore case. A hash replaces the end of a name that would be too long.
 /// Returns `None` if the stream's name is empty or too long.
-pub(crate) fn directory_name(name: &str) -> Option<String> {
+fn directory_name(name: &str) -> Option<String> {
     if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         return None;
     }
@@ -181,27 +184,13 @@ pub(crate) fn directory_name(name: &str) -> Option<String> {
     Some(encoded)
 }
 
-pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> io::Result<T> {
-    Ok(serde_json::from_slice(&fs::read(file)?)?)
-}
-
-/// Writes a file durably. After a crash the directory has either the old file or the new one.
-pub(crate) fn write_json(directory: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
-    let new = directory.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec(content)?)?;
-    file.sync_all()?;
-    fs::rename(new, directory.join(name))?;
-    sync_directory(directory)
-}
-
-/// Makes the names in a directory durable.
-pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
-    // Other systems cannot open a directory as a file, and need not.
-    if cfg!(unix) {
-        File::open(directory)?.sync_all()?;
-    }
-    Ok(())
+/// Returns the home of a server's stream.
+pub(crate) fn home_of(server: &Home, name: &str) -> Result<Home> {
+    let encoded = directory_name(name).ok_or_else(|| {
+        let message = format!("a stream's name has 1 to {NAME_CHARS_MAX} characters");
+        Error::new(ErrorKind::InvalidArgument, message)
+    })?;
+    Ok(server.keeper.stream(&encoded))
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::Home;
+
 /// Limits on the space that the streams of a server take. So no stream can fill everyone's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamLimits {
@@ -12,10 +14,14 @@ pub struct StreamLimits {
 }
 
 impl StreamLimits {
-    /// Returns whether the disk of a directory has less free space than must stay free.
-    pub(crate) fn is_disk_full(self, directory: &Path) -> bool {
+    /// Returns whether the disk of a home has less free space than must stay free.
+    pub(crate) fn is_disk_full(self, home: &Home) -> bool {
         self.disk_reserve_bytes > 0
-            && free_bytes(directory).is_some_and(|free| free < self.disk_reserve_bytes)
+            && home
+                .keeper
+                .path()
+                .and_then(free_bytes)
+                .is_some_and(|free| free < self.disk_reserve_bytes)
     }
 }
 

@@ -2,8 +2,6 @@
 
 use std::{
     collections::BTreeMap,
-    io,
-    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::SystemTime,
 };
@@ -12,13 +10,9 @@ use proglog::Offset;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{
-    Refusal,
-    config::{NAME_CHARS_MAX, read_json, write_json},
-    failed,
-};
+use super::{Refusal, config::NAME_CHARS_MAX};
 use crate::{
-    Error, ErrorKind, Result,
+    Error, ErrorKind, Home, Result,
     queue::{Queue, Worker, submit},
 };
 
@@ -28,7 +22,7 @@ const READERS_MAX: usize = 1000;
 
 /// The readers of a log.
 pub(crate) struct Readers {
-    directory: PathBuf,
+    home: Home,
     /// `None` until the file was read.
     known: Mutex<Option<Positions>>,
     queue: Queue<Job>,
@@ -52,9 +46,9 @@ pub(crate) struct Job {
 }
 
 impl Readers {
-    pub(crate) fn new(directory: PathBuf) -> Arc<Self> {
+    pub(crate) fn new(home: Home) -> Arc<Self> {
         Arc::new(Self {
-            directory,
+            home,
             known: Mutex::default(),
             queue: Queue::default(),
         })
@@ -97,20 +91,13 @@ impl Readers {
         if beyond.map(|it| it.offset = next).count() == 0 {
             return Ok(());
         }
-        write_json(&self.directory, FILE, positions)
-            .map_err(|error| failed("write to", &self.directory, &error))
+        self.home.write_json(FILE, positions)
     }
 
     fn known(&self) -> Result<MutexGuard<'_, Option<Positions>>> {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.is_none() {
-            let positions = match read_json(&self.directory.join(FILE)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Positions::default(),
-                read => {
-                    read.map_err(|error| failed("read readers.json in", &self.directory, &error))?
-                }
-            };
-            *known = Some(positions);
+            *known = Some(self.home.read_json(FILE)?.unwrap_or_default());
         }
         Ok(known)
     }
@@ -137,8 +124,7 @@ impl Worker for Readers {
                     format!("the log has {READERS_MAX} readers; delete some that are not used");
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
             }
-            write_json(&self.directory, FILE, &positions)
-                .map_err(|error| failed("write to", &self.directory, &error))?;
+            self.home.write_json(FILE, &positions)?;
             *known = Some(positions);
             Ok(())
         });

@@ -4,8 +4,11 @@ use std::{fs, io, path::Path};
 
 use proglog::{FileAccess, FsBackend, Log, Options};
 
-use super::{DIRECTORY, config::Config, failed, readers, state};
-use crate::Result;
+use super::{config::Config, readers, state};
+use crate::{
+    EngineKind, Home, Result,
+    home::{STREAMS, failed},
+};
 
 /// Copies all streams of a server's directory, as each is at one moment, to another directory that has none. Returns
 /// how many there are. The server may run meanwhile.
@@ -14,7 +17,7 @@ use crate::Result;
 ///
 /// Returns an error if a stream cannot be read or copied. Those before it are complete.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
-    let (from, to) = (server.join(DIRECTORY), copy.join(DIRECTORY));
+    let (from, to) = (server.join(STREAMS), copy.join(STREAMS));
     // The log at `/` has readers too.
     if let Ok(readers) = fs::read(server.join(readers::FILE)) {
         let file = copy.join(readers::FILE);
@@ -28,7 +31,7 @@ pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     for entry in entries.map_err(|error| failed("read", &from, &error))? {
         let (path, copy) = (entry.path(), to.join(entry.file_name()));
         // Others are removed streams, unfinished ones, and directories of somebody else.
-        let Ok(config) = Config::read(&path) else {
+        let Ok(Some(config)) = Config::read(&Home::directory(EngineKind::Native, &path)) else {
             continue;
         };
         if entry.file_name().to_string_lossy().starts_with('.') {
@@ -37,17 +40,22 @@ pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
         // What the stream remembers must not be newer than the copy of its records.
         let files = state::FILES.map(|name| (name, fs::read(path.join(name))));
         fs::create_dir_all(&to).map_err(|error| failed("create", &to, &error))?;
-        let log = FsBackend::open_read_only(&path)?.file_access(FileAccess::Calls);
-        Log::open_read_only_on(log, Options::new())?.snapshot(&copy)?;
+        snapshot_log(&path, &copy)?;
         for (name, content) in files {
             if let Ok(content) = content {
                 let file = copy.join(name);
                 fs::write(&file, content).map_err(|error| failed("write", &file, &error))?;
             }
         }
-        let written = config.write(&copy);
-        written.map_err(|error| failed("write to", &copy, &error))?;
+        config.write(&Home::directory(EngineKind::Native, copy))?;
         copied += 1;
     }
     Ok(copied)
+}
+
+/// Copies the log in one directory, which may be in use, to another.
+pub(super) fn snapshot_log(from: &Path, to: &Path) -> Result<()> {
+    let files = FsBackend::open_read_only(from)?.file_access(FileAccess::Calls);
+    Log::open_read_only_on(files, Options::new())?.snapshot(to)?;
+    Ok(())
 }

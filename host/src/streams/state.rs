@@ -4,17 +4,13 @@
 //! read again. A request's headers are on its last record. `state.json` holds what was remembered at some offset, so
 //! that not all records have to be read, and some of them can be removed.
 
-use std::{collections::HashMap, io, path::Path};
+use std::collections::HashMap;
 
 use proglog::{AppendOptions, Header, NewRecord, Offset, Record};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Refusal,
-    config::{media_type, read_json, write_json},
-    failed,
-};
-use crate::{Engine, ErrorKind, Result, access::sha256, posted::PostedRecord};
+use super::{Refusal, config::media_type};
+use crate::{Engine, ErrorKind, Home, Result, access::sha256, posted::PostedRecord};
 
 /// Begins the names of the reserved headers. Clients cannot send such names.
 const RESERVED: char = ':';
@@ -26,7 +22,7 @@ const STREAM_CLOSED: &str = ":closed";
 
 const FILE: &str = "state.json";
 /// Files of a stream beside its records and `stream.json`. Without them, a copy only knows less of the past.
-pub(super) const FILES: [&str; 2] = [FILE, super::readers::FILE];
+pub(crate) const FILES: [&str; 2] = [FILE, super::readers::FILE];
 const VERSION: u32 = 1;
 /// How many producers a stream remembers at least. Those that appended longest ago are forgotten.
 const PRODUCERS_MAX: usize = 100_000;
@@ -110,14 +106,17 @@ struct Checkpoint<M> {
 impl State {
     /// Reads the state from the records, beginning where `state.json` ends. A fork keeps nothing of what its source
     /// remembers, so it reads only its own records, which begin at `own`.
-    pub(crate) fn read(engine: &dyn Engine, own: Offset, directory: &Path) -> Result<Self> {
+    pub(crate) fn read(engine: &dyn Engine, own: Offset, home: &Home) -> Result<Self> {
         if let Some(checked) = engine.check() {
             checked?;
         }
         let generation = engine.generation();
         let next = engine.next_offset()?;
         // Without the file, or with an invalid one, the records are enough.
-        let checkpoint: Option<Checkpoint<Memory>> = read_json(&directory.join(FILE)).ok();
+        let checkpoint: Option<Checkpoint<Memory>> = match home.read_json(FILE) {
+            Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
+            read => read.ok().flatten(),
+        };
         let checkpoint = checkpoint.filter(|it| it.version == VERSION && it.end <= next);
         let (memory, from) = match checkpoint {
             Some(it) if is_same(&it.last, &last_before(engine, it.end)?) => (it.memory, it.end),
@@ -158,7 +157,7 @@ impl State {
     }
 
     /// Writes `state.json` durably. Call this before records are removed.
-    pub(crate) fn keep(&mut self, engine: &dyn Engine, directory: &Path) -> Result<()> {
+    pub(crate) fn keep(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
         let producers = &mut self.memory.producers;
         if producers.len() > PRODUCERS_MAX {
             let mut offsets: Vec<_> = producers.values().map(|it| it.offset).collect();
@@ -172,8 +171,7 @@ impl State {
             last: last_before(engine, end)?,
             memory: &self.memory,
         };
-        write_json(directory, FILE, &checkpoint)
-            .map_err(|error: io::Error| failed("write to", directory, &error))
+        home.write_json(FILE, &checkpoint)
     }
 
     /// Returns whether the log was opened again since, so that some records may be missing.

@@ -1,11 +1,9 @@
 //! One stream: its log while it is open, the appends that wait for it, and its end.
 
 use std::{
-    hash::{BuildHasher, RandomState},
     mem,
-    path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -17,15 +15,16 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use super::{
     Create, Refusal, StreamLimits,
     config::{Config, Fork, media_type},
-    failed,
     readers::Readers,
     state::{Append, Appended, State, is_marker},
 };
 use crate::{
-    Engine, EngineKind, Error, ErrorKind, Mode, Result,
+    Engine, Error, ErrorKind, Home, Mode, Result,
     engines::read_on,
+    lock,
     metrics::METRICS,
     queue::{Queue, Worker, submit},
+    random,
 };
 
 /// After this many bytes, what a stream remembers is written again, so that opening it after a crash is fast.
@@ -39,13 +38,12 @@ const CALLS_MAX: usize = 16;
 
 /// How the logs of streams are opened.
 pub(super) struct Settings {
-    pub(super) kind: EngineKind,
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
 }
 
 impl Settings {
-    pub(super) fn open(&self, directory: &Path, config: &Config) -> Result<Box<dyn Engine>> {
+    pub(super) fn open(&self, home: &Home, config: &Config) -> Result<Box<dyn Engine>> {
         let mut options = self.options.clone();
         let kept = config.kept.retain_bytes.into_iter();
         if let Some(bytes) = kept.chain(self.limits.bytes_max).min() {
@@ -54,13 +52,13 @@ impl Settings {
         }
         let name = config.name.clone();
         let tell = move |what: &str| tracing::warn!("stream {name}: {what}");
-        crate::open_telling(self.kind, directory, Mode::Write, options, tell)
+        home.open_telling(Mode::Write, options, tell)
     }
 }
 
 pub(crate) struct Stream {
     pub(crate) config: Config,
-    pub(super) directory: PathBuf,
+    pub(super) home: Home,
     settings: Arc<Settings>,
     log: Mutex<LogState>,
     appends: Queue<Job>,
@@ -127,19 +125,19 @@ pub(crate) struct Chunk {
 }
 
 impl Stream {
-    pub(super) fn new(config: Config, directory: PathBuf, settings: Arc<Settings>) -> Self {
+    pub(super) fn new(config: Config, home: Home, settings: Arc<Settings>) -> Self {
         Self {
             is_deleted: AtomicBool::new(config.is_deleted),
             config,
-            readers: Readers::new(directory.clone()),
-            directory,
+            readers: Readers::new(home.clone()),
+            home,
             settings,
             log: Mutex::new(LogState::Closed),
             appends: Queue::default(),
             tail: watch::Sender::new(None),
             used: Mutex::new(Instant::now()),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            revision: AtomicU64::new(RandomState::new().hash_one(Instant::now())),
+            revision: AtomicU64::new(random()),
         }
     }
 
@@ -195,7 +193,10 @@ impl Stream {
         self.touch();
         let (answer, answered) = oneshot::channel();
         submit(self, Job { request, answer });
-        answered.await.unwrap_or_else(|_| {
+        let answer = answered.await;
+        // A slow sync must not use up the stream's time to live.
+        self.touch();
+        answer.unwrap_or_else(|_| {
             let what = "the append failed because of a bug in proglog, and may or may not have been carried out";
             Err(Error::new(ErrorKind::Trapped, what).into())
         })
@@ -223,10 +224,11 @@ impl Stream {
             }
         };
         let began = Instant::now();
-        let is_disk_full = self.settings.limits.is_disk_full(&self.directory);
+        let is_disk_full = self.settings.limits.is_disk_full(&self.home);
         let mut held = lock(&open.held);
         let are_many = jobs.len() > 1;
-        let mut must_sync = false;
+        // The log's generation when the first append was written that others sync.
+        let mut written_in = None;
         let mut done = Vec::with_capacity(jobs.len());
         for Job { request, answer } in jobs {
             let bytes = bytes_of(&request);
@@ -247,28 +249,30 @@ impl Stream {
                 Ok(appended) if appended.is_new => {
                     held.appended(bytes);
                     METRICS.appended(request.messages.len(), bytes);
-                    must_sync |= is_shared;
+                    if is_shared {
+                        written_in.get_or_insert_with(|| open.engine.generation());
+                    }
                 }
                 Err(Refusal::Log(error)) if is_unknown(error) => held.state = None,
                 _ => {}
             }
             done.push((answer, appended));
         }
-        let mut synced = if must_sync {
-            open.engine.sync()
-        } else {
-            Ok(())
-        };
+        let mut synced = written_in.map_or(Ok(()), |_| open.engine.sync());
         let is_outdated = |state: &State| state.is_outdated(&*open.engine);
-        if held.state.as_ref().is_some_and(is_outdated) {
+        if written_in.is_some_and(|generation| generation != open.engine.generation())
+            || held.state.as_ref().is_some_and(is_outdated)
+        {
             let what =
                 "the log failed and was opened again, so this append may be missing; send it again";
             synced = synced.and(Err(Error::new(ErrorKind::Poisoned, what)));
         }
-        match (&synced, &held.state) {
-            (Ok(()), Some(state)) => self.publish(state),
-            (Ok(()), None) => {}
-            (Err(_), _) => held.state = None,
+        if synced.is_err() {
+            held.state = None;
+        } else if (held.state.is_some() || done.iter().any(|(_, appended)| appended.is_ok()))
+            && let Ok(state) = self.state(&open, &mut held.state)
+        {
+            self.publish(state);
         }
         METRICS.committed(began.elapsed(), done.len());
         for (answer, appended) in done {
@@ -341,7 +345,7 @@ impl Stream {
 
     fn keep(&self, open: &Open, held: &mut Held) -> Result<(), Refusal> {
         let state = self.state(open, &mut held.state)?;
-        state.keep(&*open.engine, &self.directory)?;
+        state.keep(&*open.engine, &self.home)?;
         held.unkept_bytes = 0;
         Ok(())
     }
@@ -378,7 +382,7 @@ impl Stream {
         if offset.next() >= state.next {
             return Ok(());
         }
-        state.keep(&*open.engine, &self.directory)?;
+        state.keep(&*open.engine, &self.home)?;
         open.engine.truncate_after(offset)?;
         state.cut(&*open.engine, self.own())?;
         self.publish(state);
@@ -419,7 +423,7 @@ impl Stream {
             .is_none_or(|state| state.is_outdated(&*open.engine))
         {
             *state = None;
-            let read = State::read(&*open.engine, self.own(), &self.directory)?;
+            let read = State::read(&*open.engine, self.own(), &self.home)?;
             return Ok(state.insert(read));
         }
         state.as_mut().ok_or(Refusal::NoSuchStream)
@@ -445,7 +449,7 @@ impl Stream {
             LogState::Gone => return Err(Refusal::NoSuchStream),
             LogState::Closed => {}
         }
-        let engine = self.settings.open(&self.directory, &self.config)?;
+        let engine = self.settings.open(&self.home, &self.config)?;
         METRICS.streams_open.inc();
         let open = Open {
             engine,
@@ -468,6 +472,14 @@ impl Stream {
         call: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Result<T, Refusal> {
         self.touch();
+        self.with_untouched(call)
+    }
+
+    /// Makes a call like [`Stream::with`], which does not put off the stream's expiry.
+    pub(super) fn with_untouched<T>(
+        &self,
+        call: impl FnOnce(&dyn Engine) -> Result<T>,
+    ) -> Result<T, Refusal> {
         Ok(call(&*self.open()?.engine)?)
     }
 
@@ -571,9 +583,7 @@ impl Stream {
     pub(super) fn mark_deleted(&self) -> Result<()> {
         let mut config = self.config.clone();
         config.is_deleted = true;
-        config
-            .write(&self.directory)
-            .map_err(|error| failed("delete the stream in", &self.directory, &error))?;
+        config.write(&self.home)?;
         self.is_deleted.store(true, Relaxed);
         self.tell_gone();
         self.close()
@@ -686,10 +696,7 @@ fn store_bytes(engine: &dyn Engine) -> Result<u64> {
 
 /// Returns whether it is unknown after this error what the log holds.
 fn is_unknown(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Io | ErrorKind::Poisoned | ErrorKind::Trapped | ErrorKind::Closed
-    )
+    error.kind().leaves_outcome_unknown() || error.kind() == ErrorKind::Closed
 }
 
 /// Returns the same refusal for another request.
@@ -698,8 +705,4 @@ fn again(refusal: &Refusal) -> Refusal {
         Refusal::Log(error) => Refusal::Log(error.clone()),
         _ => Refusal::NoSuchStream,
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

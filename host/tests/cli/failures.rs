@@ -16,9 +16,9 @@ use crate::program::{
     NewLog, failed, flip_a_bit, json_lines, on_both_engines, printed, proglog, stderr,
 };
 
-const VERBS: [&str; 15] = [
-    "append", "read", "tail", "info", "dump", "verify", "repair", "export", "import", "truncate",
-    "compact", "redact", "snapshot", "upgrade", "serve",
+const VERBS: [&str; 16] = [
+    "append", "read", "tail", "info", "dump", "verify", "repair", "export", "import", "mirror",
+    "truncate", "compact", "redact", "snapshot", "upgrade", "serve",
 ];
 /// Verbs that take no log.
 const VERBS_WITHOUT_LOG: [&str; 2] = ["completions", "man"];

@@ -18,14 +18,8 @@ use sha2::{Digest, Sha256};
 
 use super::{
     super::{
-        Done,
-        appended::Appended,
-        directory::{open_to_write, url_in},
-        failure::Failure,
-        progress::Progress,
-        signals::Stopped,
-        sound::Sound,
-        text::note,
+        Done, appended::Appended, directory::open_to_write, failure::Failure, progress::Progress,
+        signals::Stopped, sound::Sound, text::note,
     },
     Append,
     appender::{Appender, Followed},
@@ -60,7 +54,7 @@ pub(super) fn run(append: &Append) -> Done {
         stopped,
         woken,
         appended: Appended::default(),
-        has_begun: url_in(&append.dir).is_some(),
+        has_begun: append.engine.is_remote(&append.dir),
         is_failing: false,
     };
     loop {
@@ -102,7 +96,7 @@ impl Session<'_> {
 
     fn run(&mut self) -> Result<(), Failure> {
         let append = self.append;
-        let log = open_to_write(append.engine.engine, &append.dir, append.storage.options())?;
+        let log = open_to_write(&append.engine, &append.dir, append.storage.options())?;
         self.has_begun = true;
         let paths = append.files.iter();
         let mut files = paths
@@ -421,7 +415,7 @@ pub(super) fn position(sequence: u64) -> u64 {
 /// Returns the producer of a file: the end of its name, and a hash of its path and its machine.
 fn producer_id(append: &Append, path: &Path) -> String {
     let origin = append.origin.clone().or_else(|| {
-        let is_remote = url_in(&append.dir).is_some();
+        let is_remote = append.engine.is_remote(&append.dir);
         is_remote.then(host_name)
     });
     let hash = Sha256::new()

@@ -32,7 +32,7 @@ impl Importer<'_> {
                 ),
             ));
         }
-        let log = open_to_write(import.engine.engine, &import.dir, import.options(first))?;
+        let log = open_to_write(&import.engine, &import.dir, import.options(first))?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let fits = if import.resume {
             first <= next
@@ -64,7 +64,7 @@ impl Importer<'_> {
         if self.log.is_none() {
             let import = self.import;
             let options = import.options(self.next);
-            let log = open_to_write(import.engine.engine, &import.dir, options)?;
+            let log = open_to_write(&import.engine, &import.dir, options)?;
             let next = log.next_offset()?;
             if next != self.next {
                 let expected = self.next;
@@ -80,7 +80,7 @@ impl Importer<'_> {
 
     /// Returns the offset of the next record, which is 0 if there is no log yet.
     pub(super) fn next_of_log(&self) -> Result<Offset, Failure> {
-        match open_to_read(self.import.engine.engine, &self.import.dir) {
+        match open_to_read(&self.import.engine, &self.import.dir) {
             Ok(log) => Ok(log.next_offset()?),
             Err(failure) if failure.is_not_found() => Ok(Offset(0)),
             Err(failure) => Err(failure),
@@ -88,7 +88,7 @@ impl Importer<'_> {
     }
 
     fn has_log(&self) -> Result<bool, Failure> {
-        match open_to_read(self.import.engine.engine, &self.import.dir) {
+        match open_to_read(&self.import.engine, &self.import.dir) {
             Ok(_) => Ok(true),
             Err(failure) if failure.is_not_found() => Ok(false),
             Err(failure) => Err(failure),

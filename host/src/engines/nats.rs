@@ -1,0 +1,227 @@
+//! Logs on NATS JetStream. Each is a stream there, whose messages are [blocks](block) of the log's own frames.
+
+mod block;
+mod claim;
+mod cluster;
+mod files;
+mod jet_stream;
+mod log;
+mod reader;
+mod syncing;
+mod writer;
+
+use std::{fmt, sync::Arc};
+
+use proglog::{Durability, Frame, Options};
+use serde_json::{Value, json};
+
+pub use self::cluster::{NatsCluster, NatsOptions};
+use self::{
+    files::Files,
+    jet_stream::{JetStream, token},
+    log::NatsLog,
+};
+use crate::{
+    Engine, Error, ErrorKind, Home, Mode, Result,
+    home::{CONFIG_FILE, Keeper, STREAMS, Tell},
+    lock, random,
+};
+
+/// The longest name of a log. Two encoded names must fit in a subject.
+const NAME_BYTES_MAX: usize = 400;
+/// The content of `stream.json` while a stream is created or removed. NATS cannot rename a stream instead.
+const DISCARDED: &[u8] = b"null";
+
+/// The place of one log on NATS.
+#[derive(Clone)]
+struct OnNats {
+    name: String,
+    files: Arc<Files>,
+}
+
+impl Home {
+    /// Returns the home of the log of this name on NATS. Like a path, `./shop/` means `shop`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidArgument`] unless the name has 1 to 400 bytes.
+    ///
+    /// # Example
+    ///
+    /// ```no_run
+    /// use proglog::{NewRecord, Options};
+    /// use proglog_host::{Home, Mode, NatsCluster, NatsOptions};
+    ///
+    /// let mut options = NatsOptions::default();
+    /// options.monitors = vec!["http://127.0.0.1:8222".to_owned()];
+    /// let cluster = NatsCluster::connect("nats://127.0.0.1:4222", options)?;
+    /// let log = Home::nats(&cluster, "orders")?.open(Mode::Write, Options::new())?;
+    /// log.append_batch(&[NewRecord::new("paid")])?; // synced on a majority of its nodes
+    /// # Ok::<(), proglog_host::Error>(())
+    /// ```
+    pub fn nats(cluster: &NatsCluster, name: &str) -> Result<Self> {
+        let parts = name.split('/').filter(|part| !matches!(*part, "" | "."));
+        let name = parts.collect::<Vec<_>>().join("/");
+        if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+            let message = format!(
+                "a log on NATS needs a name of 1 to {NAME_BYTES_MAX} bytes, such as {cluster}/orders"
+            );
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        let files = Arc::new(Files::new(cluster.clone(), &name));
+        Ok(Self::of(OnNats { name, files }))
+    }
+}
+
+impl OnNats {
+    fn prefix(&self) -> String {
+        format!("proglog.log.{}", token(&self.name))
+    }
+
+    fn find(&self) -> Result<Option<JetStream>> {
+        JetStream::find(&self.files.cluster, &self.prefix())
+    }
+
+    fn beside(&self, name: String) -> Home {
+        let files = Arc::clone(&self.files);
+        Home::of(Self { name, files })
+    }
+
+    /// Fails unless these nodes have each message on stable storage when they acknowledge it.
+    fn check_syncs(&self, in_memory: bool, nodes: &[String]) -> Result<()> {
+        if in_memory {
+            let message =
+                format!("{self} is kept in memory and cannot be synced; give --durability written");
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        let cluster = &self.files.cluster;
+        cluster.monitors.check(&cluster.options, nodes)
+    }
+
+    /// Fails if a stream has a setting with which it would drop or hold back acknowledged messages.
+    fn check_settings(&self, stream: &JetStream, config: &Value) -> Result<()> {
+        let replicas = self.files.cluster.options.replicas;
+        let replicas = replicas.filter(|&it| config["num_replicas"].as_u64() < Some(it.into()));
+        let needed = [
+            ("retention", json!("limits")),
+            ("discard", json!("new")),
+            ("max_age", json!(0)),
+            ("max_msgs_per_subject", json!(-1)),
+            ("max_msg_size", json!(-1)),
+            ("allow_atomic", json!(true)),
+        ];
+        let wrong = needed
+            .into_iter()
+            .chain(replicas.map(|it| ("num_replicas", json!(it))))
+            .chain((config["persist_mode"] == "async").then(|| ("persist_mode", json!("default"))))
+            .find(|(setting, value)| config[setting] != *value);
+        let Some((setting, value)) = wrong else {
+            return Ok(());
+        };
+        let (name, found) = (&stream.name, &config[setting]);
+        let message = format!(
+            "the NATS stream of {self} has {setting} {found}; set it to {value} with `nats stream edit {name}`"
+        );
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+}
+
+impl Keeper for OnNats {
+    fn open(&self, mode: Mode, options: Options, tell: Tell) -> Result<Box<dyn Engine>> {
+        options.validate()?;
+        let cluster = &self.files.cluster;
+        let missing = || {
+            let message = format!("there is no log at {self}; `proglog append` creates one");
+            Error::new(ErrorKind::NotFound, message)
+        };
+        let must_sync = mode == Mode::Write && options.durability != Durability::Written;
+        let stream = match (self.find()?, mode) {
+            (Some(stream), _) => stream,
+            (None, Mode::Read) => return Err(missing()),
+            (None, Mode::Write) => {
+                if must_sync {
+                    self.check_syncs(cluster.options.in_memory, &[])?;
+                }
+                let config = json!({"discard": "new", "allow_direct": true, "max_bytes": cluster.options.bytes_max});
+                JetStream::create(cluster, &self.prefix(), config)?
+            }
+        };
+        let status = cluster.retry(|| stream.status())?;
+        let syncs = self.check_syncs(status.config["storage"] != "file", &stream.nodes(&status));
+        if must_sync {
+            syncs.clone()?;
+        }
+        if mode == Mode::Write {
+            self.check_settings(&stream, &status.config)?;
+        }
+        let log = NatsLog::open(stream, mode, options, syncs, tell)?;
+        Ok(Box::new(log.ok_or_else(missing)?))
+    }
+
+    fn check_fit(&self, frames: &[Frame]) -> Result<()> {
+        writer::check_sizes(&self.files.cluster, frames).map(drop)
+    }
+
+    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
+        Ok(self
+            .files
+            .read(&self.name, file)?
+            .filter(|it| it != DISCARDED))
+    }
+
+    fn write(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.files.write(&self.name, file, content)
+    }
+
+    fn stream(&self, name: &str) -> Home {
+        self.beside(format!("{}/{STREAMS}/{name}", self.name))
+    }
+
+    fn streams(&self) -> Result<Vec<Home>> {
+        let names = self.files.logs_with(CONFIG_FILE)?;
+        Ok(names.into_iter().map(|name| self.beside(name)).collect())
+    }
+
+    fn is_discarded(&self) -> Result<bool> {
+        Ok(self
+            .files
+            .read(&self.name, CONFIG_FILE)?
+            .is_some_and(|it| it == DISCARDED))
+    }
+
+    fn begin(&self, _: u64) -> Result<Home> {
+        self.delete()?;
+        if self.find()?.is_some() {
+            let message = format!("{self} is a log already; choose another name");
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        self.write(CONFIG_FILE, DISCARDED)?;
+        Ok(Home::of(self.clone()))
+    }
+
+    fn finish(&self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn discard(&self, _: u64) -> Result<Option<Home>> {
+        self.write(CONFIG_FILE, DISCARDED)?;
+        Ok(self.delete().is_err().then(|| Home::of(self.clone())))
+    }
+
+    fn delete(&self) -> Result<()> {
+        // A new stream may have got the name in the meantime.
+        if !self.is_discarded()? {
+            return Ok(());
+        }
+        if let Some(stream) = self.find()? {
+            stream.delete()?;
+        }
+        self.files.remove(&self.name)
+    }
+}
+
+impl fmt::Display for OnNats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.files.cluster, self.name)
+    }
+}

@@ -1,0 +1,64 @@
+//! Admits one writer to a log, as the lock on a directory does.
+//!
+//! The writer answers on a subject of the log, and a newcomer asks there first. A writer that is killed or cut off no
+//! longer answers, so nothing has to expire. Safety does not depend on this: see [`super::writer`].
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::{sync::oneshot, task::JoinHandle};
+use tokio_stream::StreamExt;
+
+use super::{NatsCluster, cluster::Fault, jet_stream::JetStream};
+use crate::{Error, ErrorKind};
+
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+
+/// The right to write to a log, until this is dropped.
+pub(super) struct Claim {
+    cluster: NatsCluster,
+    release: Option<oneshot::Sender<()>>,
+    answering: JoinHandle<()>,
+}
+
+impl Claim {
+    pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
+        let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
+        let subject = format!("proglog.writer.{}", stream.name);
+        let asked = client.request(subject.clone(), Bytes::new());
+        if let Some(Ok(_)) = cluster.wait(ANSWER_WAIT, asked) {
+            let message =
+                format!("the log at {cluster} is in use by another writer; stop it first");
+            return Err(Error::new(ErrorKind::Locked, message).into());
+        }
+        let (release, mut released) = oneshot::channel();
+        let answering = cluster.wait(ANSWER_WAIT, async {
+            let mut questions = client.subscribe(subject).await.ok()?;
+            // Errors are ignored: without a connection, nobody can ask.
+            Some(tokio::spawn(async move {
+                loop {
+                    tokio::select! {
+                        _ = &mut released => break,
+                        Some(question) = questions.next() => if let Some(reply) = question.reply {
+                            let _ = client.publish(reply, Bytes::new()).await;
+                        },
+                    }
+                }
+                let _ = questions.unsubscribe().await;
+            }))
+        });
+        let unreachable = || Fault::Passing("no node can be reached".to_owned());
+        Ok(Self {
+            answering: answering.flatten().ok_or_else(unreachable)?,
+            release: Some(release),
+            cluster,
+        })
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.release = None;
+        self.cluster.wait(ANSWER_WAIT, &mut self.answering);
+    }
+}

@@ -1,0 +1,386 @@
+//! The connection to NATS, and requests that are repeated until JetStream answers them.
+
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::{Arc, LazyLock},
+    thread,
+    time::{Duration, Instant},
+};
+
+use async_nats::{
+    Client, ConnectErrorKind, ConnectOptions, HeaderMap, Request, RequestErrorKind, ServerAddr,
+    connection::State,
+};
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    task::unconstrained,
+    time::timeout,
+};
+
+use super::syncing::Monitors;
+use crate::{Error, ErrorKind, Result};
+
+/// How long one attempt waits for its answer, plus a microsecond for each byte that it sends.
+const ATTEMPT: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// The connection moves to another node after three pings without an answer.
+const PING_EVERY: Duration = Duration::from_secs(1);
+/// The part of a message that is kept free for headers.
+const HEADERS_BYTES_MAX: usize = 1024;
+
+/// The thread that runs all connections.
+static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).enable_all().build()
+});
+
+/// How to connect to NATS, and how to create logs there.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NatsOptions {
+    /// A `.creds` file with a user's JWT and key.
+    pub credentials: Option<PathBuf>,
+    /// A PEM file with the authorities to trust instead of the usual ones. Makes TLS required.
+    pub authorities: Option<PathBuf>,
+    /// PEM files with the certificate and the key to show to NATS. Makes TLS required.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// How many nodes keep each log. `None` means three in a cluster, and one on a single server.
+    pub replicas: Option<u8>,
+    /// Keeps new logs in the nodes' memory. Such a log takes only [`proglog::Durability::Written`].
+    pub in_memory: bool,
+    /// The size at which a new log refuses appends.
+    pub bytes_max: Option<u64>,
+    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. It says whether the node syncs every write.
+    pub monitors: Vec<String>,
+    /// Trusts without `monitors` that every node has `sync_interval: always`.
+    pub assume_synced: bool,
+    /// How long a request is repeated before it fails with [`ErrorKind::Unavailable`]. 20 seconds by default.
+    pub timeout: Duration,
+}
+
+impl Default for NatsOptions {
+    fn default() -> Self {
+        Self {
+            credentials: None,
+            authorities: None,
+            certificate: None,
+            replicas: None,
+            in_memory: false,
+            bytes_max: None,
+            monitors: Vec::new(),
+            assume_synced: false,
+            timeout: Duration::from_secs(20),
+        }
+    }
+}
+
+/// A connection to a server or cluster of NATS JetStream. Any number of logs share it: see [`crate::Home::nats`].
+#[derive(Clone)]
+pub struct NatsCluster {
+    pub(super) client: Client,
+    pub(super) options: Arc<NatsOptions>,
+    pub(super) monitors: Arc<Monitors>,
+    runtime: Handle,
+    /// The hosts and ports, without credentials.
+    address: Arc<str>,
+}
+
+/// Why one attempt failed.
+pub(super) enum Fault {
+    /// Another attempt may work. The request may have been carried out.
+    Passing(String),
+    Api(ApiError),
+    Final(Error),
+}
+
+/// A refusal by JetStream. The codes are listed in `server/errors.json` of nats-server.
+#[derive(Deserialize)]
+pub(super) struct ApiError {
+    #[serde(default)]
+    err_code: u32,
+    #[serde(default)]
+    description: String,
+}
+
+pub(super) const NO_MESSAGE: &[u32] = &[10037];
+pub(super) const NO_STREAM: &[u32] = &[10059, 10060];
+pub(super) const SUBJECT_TAKEN: &[u32] = &[10065];
+pub(super) const WRONG_SEQUENCE: &[u32] = &[10071, 10164];
+/// No leader, too few nodes, too many requests, or an atomic batch of which a part was lost.
+const PASSING: &[u32] = &[10005, 10008, 10009, 10118, 10167, 10176, 10194, 10210];
+const NO_ROOM: &[u32] = &[10002, 10023, 10027, 10028, 10047];
+const NOT_STORED: u32 = 10077;
+const TOO_LARGE: &[u32] = &[10054, 10199];
+const NOT_CLUSTERED: u32 = 10074;
+
+impl NatsCluster {
+    /// Connects to one of the comma-separated `urls`, such as `nats://user:password@10.0.0.7:4222,10.0.0.8:4222`. A user
+    /// without a password is a token, and the scheme `tls://` requires TLS. A lost connection is made again by itself.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidArgument`] for an invalid URL or file; [`ErrorKind::Unavailable`] if no node answers;
+    /// [`ErrorKind::Refused`] for wrong credentials or certificates; [`ErrorKind::Unsupported`] if the server is older
+    /// than 2.12 or has no JetStream.
+    pub fn connect(urls: &str, options: NatsOptions) -> Result<Self> {
+        let nodes = parse_urls(urls)?;
+        let names = nodes
+            .iter()
+            .map(|it| format!("{}:{}", it.host(), it.port()));
+        let address = names.collect::<Vec<_>>().join(",");
+        let runtime = RUNTIME.as_ref().map_err(|error| {
+            Error::new(ErrorKind::Io, format!("could not start a thread: {error}"))
+        })?;
+        let connecting = connect_options(&nodes, &options)?.connect(nodes);
+        let client = wait(runtime.handle(), connecting).map_err(|error| {
+            let (kind, advice) = match error.kind() {
+                ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => (
+                    ErrorKind::Refused,
+                    "check the user and password in the URL, or --nats-credentials",
+                ),
+                kind if kind == ConnectErrorKind::Tls || is_of_handshake(&error) => {
+                    (ErrorKind::Refused, "check --nats-ca and --nats-cert")
+                }
+                _ => (ErrorKind::Unavailable, "check the URL, and that NATS runs"),
+            };
+            let message = format!("could not connect to NATS at {address}: {error}; {advice}");
+            Error::new(kind, message)
+        })?;
+        let unsupported = |what: &str| {
+            let message = format!("NATS at {address} {what}");
+            Err(Error::new(ErrorKind::Unsupported, message))
+        };
+        let server = client.server_info();
+        if !client.is_server_compatible(2, 12, 0) {
+            return unsupported(&format!(
+                "has version {}, without atomic batches; upgrade it to 2.12 or later",
+                server.version
+            ));
+        }
+        if !server.jetstream && server.cluster.is_none() {
+            return unsupported("runs without JetStream; add `jetstream {}` to its configuration");
+        }
+        Ok(Self {
+            client,
+            options: Arc::new(options),
+            monitors: Arc::default(),
+            runtime: runtime.handle().clone(),
+            address: address.into(),
+        })
+    }
+
+    /// Returns the size of the largest payload that NATS takes beside our headers.
+    pub(super) fn payload_bytes_max(&self) -> usize {
+        let bytes = self.client.max_payload();
+        bytes.saturating_sub(HEADERS_BYTES_MAX).max(1)
+    }
+
+    /// Blocks until a future is done. Returns `None` if that takes longer than `time`.
+    pub(super) fn wait<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+        wait(&self.runtime, async { timeout(time, future).await.ok() })
+    }
+
+    /// Calls a function of JetStream's API once.
+    pub(super) fn api<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T, Fault> {
+        self.request(format!("$JS.API.{call}"), None, body.to_string().into())
+    }
+
+    /// Sends a request once, and parses its answer. An empty answer counts as `{}`.
+    pub(super) fn request<T: DeserializeOwned>(
+        &self,
+        subject: String,
+        headers: Option<HeaderMap>,
+        payload: Bytes,
+    ) -> Result<T, Fault> {
+        #[derive(Deserialize)]
+        struct Answer {
+            error: Option<ApiError>,
+        }
+        let passing = |what: &str| Fault::Passing(what.to_owned());
+        if self.client.connection_state() != State::Connected {
+            return Err(passing("no node can be reached"));
+        }
+        let time = ATTEMPT + Duration::from_micros(payload.len() as u64);
+        let mut request = Request::new().payload(payload).timeout(None);
+        if let Some(headers) = headers {
+            request = request.headers(headers);
+        }
+        let answer = self.wait(time, self.client.send_request(subject, request));
+        let answer = answer.ok_or_else(|| passing("no answer came"))?;
+        let answer = answer.map_err(|error| match error.kind() {
+            RequestErrorKind::NoResponders => passing("no leader answers"),
+            _ => passing(&error.to_string()),
+        })?;
+        if answer.status.is_some_and(|status| !status.is_success()) {
+            return Err(passing("it is overloaded"));
+        }
+        let json: &[u8] = match &*answer.payload {
+            [] => b"{}",
+            json => json,
+        };
+        match serde_json::from_slice(json) {
+            Ok(Answer { error: Some(error) }) => Err(error.into()),
+            _ => serde_json::from_slice(json)
+                .map_err(|error| passing(&format!("its answer is invalid: {error}"))),
+        }
+    }
+
+    /// Repeats an attempt until it works, fails for good, or [`NatsOptions::timeout`] is over.
+    pub(super) fn retry<T>(&self, attempt: impl FnMut() -> Result<T, Fault>) -> Result<T> {
+        self.retry_for(self.options.timeout, attempt)
+    }
+
+    pub(super) fn retry_for<T>(
+        &self,
+        patience: Duration,
+        mut attempt: impl FnMut() -> Result<T, Fault>,
+    ) -> Result<T> {
+        let began = Instant::now();
+        loop {
+            match attempt() {
+                Ok(done) => return Ok(done),
+                Err(Fault::Final(error)) => return Err(error),
+                Err(Fault::Api(error)) => return Err(error.into()),
+                Err(Fault::Passing(_)) if began.elapsed() < patience => thread::sleep(RETRY_AFTER),
+                Err(Fault::Passing(why)) => {
+                    let message = format!(
+                        "{self} is unavailable: {why}; check that a majority of its nodes runs"
+                    );
+                    return Err(Error::new(ErrorKind::Unavailable, message));
+                }
+            }
+        }
+    }
+}
+
+impl fmt::Display for NatsCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "nats://{}", self.address)
+    }
+}
+
+impl fmt::Debug for NatsCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// Blocks on a future. Unlike tokio's `block_on`, this also works on a thread of another runtime.
+fn wait<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
+    let _entered = runtime.enter();
+    pollster::block_on(unconstrained(future))
+}
+
+/// Returns whether a failed connection was refused by either side of TLS.
+fn is_of_handshake(error: &dyn std::error::Error) -> bool {
+    let cause = error
+        .source()
+        .and_then(|it| it.downcast_ref::<std::io::Error>()?.get_ref());
+    cause.is_some_and(|it| it.is::<rustls::Error>())
+}
+
+fn parse_urls(urls: &str) -> Result<Vec<ServerAddr>> {
+    let parse = |url: &str| {
+        let node: ServerAddr = url.trim().parse().ok()?;
+        let url = node.clone().into_inner();
+        (url.has_host() && matches!(url.path(), "" | "/")).then_some(node)
+    };
+    // The message leaves out the URL, because it may have a password.
+    let message = "the URL of NATS is invalid; give nats://HOST:PORT or nats://USER:PASSWORD@HOST:PORT, with special \
+                   characters percent-encoded";
+    let nodes: Option<Vec<_>> = urls.split(',').map(parse).collect();
+    nodes.ok_or_else(|| Error::new(ErrorKind::InvalidArgument, message))
+}
+
+fn connect_options(nodes: &[ServerAddr], options: &NatsOptions) -> Result<ConnectOptions> {
+    let needs_tls = options.authorities.is_some()
+        || options.certificate.is_some()
+        || nodes.iter().any(ServerAddr::tls_required);
+    let mut connect = ConnectOptions::new()
+        .name("proglog")
+        .require_tls(needs_tls)
+        .ping_interval(PING_EVERY)
+        .connection_timeout(ATTEMPT)
+        .reconnect_delay_callback(|attempts| match attempts {
+            0..=3 => Duration::ZERO,
+            _ => 5 * RETRY_AFTER,
+        });
+    let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let login = |node| Some((ServerAddr::username(node)?, ServerAddr::password(node)));
+    connect = match nodes.iter().find_map(login) {
+        Some((user, Some(password))) => connect.user_and_password(decoded(user), decoded(password)),
+        Some((token, None)) => connect.token(decoded(token)),
+        None => connect,
+    };
+    if let Some(file) = &options.credentials {
+        let read = std::fs::read_to_string(file).and_then(|text| connect.credentials(&text));
+        connect = read.map_err(|error| {
+            let file = file.display();
+            let message = format!("could not read {file}: {error}; give a .creds file of NATS");
+            Error::new(ErrorKind::InvalidArgument, message)
+        })?;
+    }
+    if let Some(file) = options.authorities.clone() {
+        connect = connect.add_root_certificates(file);
+    }
+    if let Some((certificate, key)) = options.certificate.clone() {
+        connect = connect.add_client_certificate(certificate, key);
+    }
+    Ok(connect)
+}
+
+impl Fault {
+    /// Returns whether JetStream refused the request with one of these codes.
+    pub(super) fn is(&self, codes: &[u32]) -> bool {
+        matches!(self, Self::Api(error) if codes.contains(&error.err_code))
+    }
+}
+
+impl ApiError {
+    fn is_for_want_of_room(&self) -> bool {
+        // A full stream and a failing node have the same code, and so have full nodes and missing ones.
+        NO_ROOM.contains(&self.err_code)
+            || (self.err_code == NOT_STORED && self.description.starts_with("maximum"))
+            || self.description.contains("insufficient storage")
+    }
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        Self::Final(error)
+    }
+}
+
+impl From<ApiError> for Fault {
+    fn from(error: ApiError) -> Self {
+        let may_pass = PASSING.contains(&error.err_code) || error.err_code == NOT_STORED;
+        match may_pass && !error.is_for_want_of_room() {
+            true => Self::Passing(error.description),
+            false => Self::Api(error),
+        }
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Self {
+        let (kind, advice) = match error.err_code {
+            _ if error.is_for_want_of_room() => (
+                ErrorKind::Full,
+                "remove old records with `proglog truncate`, or raise the limit in NATS",
+            ),
+            code if TOO_LARGE.contains(&code) => (ErrorKind::TooLarge, "raise the limit in NATS"),
+            NOT_CLUSTERED => (
+                ErrorKind::Unsupported,
+                "connect to a cluster, or give --nats-replicas 1",
+            ),
+            _ => (ErrorKind::Io, "see the output of NATS"),
+        };
+        let what = error.description;
+        Self::new(kind, format!("NATS refused the request: {what}; {advice}"))
+    }
+}

@@ -1,0 +1,122 @@
+//! The small files that a server keeps beside its logs, such as `stream.json`, in one stream of JetStream.
+//!
+//! A file is the last message of the subjects `{log}.{file}.0`, `.1` and so on. The header says how many parts it has.
+
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use percent_encoding::percent_decode_str;
+use serde_json::json;
+
+use super::{
+    NatsCluster,
+    cluster::{Fault, WRONG_SEQUENCE},
+    jet_stream::{JetStream, Message, token},
+};
+use crate::Result;
+
+pub(super) struct Files {
+    pub(super) cluster: NatsCluster,
+    prefix: String,
+    /// Created when the first file is written.
+    stream: OnceLock<JetStream>,
+}
+
+impl Files {
+    pub(super) fn new(cluster: NatsCluster, server: &str) -> Self {
+        Self {
+            cluster,
+            prefix: format!("proglog.files.{}", token(server)),
+            stream: OnceLock::new(),
+        }
+    }
+
+    fn stream(&self) -> Result<Option<&JetStream>> {
+        if self.stream.get().is_none()
+            && let Some(found) = JetStream::find(&self.cluster, &self.prefix)?
+        {
+            self.stream.get_or_init(|| found);
+        }
+        Ok(self.stream.get())
+    }
+
+    pub(super) fn read(&self, log: &str, file: &str) -> Result<Option<Vec<u8>>> {
+        let Some(stream) = self.stream()? else {
+            return Ok(None);
+        };
+        self.cluster.retry(|| {
+            let Some(first) = stream.next(1, &subject(log, file, 0))? else {
+                return Ok(None);
+            };
+            let mut content = first.payload.to_vec();
+            for part in 1..first.header.parse().unwrap_or(1) {
+                match stream.next(1, &subject(log, file, part))? {
+                    Some(more) if more.sequence == first.sequence + part => {
+                        content.extend(more.payload)
+                    }
+                    _ => return Err(Fault::Passing(format!("{file} is changing"))),
+                }
+            }
+            Ok(Some(content))
+        })
+    }
+
+    pub(super) fn write(&self, log: &str, file: &str, content: &[u8]) -> Result<()> {
+        let stream = match self.stream()? {
+            Some(stream) => stream,
+            None => {
+                let config = json!({"max_msgs_per_subject": 1});
+                let created = JetStream::create(&self.cluster, &self.prefix, config)?;
+                self.stream.get_or_init(|| created)
+            }
+        };
+        let parts = content.chunks(self.cluster.payload_bytes_max());
+        let header = parts.len().to_string();
+        let message = |(bytes, part)| Message {
+            sequence: 0,
+            subject: subject(log, file, part),
+            header: header.clone(),
+            payload: Bytes::copy_from_slice(bytes),
+        };
+        let messages: Vec<_> = parts.zip(0..).map(message).collect();
+        self.cluster.retry(|| {
+            // The condition keeps an attempt that arrives late from replacing a newer version.
+            let old = stream
+                .next(1, &subject(log, file, 0))?
+                .map_or(0, |it| it.sequence);
+            match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
+                Err(fault) if fault.is(WRONG_SEQUENCE) => {
+                    Err(Fault::Passing(format!("{file} is changing")))
+                }
+                published => published.map(drop),
+            }
+        })
+    }
+
+    /// Returns the logs that have a file of this name.
+    pub(super) fn logs_with(&self, file: &str) -> Result<Vec<String>> {
+        let (mut logs, mut sequence) = (Vec::new(), 1);
+        let subject = format!("*.{}.0", token(file));
+        while let Some(stream) = self.stream()?
+            && let Some(found) = self.cluster.retry(|| stream.next(sequence, &subject))?
+        {
+            let log = found.subject.split('.').next().unwrap_or_default();
+            logs.push(percent_decode_str(log).decode_utf8_lossy().into_owned());
+            sequence = found.sequence + 1;
+        }
+        Ok(logs)
+    }
+
+    /// Removes all files of a log.
+    pub(super) fn remove(&self, log: &str) -> Result<()> {
+        let Some(stream) = self.stream()? else {
+            return Ok(());
+        };
+        let last = self.cluster.retry(|| stream.status())?.state.last_seq;
+        stream.purge(last + 1, Some(&format!("{}.>", token(log))))
+    }
+}
+
+fn subject(log: &str, file: &str, part: u64) -> String {
+    format!("{}.{}.{part}", token(log), token(file))
+}

@@ -1,0 +1,293 @@
+//! One stream of JetStream: its settings and its messages.
+//!
+//! A stream is found by its subjects, and its name ends with a random number. So a request that a stopped node passes on
+//! late cannot reach a newer stream with the same subjects.
+
+use std::time::Duration;
+
+use async_nats::HeaderMap;
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Value, json};
+use tokio_stream::StreamExt;
+
+use super::{
+    NatsCluster,
+    cluster::{Fault, NO_MESSAGE, NO_STREAM, SUBJECT_TAKEN},
+    random,
+};
+use crate::{Error, ErrorKind, Result};
+
+/// The name of the one header that proglog gives a message.
+const HEADER: &str = "Proglog";
+/// How long a replica may take to send messages before the leader is asked instead.
+const REPLICA_WAIT: Duration = Duration::from_millis(500);
+const READ_MESSAGES_MAX: u64 = 4096;
+
+pub(super) struct JetStream {
+    pub(super) cluster: NatsCluster,
+    pub(super) name: String,
+    /// Every subject of the stream begins with this and a dot.
+    prefix: String,
+}
+
+/// A message, with its subject after the stream's prefix.
+#[derive(Clone)]
+pub(super) struct Message {
+    pub(super) sequence: u64,
+    pub(super) subject: String,
+    /// Empty if another program published the message.
+    pub(super) header: String,
+    pub(super) payload: Bytes,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Status {
+    pub(super) config: Value,
+    pub(super) state: Sequences,
+    cluster: Option<Replicas>,
+    /// The time of the leader's clock, in RFC 3339.
+    pub(super) ts: String,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Sequences {
+    pub(super) first_seq: u64,
+    pub(super) last_seq: u64,
+}
+
+#[derive(Deserialize)]
+struct Replicas {
+    leader: Option<String>,
+    #[serde(default)]
+    replicas: Vec<Replica>,
+}
+
+#[derive(Deserialize)]
+struct Replica {
+    name: String,
+}
+
+/// Encodes any text as one token of a subject.
+pub(super) fn token(text: &str) -> String {
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'/');
+    utf8_percent_encode(text, ENCODED).to_string()
+}
+
+impl JetStream {
+    pub(super) fn find(cluster: &NatsCluster, prefix: &str) -> Result<Option<Self>> {
+        let name = cluster.retry(|| name_of(cluster, prefix))?;
+        Ok(name.map(|name| Self::named(cluster, prefix, name)))
+    }
+
+    /// Creates a stream, with `config` and the settings that all have. If another client is faster, returns its stream.
+    pub(super) fn create(cluster: &NatsCluster, prefix: &str, mut config: Value) -> Result<Self> {
+        let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let name = format!("{plain:.80}-{:016x}", random());
+        let options = &cluster.options;
+        let is_cluster = cluster.client.server_info().cluster.is_some();
+        config["name"] = json!(name);
+        config["subjects"] = json!([format!("{prefix}.>")]);
+        config["num_replicas"] = json!(options.replicas.unwrap_or(if is_cluster { 3 } else { 1 }));
+        config["storage"] = json!(if options.in_memory { "memory" } else { "file" });
+        config["allow_atomic"] = json!(true);
+        let create = format!("STREAM.CREATE.{name}");
+        let name = cluster.retry(|| match cluster.api::<Value>(&create, &config) {
+            Err(fault) if fault.is(SUBJECT_TAKEN) => name_of(cluster, prefix)?
+                .ok_or_else(|| Fault::Passing(format!("another stream has {prefix}"))),
+            created => created.map(|_| name.clone()),
+        })?;
+        Ok(Self::named(cluster, prefix, name))
+    }
+
+    fn named(cluster: &NatsCluster, prefix: &str, name: String) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            name,
+            prefix: prefix.to_owned(),
+        }
+    }
+
+    fn api<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T, Fault> {
+        let call = format!("STREAM.{call}.{}", self.name);
+        let answer = self.cluster.api(&call, body);
+        answer.map_err(|fault| self.confirmed(fault))
+    }
+
+    /// Asks again if the stream is said to be missing: a node that has just started may not know it yet.
+    fn confirmed(&self, fault: Fault) -> Fault {
+        if !fault.is(NO_STREAM) {
+            return fault;
+        }
+        match name_of(&self.cluster, &self.prefix) {
+            Ok(Some(name)) if name == self.name => Fault::Passing("a node is starting".to_owned()),
+            Ok(_) => {
+                let message = format!("the NATS stream {} was deleted; start again", self.name);
+                Error::new(ErrorKind::NotFound, message).into()
+            }
+            Err(fault) => fault,
+        }
+    }
+
+    pub(super) fn status(&self) -> Result<Status, Fault> {
+        let status: Status = self.api("INFO", &json!({}))?;
+        // Without a leader, a replica answers that may be behind.
+        match &status.cluster {
+            Some(Replicas { leader: None, .. }) => Err(Fault::Passing("it has no leader".into())),
+            _ => Ok(status),
+        }
+    }
+
+    /// Returns the names of the nodes that keep the stream.
+    pub(super) fn nodes(&self, status: &Status) -> Vec<String> {
+        let Some(Replicas { leader, replicas }) = &status.cluster else {
+            return vec![self.cluster.client.server_info().server_name];
+        };
+        let followers = replicas.iter().map(|it| &it.name);
+        followers.chain(leader).cloned().collect()
+    }
+
+    /// Asks the leader for the first message from a sequence on whose subject matches.
+    pub(super) fn next(&self, sequence: u64, subject: &str) -> Result<Option<Message>, Fault> {
+        #[derive(Deserialize)]
+        struct Answer {
+            message: Encoded,
+        }
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Encoded {
+            seq: u64,
+            subject: String,
+            hdrs: String,
+            data: String,
+        }
+        let request = json!({"seq": sequence, "next_by_subj": self.subject(subject)});
+        let Answer { message } = match self.api("MSG.GET", &request) {
+            Err(fault) if fault.is(NO_MESSAGE) => return Ok(None),
+            answer => answer?,
+        };
+        let decoded = |text| {
+            let decoded = BASE64_STANDARD.decode(text);
+            decoded.map_err(|error| Fault::Passing(format!("its answer is invalid: {error}")))
+        };
+        let headers = String::from_utf8_lossy(&decoded(&message.hdrs)?).into_owned();
+        let mut lines = headers.lines();
+        let header = lines.find_map(|line| line.strip_prefix(HEADER)?.strip_prefix(':'));
+        Ok(Some(Message {
+            sequence: message.seq,
+            subject: self.after_prefix(&message.subject),
+            header: header.unwrap_or_default().trim().to_owned(),
+            payload: decoded(&message.data)?.into(),
+        }))
+    }
+
+    /// Asks any replica for about `bytes_max` bytes of messages from a sequence on. This is much faster than
+    /// [`JetStream::next`], but returns too few messages or none if the replica is behind or down.
+    pub(super) fn next_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Message> {
+        let client = &self.cluster.client;
+        let mut messages = Vec::new();
+        self.cluster.wait(REPLICA_WAIT, async {
+            let inbox = client.new_inbox();
+            let mut answers = client.subscribe(inbox.clone()).await.ok()?;
+            let request =
+                json!({"seq": sequence, "batch": READ_MESSAGES_MAX, "max_bytes": bytes_max.max(1)});
+            let call = format!("$JS.API.DIRECT.GET.{}", self.name);
+            let asked = client.publish_with_reply(call, inbox, request.to_string().into());
+            asked.await.ok()?;
+            // An answer with a status ends the messages.
+            while let Some(answer) = answers.next().await.filter(|it| it.status.is_none()) {
+                let headers = answer.headers?;
+                let text = |name: &str| headers.get_last(name).map_or("", |it| it.as_str());
+                messages.push(Message {
+                    sequence: text("Nats-Sequence").parse().ok()?,
+                    subject: self.after_prefix(text("Nats-Subject")),
+                    header: text(HEADER).to_owned(),
+                    payload: answer.payload,
+                });
+            }
+            Some(())
+        });
+        messages
+    }
+
+    /// Publishes messages, all or none, if the condition in a header of JetStream holds. Returns the sequence of the last.
+    pub(super) fn publish(
+        &self,
+        messages: &[Message],
+        (condition, expected): (&'static str, u64),
+    ) -> Result<u64, Fault> {
+        #[derive(Deserialize)]
+        struct Acknowledged {
+            seq: Option<u64>,
+        }
+        let batch = random();
+        let mut last = None;
+        for (message, number) in messages.iter().zip(1_usize..) {
+            let mut headers = HeaderMap::new();
+            headers.insert(HEADER, message.header.as_str());
+            if number == 1 {
+                headers.insert(condition, expected.to_string());
+                headers.insert("Nats-Expected-Stream", self.name.as_str());
+            }
+            if messages.len() > 1 {
+                headers.insert("Nats-Batch-Id", batch.to_string());
+                headers.insert("Nats-Batch-Sequence", number.to_string());
+                if number == messages.len() {
+                    headers.insert("Nats-Batch-Commit", "1");
+                }
+            }
+            let (subject, payload) = (self.subject(&message.subject), message.payload.clone());
+            let answer = self.cluster.request(subject, Some(headers), payload);
+            let Acknowledged { seq } = answer.map_err(|fault| self.confirmed(fault))?;
+            last = seq;
+        }
+        last.ok_or_else(|| Fault::Passing("its answer has no sequence".to_owned()))
+    }
+
+    /// Removes the messages below a sequence: all of them, or those whose subject matches.
+    pub(super) fn purge(&self, below: u64, subject: Option<&str>) -> Result<()> {
+        // JetStream would take 0 for no limit.
+        if below <= 1 {
+            return Ok(());
+        }
+        let request = json!({"seq": below, "filter": subject.map(|it| self.subject(it))});
+        let purge = || self.api::<Value>("PURGE", &request);
+        self.cluster.retry(purge).map(drop)
+    }
+
+    pub(super) fn delete(&self) -> Result<()> {
+        let delete = || self.api::<Value>("DELETE", &json!({}));
+        match self.cluster.retry(delete) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn subject(&self, after_prefix: &str) -> String {
+        format!("{}.{after_prefix}", self.prefix)
+    }
+
+    fn after_prefix(&self, subject: &str) -> String {
+        let rest = subject.get(self.prefix.len() + 1..);
+        rest.unwrap_or_default().to_owned()
+    }
+}
+
+fn name_of(cluster: &NatsCluster, prefix: &str) -> Result<Option<String>, Fault> {
+    #[derive(Deserialize)]
+    struct Names {
+        streams: Option<Vec<String>>,
+    }
+    let names: Names = cluster.api("STREAM.NAMES", &json!({"subject": format!("{prefix}.>")}))?;
+    match names.streams.and_then(|mut names| names.pop()) {
+        Some(name) if !name.starts_with("proglog-") => {
+            let message = format!(
+                "the NATS stream {name} takes the subjects of {prefix}; narrow its subjects, or use another account"
+            );
+            Err(Error::new(ErrorKind::Unsupported, message).into())
+        }
+        name => Ok(name),
+    }
+}

@@ -1,0 +1,273 @@
+//! Keeps an exact copy of a log, and of a server's streams and readers, in another home.
+
+use std::{collections::BTreeMap, ops::ControlFlow};
+
+use proglog::{Frames, Offset, Options};
+use serde::Serialize;
+
+use crate::{
+    Engine, Error, ErrorKind, Home, Mode, Result,
+    engines::copy::{copy_portion, joined, read_portion},
+    home::CONFIG_FILE,
+    streams::{Config, FILES, home_of},
+};
+
+/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. The copy
+/// itself says how far it is, so a mirror can be stopped or killed at any time.
+///
+/// ```
+/// use std::ops::ControlFlow;
+///
+/// use proglog::{NewRecord, Options};
+/// use proglog_host::{EngineKind, Home, Mirror, Mode};
+///
+/// # let directory = tempfile::tempdir()?;
+/// let [from, to] = ["a", "b"].map(|name| Home::directory(EngineKind::Native, directory.path().join(name)));
+/// from.open(Mode::Write, Options::new())?.append_batch(&[NewRecord::new("paid")])?;
+/// let mut mirror = Mirror::new(from, to, Options::new());
+/// mirror.catch_up(&mut |_| ControlFlow::Continue(()))?;
+/// assert_eq!(mirror.progress().records, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Mirror {
+    from: Home,
+    to: Home,
+    options: Options,
+    /// The open logs, by the name and id of their stream. `None` is the home's own log.
+    pairs: BTreeMap<Option<(String, u64)>, Pair>,
+    progress: Mirrored,
+}
+
+/// How far a [`Mirror`] is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Mirrored {
+    /// The number of logs, including streams.
+    pub logs: u64,
+    /// The number of records that this mirror has copied.
+    pub records: u64,
+    /// The number of offsets that the copies lack, as of the last look at the originals.
+    pub lag: u64,
+}
+
+/// A log and its copy.
+struct Pair {
+    from: Home,
+    to: Home,
+    source: Box<dyn Engine>,
+    /// `None` until the copy exists.
+    target: Option<Box<dyn Engine>>,
+    /// The small files as they were last copied.
+    files: BTreeMap<&'static str, Vec<u8>>,
+}
+
+impl Mirror {
+    /// Creates a mirror that opens the copies with these options. A directory needs the native engine to take a copy.
+    #[must_use]
+    pub fn new(from: Home, to: Home, options: Options) -> Self {
+        Self {
+            from,
+            to,
+            options,
+            pairs: BTreeMap::new(),
+            progress: Mirrored::default(),
+        }
+    }
+
+    /// Returns how far the mirror is.
+    #[must_use]
+    pub fn progress(&self) -> Mirrored {
+        self.progress
+    }
+
+    /// Copies what the originals have now. Calls `go_on` after each megabyte, and returns early if that says so. The
+    /// copies are on stable storage, and stay open for the next call.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Conflict`] if a copy is not the beginning of its original. The errors of reading and appending; if a
+    /// directory has a record that is damaged or too large for the other home, that is found before anything is copied.
+    pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        self.find_logs()?;
+        let (mut files, mut lag) = (Vec::new(), 0_u64);
+        for pair in self.pairs.values() {
+            // The files must not be newer than the copied records.
+            files.push(pair.changed_files()?);
+            pair.source.refresh()?;
+            lag = lag.saturating_add(pair.source.next_offset()?.since(pair.next()?));
+        }
+        (self.progress.logs, self.progress.lag) = (self.pairs.len() as u64, lag);
+        for ((stream, pair), files) in self.pairs.iter_mut().zip(files) {
+            if pair.target.is_none() {
+                pair.create(stream.as_ref().map(|(_, id)| *id), &self.options)?;
+            }
+            let end = pair.source.next_offset()?;
+            pair.check_is_copy()?;
+            while let Some(target) = &pair.target
+                && let before = target.next_offset()?
+                && before < end
+            {
+                if go_on(self.progress).is_break() {
+                    return Ok(());
+                }
+                self.progress.records += copy_portion(&*pair.source, &**target, end)?;
+                let copied = target.next_offset()?.since(before);
+                self.progress.lag = self.progress.lag.saturating_sub(copied);
+            }
+            for (file, content) in files {
+                pair.to.keeper.write(file, &content)?;
+                pair.files.insert(file, content);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the streams that only the copy has. A mirror never removes anything.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the copy's streams cannot be listed.
+    pub fn left_over(&self) -> Result<Vec<String>> {
+        let streams = Config::all(&self.to)?
+            .into_iter()
+            .map(|(it, _)| (it.name, it.id));
+        let alone = streams.filter(|stream| !self.pairs.contains_key(&Some(stream.clone())));
+        Ok(alone.map(|(name, _)| name).collect())
+    }
+
+    /// Opens the logs that are new, and closes those that were removed.
+    fn find_logs(&mut self) -> Result<()> {
+        let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
+        for (config, from) in Config::all(&self.from)? {
+            let to = home_of(&self.to, &config.name)?;
+            found.insert(Some((config.name, config.id)), (from, to));
+        }
+        self.pairs
+            .retain(|stream, _| found.remove(stream).is_some());
+        for (stream, (from, to)) in found {
+            let pair = Pair::open(from, to, stream.as_ref().map(|(_, id)| *id), &self.options)?;
+            self.pairs.insert(stream, pair);
+        }
+        Ok(())
+    }
+}
+
+impl Pair {
+    fn open(from: Home, to: Home, id: Option<u64>, options: &Options) -> Result<Self> {
+        let source = from.open(Mode::Read, Options::new())?;
+        let mut pair = Self {
+            from,
+            to,
+            source,
+            target: None,
+            files: BTreeMap::new(),
+        };
+        let exists = match (id, pair.to.keeper.path()) {
+            (Some(id), _) => match Config::read(&pair.to)? {
+                Some(copy) if copy.id != id => return Err(pair.differs("it is another stream")),
+                copy => copy.is_some(),
+            },
+            (None, Some(directory)) => directory.exists(),
+            (None, None) => match pair.to.open(Mode::Read, Options::new()) {
+                Err(error) if error.kind() == ErrorKind::NotFound => false,
+                opened => opened.map(|_| true)?,
+            },
+        };
+        if exists {
+            pair.target = Some(pair.open_copy(&pair.to, options)?);
+            pair.check_is_copy()?;
+        }
+        // Reading a directory twice costs little.
+        if pair.from.keeper.path().is_some() {
+            pair.check_fits().map_err(|error| {
+                Error::new(
+                    error.kind(),
+                    format!("{} cannot be copied: {error}", pair.from),
+                )
+            })?;
+        }
+        Ok(pair)
+    }
+
+    fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
+        let lowest = self.source.lowest_offset()?;
+        home.open(Mode::Write, options.clone().initial_offset(lowest))
+    }
+
+    /// Creates an empty copy, of the stream with this id if there is one.
+    fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
+        if let Some(id) = id {
+            let Some(config) = Config::read(&self.from)?.filter(|it| it.id == id) else {
+                let message = format!("{} was removed while it was copied; try again", self.from);
+                return Err(Error::new(ErrorKind::NotFound, message));
+            };
+            let unfinished = self.to.keeper.begin(id)?;
+            self.open_copy(&unfinished, options)?.close()?;
+            config.write(&unfinished)?;
+            self.to.keeper.finish(id)?;
+        }
+        self.target = Some(self.open_copy(&self.to, options)?);
+        Ok(())
+    }
+
+    /// Returns the first offset that is not copied yet.
+    fn next(&self) -> Result<Offset> {
+        match &self.target {
+            Some(target) => target.next_offset(),
+            None => self.source.lowest_offset(),
+        }
+    }
+
+    fn changed_files(&self) -> Result<Vec<(&'static str, Vec<u8>)>> {
+        let mut changed = Vec::new();
+        for file in FILES.into_iter().chain([CONFIG_FILE]) {
+            let content = self.from.keeper.read(file)?;
+            let content = content.filter(|it| self.files.get(file) != Some(it));
+            changed.extend(content.map(|content| (file, content)));
+        }
+        Ok(changed)
+    }
+
+    /// Fails if the copy could not take all that it lacks.
+    fn check_fits(&self) -> Result<()> {
+        let (mut next, end) = (self.next()?, self.source.next_offset()?);
+        while next < end {
+            let portion = read_portion(&*self.source, next..end)?;
+            self.to.keeper.check_fit(&portion)?;
+            Frames::new(joined(&portion)).checked_from(next)?;
+            next = portion.last().map_or(end, |frame| frame.offsets().end);
+        }
+        Ok(())
+    }
+
+    /// Fails unless the original continues the copy, and the last record that both have is the same.
+    fn check_is_copy(&self) -> Result<()> {
+        let Some(target) = &self.target else {
+            return Ok(());
+        };
+        let (lowest, next) = (self.source.lowest_offset()?, self.source.next_offset()?);
+        let mut end = target.next_offset()?;
+        if !(lowest..=next).contains(&end) {
+            return Err(self.differs(&format!(
+                "its next offset is {end}, but the original has {lowest}..{next}"
+            )));
+        }
+        while end > lowest.max(target.lowest_offset()?) {
+            let last = Offset(end.0 - 1);
+            match self.source.locate(last)?.gap.or(target.locate(last)?.gap) {
+                Some(gap) => end = gap.first,
+                None if self.source.read(last)?.frame() == target.read(last)?.frame() => break,
+                None => return Err(self.differs(&format!("record {last} differs"))),
+            }
+        }
+        Ok(())
+    }
+
+    fn differs(&self, why: &str) -> Error {
+        let (from, to) = (&self.from, &self.to);
+        let message = format!(
+            "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
+        );
+        Error::new(ErrorKind::Conflict, message)
+    }
+}

@@ -1,0 +1,239 @@
+//! Nodes and servers fail while clients append. `--nocapture` shows the pauses.
+
+use std::{
+    fs,
+    path::Path,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    thread,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use proglog::{Offset, Options};
+use proglog_host::Mode;
+use rustix::process::Signal;
+
+use crate::{
+    nodes::{Nodes, SYNCED, signal, wait_until},
+    served::Served,
+};
+
+const CLIENTS: usize = 32;
+const APPENDS_MIN: u64 = 100_000;
+/// How many appends to each log must succeed while a node is down, and again after it is back.
+const APPENDS_BETWEEN: u64 = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    Killed,
+    Stopped,
+    Emptied,
+    Damaged,
+}
+
+/// What the clients have done so far.
+#[derive(Default)]
+struct Load {
+    /// The appends to `/`, and those to the stream.
+    appends: [AtomicU64; 2],
+    pause_ms_max: AtomicU64,
+    is_over: AtomicBool,
+}
+
+impl Load {
+    /// Appends until the load is over, and returns the number of appends. Even clients append to `/`, without a producer
+    /// and without retries, so only the engine keeps their records from being doubled. Odd ones append to a stream.
+    fn run(&self, server: &Served, client: usize) -> u64 {
+        let mut sequence = 0;
+        while !self.is_over.load(SeqCst) {
+            let (began, value) = (Instant::now(), format!("[{client},{sequence}]"));
+            if client.is_multiple_of(2) {
+                server.ok(
+                    "POST /",
+                    &format!("{{\"record\":\"{}\"}}", BASE64_STANDARD.encode(value)),
+                );
+            } else {
+                assert_eq!(
+                    server.produce("s", &client.to_string(), sequence, &format!("[{value}]")),
+                    200
+                );
+            }
+            self.pause_ms_max
+                .fetch_max(began.elapsed().as_millis().try_into().unwrap(), SeqCst);
+            self.appends[client % 2].fetch_add(1, SeqCst);
+            sequence += 1;
+        }
+        sequence
+    }
+
+    fn wait_for_more(&self) {
+        for appends in &self.appends {
+            let enough = appends.load(SeqCst) + APPENDS_BETWEEN;
+            wait_until("appends go on", || appends.load(SeqCst) >= enough);
+        }
+    }
+}
+
+fn cause_faults(nodes: &mut Nodes, load: &Load) {
+    let in_turn = [0, 1, 2].map(|number| (Fault::Killed, Some(number)));
+    let of_leader = [
+        Fault::Killed,
+        Fault::Stopped,
+        Fault::Emptied,
+        Fault::Damaged,
+    ]
+    .map(|it| (it, None));
+    load.wait_for_more();
+    for (fault, number) in in_turn.into_iter().chain(of_leader) {
+        let leader = nodes.leader("load");
+        let number = number.unwrap_or(leader);
+        let node = &mut nodes.0[number];
+        match fault {
+            Fault::Stopped => node.signal(Signal::STOP),
+            _ => node.kill(),
+        }
+        load.wait_for_more();
+        match fault {
+            Fault::Emptied => fs::remove_dir_all(node.store()).unwrap(),
+            Fault::Damaged => assert!(damage(&node.store().join("jetstream/$G/streams")) > 0),
+            _ => {}
+        }
+        match fault {
+            Fault::Stopped => node.signal(Signal::CONT),
+            _ => node.start(),
+        }
+        nodes.wait_until_healthy();
+        load.wait_for_more();
+        let pause_ms = load.pause_ms_max.swap(0, SeqCst);
+        println!("node {number} {fault:?}, leader {leader}: longest pause {pause_ms} ms");
+    }
+    while load.appends.iter().map(|it| it.load(SeqCst)).sum::<u64>() < APPENDS_MIN {
+        load.wait_for_more();
+    }
+}
+
+/// Overwrites some bytes in the middle of each file of messages. Returns the number of files.
+fn damage(path: &Path) -> usize {
+    if let Ok(entries) = fs::read_dir(path) {
+        return entries.map(|entry| damage(&entry.unwrap().path())).sum();
+    }
+    let mut bytes = fs::read(path).unwrap();
+    let middle = bytes.len() / 2;
+    if path.extension().is_none_or(|it| it != "blk") || middle < 1000 {
+        return 0;
+    }
+    bytes[middle..middle + 100].fill(0x55);
+    fs::write(path, bytes).unwrap();
+    1
+}
+
+#[test]
+fn every_acknowledged_append_is_there_once_whatever_one_node_does() {
+    let mut nodes = Nodes::start(3, SYNCED);
+    let server = &Served::start(&nodes, "--dir load --nats-timeout 150s");
+    server.ok("PUT /v1/stream/s", "");
+    let load = &Load::default();
+    let acknowledged: Vec<u64> = thread::scope(|scope| {
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|it| scope.spawn(move || load.run(server, it)))
+            .collect();
+        let caused = scope.spawn(|| cause_faults(&mut nodes, load)).join();
+        load.is_over.store(true, SeqCst);
+        caused.unwrap();
+        clients.into_iter().map(|it| it.join().unwrap()).collect()
+    });
+    // Each node leads in turn, also the damaged one.
+    for leader in 0..3 {
+        let mut found = vec![0; CLIENTS];
+        for name in ["load", "load/streams/s"] {
+            wait_until("the node leads", || {
+                let wanted = serde_json::json!({"placement": {"preferred": format!("n{leader}")}});
+                nodes.api("LEADER.STEPDOWN", name, &wanted);
+                nodes.leader(name) == leader
+            });
+            let log = nodes.home(name).open(Mode::Read, Options::new()).unwrap();
+            for record in log.scan(Offset(0)) {
+                let (client, sequence): (usize, u64) =
+                    serde_json::from_slice(record.unwrap().value()).unwrap();
+                assert_eq!(sequence, found[client], "client {client}");
+                found[client] += 1;
+            }
+        }
+        assert_eq!(found, acknowledged);
+    }
+    println!(
+        "{} appends, each once and in order",
+        acknowledged.iter().sum::<u64>()
+    );
+}
+
+#[test]
+fn without_a_majority_appends_fail_and_then_go_on_by_themselves() {
+    let mut nodes = Nodes::start(3, SYNCED);
+    // The first stream of a new cluster can take longer than the server below waits.
+    nodes.home("log").open(Mode::Write, Options::new()).unwrap();
+    let server = Served::start(&nodes, "--dir log --nats-timeout 3s");
+    wait_until("the stream exists", || {
+        server.ask("PUT /v1/stream/s", &[], "[0]").0 < 300
+    });
+    nodes.0[1..].iter_mut().for_each(|node| node.kill());
+    let record = r#"{"record":{"value":"YQ==","producer":{"id":"YQ==","sequence":1}}}"#;
+    let began = Instant::now();
+    let (status, error) = server.ask("POST /", &[], record);
+    println!("after {:?}: {status} {error}", began.elapsed());
+    assert!(status == 503 && error.contains("\"unavailable\"") && error.contains("majority"));
+    assert_eq!(server.produce("s", "a", 0, "1"), 503);
+    assert_eq!(server.ask("GET /healthz", &[], "").0, 503);
+    nodes.0[1].start();
+    wait_until("the server is healthy", || {
+        server.ask("GET /healthz", &[], "").0 == 200
+    });
+    wait_until("/ takes the record", || {
+        server.ask("POST /", &[], record).1 == "{\"offset\":0}\n"
+    });
+    wait_until("the stream takes it", || {
+        server.produce("s", "a", 0, "1") < 300
+    });
+    assert_eq!(server.ok("GET /v1/stream/s", ""), "[0,1]");
+    assert_eq!(server.ask("GET /?offset=1", &[], "").0, 404);
+}
+
+#[test]
+fn a_server_that_wakes_up_after_it_was_replaced_overwrites_nothing() {
+    let nodes = Nodes::start(1, SYNCED);
+    let old = Served::start(&nodes, "--dir log");
+    signal(old.process.id(), Signal::STOP);
+    thread::sleep(Duration::from_millis(100));
+    let mut new = Served::start(&nodes, "--dir log");
+    assert_eq!(new.ok("POST /", r#"{"record":"bmV3"}"#), "{\"offset\":0}\n");
+    signal(old.process.id(), Signal::CONT);
+    let append = || old.ask("POST /", &[], r#"{"record":"b2xk"}"#).1;
+    assert!(append().contains("another writer has appended"));
+    assert!(append().contains("\"locked\""));
+    new.process.kill();
+    wait_until("the old server takes over", || {
+        append() == "{\"offset\":1}\n"
+    });
+    assert!(old.ok("GET /?offset=0", "").contains("bmV3"));
+}
+
+/// An append that fails drops those that wait for the same sync.
+#[test]
+fn a_full_stream_acknowledges_only_the_appends_that_it_has() {
+    let nodes = Nodes::start(1, SYNCED);
+    let server = &Served::start(&nodes, "--dir log --nats-bytes-max 100K");
+    server.ok("PUT /v1/stream/s", "");
+    let too_much = &format!("\"{}\"", "x".repeat(600_000));
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                for _ in 0..10 {
+                    let (status, _) = server.ask("POST /v1/stream/s", &[], too_much);
+                    assert!(matches!(status, 503 | 507), "{status}");
+                }
+            });
+        }
+    });
+    server.ok("POST /v1/stream/s", "1");
+    assert_eq!(server.ok("GET /v1/stream/s", ""), "[1]");
+}

@@ -1,0 +1,10 @@
+//! The engine for NATS JetStream, against real servers on 127.0.0.1. `.ci/setup nats` installs `nats-server`.
+#![cfg(target_os = "linux")]
+
+mod engine;
+mod faults;
+mod mirror;
+mod nodes;
+mod refusals;
+mod served;
+mod vectors;

@@ -1,0 +1,151 @@
+//! `proglog mirror`, there and back.
+
+use std::{path::Path, process::Command};
+
+use fastrand::Rng;
+use proglog::{Compaction, Durability, Header, Log, NewRecord, Offset, Options};
+use proglog_host::{EngineKind, Home, Mode};
+use proglog_tests::program::{Running, run};
+use rustix::process::Signal;
+use tempfile::tempdir;
+
+use crate::{
+    nodes::{Nodes, SYNCED, signal, wait_until},
+    refusals::refused,
+    served::Served,
+};
+
+fn mirror(nodes: &Nodes, directory: &Path, direction: &str, name: &str) -> Command {
+    let mut command = nodes.proglog(&format!("mirror {direction} {}/{name}", nodes.url()));
+    command.arg(directory);
+    command
+}
+
+fn succeeds(mut command: Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn next_offset(home: &Home) -> Offset {
+    let log = home.open(Mode::Read, Options::new());
+    log.and_then(|log| log.next_offset()).unwrap_or(Offset(0))
+}
+
+/// Writes over a million records, in batches from which some were compacted, redacted or truncated.
+fn write_varied(directory: &Path) {
+    let options = Options::new()
+        .durability(Durability::Buffered)
+        .segment_bytes_max(8 << 20);
+    let log = Log::open(directory, options.initial_offset(7)).unwrap();
+    let (mut rng, headers) = (Rng::with_seed(19), [Header::new("trace", "4bf9")]);
+    let mut written = 0;
+    while written < 1_030_000 {
+        let count = [1, 1, 2, 30, 8192][rng.usize(..5)];
+        let key = |n: u64| {
+            if n.is_multiple_of(50) {
+                "again".to_owned()
+            } else {
+                n.to_string()
+            }
+        };
+        let keys: Vec<_> = (written..written + count).map(key).collect();
+        let batch = keys
+            .iter()
+            .map(|key| NewRecord::new("a value").key(key).headers(&headers));
+        let offsets = log.append_batch(batch).unwrap();
+        match rng.u8(..40) {
+            0 => log.skip_to(offsets.end.plus(1 << rng.u8(..30))).unwrap(),
+            1 => drop(log.redact(offsets.start).unwrap()),
+            2 if count > 1 => log.truncate_after(Offset(offsets.end.0 - 2)).unwrap(),
+            _ => {}
+        }
+        written += count;
+    }
+    log.compact(&Compaction::new()).unwrap();
+    assert!(log.scan(..).count() >= 1_000_000);
+    log.close().unwrap();
+}
+
+#[test]
+fn a_million_records_come_back_the_same_though_the_mirror_is_killed() {
+    let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
+    let [original, copy] = ["original", "copy"].map(|name| root.path().join(name));
+    write_varied(&original);
+    let back = Home::directory(EngineKind::Native, &copy);
+    for (directory, direction, target) in [
+        (&original, "--to", nodes.home("big")),
+        (&copy, "--from", back),
+    ] {
+        for _ in 0..4 {
+            let before = next_offset(&target).max(Offset(7));
+            let mut running = Running::start(&mut mirror(&nodes, directory, direction, "big"));
+            wait_until("more is copied", || {
+                next_offset(&target) > before || running.ended().is_some()
+            });
+        }
+        print!(
+            "{direction}, after four kills: {}",
+            succeeds(mirror(&nodes, directory, direction, "big"))
+        );
+    }
+    let export =
+        |log: &str| run(["export", log, "--format", "binary", "--engine", "native"]).stdout;
+    let expected = export(original.to_str().unwrap());
+    assert!(export(&format!("{}/big", nodes.url())) == expected);
+    assert!(export(copy.to_str().unwrap()) == expected);
+    assert!(
+        Log::open(&copy, Options::new())
+            .unwrap()
+            .verify()
+            .unwrap()
+            .is_sound()
+    );
+    println!("three equal exports of {} bytes", expected.len());
+}
+
+#[test]
+fn a_running_server_moves_with_its_streams_and_readers() {
+    let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
+    let old = Served::start(&nodes, "--dir old");
+    let mut following =
+        Running::start(mirror(&nodes, root.path(), "--from", "old").arg("--follow"));
+    old.ok("PUT /v1/stream/s", "[1,2]");
+    let copy = Home::directory(EngineKind::Native, root.path().join("streams/s"));
+    wait_until("the new stream is copied", || {
+        next_offset(&copy) == Offset(2)
+    });
+    assert_eq!(old.produce("s", "a", 0, "3"), 200);
+    old.ok("PUT /v1/readers/billing/s", r#"{"offset":1}"#);
+    signal(following.id(), Signal::TERM);
+    wait_until("the mirror ends", || following.ended().is_some());
+    assert!(following.ended().unwrap().success());
+    let summary = succeeds(mirror(&nodes, root.path(), "--to", "new"));
+    assert_eq!(summary, "mirrored 3 records of 2 logs; up to date\n");
+    let new = Served::start(&nodes, "--dir new");
+    assert_eq!(new.produce("s", "a", 0, "3"), 204);
+    assert_eq!(new.ok("GET /v1/stream/s?reader=billing", ""), "[2,3]");
+}
+
+#[test]
+fn a_log_that_does_not_fit_or_differs_is_refused_before_anything_is_copied() {
+    let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
+    let log = Log::open(root.path(), Options::new()).unwrap();
+    let there = || mirror(&nodes, root.path(), "--to", "log");
+    for bytes in [900_000, 900_000, 2_000_000] {
+        log.append(&vec![0; bytes]).unwrap();
+    }
+    refused(&mut there(), "too_large", "record 2 ");
+    refused(
+        &mut nodes.proglog("info log --engine nats"),
+        "not_found",
+        "no log",
+    );
+    log.truncate_after(Offset(1)).unwrap();
+    succeeds(there());
+    log.truncate_after(Offset(0)).unwrap();
+    refused(&mut there(), "conflict", "its next offset is 2");
+    log.append_batch(["other", "more"]).unwrap();
+    refused(&mut there(), "conflict", "record 1 differs");
+    assert_eq!(next_offset(&nodes.home("log")), Offset(2));
+}

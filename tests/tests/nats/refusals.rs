@@ -1,0 +1,180 @@
+//! Each thing that NATS cannot do, or not with its settings, is a clear error.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
+    process::Command,
+    thread,
+};
+
+use proglog::{Durability, NewRecord, Offset, Options};
+use proglog_host::{ErrorKind, Home, Mode, NatsCluster, NatsOptions};
+use serde_json::{Value, json};
+
+use crate::nodes::{Nodes, SYNCED};
+
+/// Runs a command that must fail with this kind of error, and with these words in its message.
+pub(crate) fn refused(command: &mut Command, kind: &str, words: &str) {
+    let output = command.arg("--json").output().unwrap();
+    let error: Value =
+        serde_json::from_slice(&output.stderr).unwrap_or_else(|_| panic!("{output:?}"));
+    println!("{error}");
+    let message = error["error"].as_str().unwrap();
+    assert!(!output.status.success() && error["kind"] == kind && message.contains(words));
+    assert!(!message.contains("secret"));
+}
+
+fn append(nodes: &Nodes, words: &str) -> Command {
+    nodes.proglog(&format!("append log --engine nats {words}"))
+}
+
+#[test]
+fn settings_that_would_break_a_promise_are_named() {
+    let mut nodes = Nodes::start(1, SYNCED);
+    refused(
+        &mut append(&nodes, "--nats-replicas 3"),
+        "unsupported",
+        "--nats-replicas 1",
+    );
+    refused(
+        &mut append(&nodes, "--nats-storage memory"),
+        "unsupported",
+        "in memory",
+    );
+    refused(
+        append(&nodes, "").env_remove("PROGLOG_NATS_MONITOR"),
+        "unsupported",
+        "--nats-monitor",
+    );
+    refused(
+        &mut nodes.proglog("info log --engine nats"),
+        "not_found",
+        "no log",
+    );
+    let without_engine = format!("info log --nats-url {}", nodes.url());
+    refused(
+        &mut nodes.proglog(&without_engine),
+        "invalid_argument",
+        "--engine nats",
+    );
+    assert!(append(&nodes, "").output().unwrap().status.success());
+    refused(
+        &mut nodes.proglog("compact log --engine nats"),
+        "unsupported",
+        "mirror",
+    );
+    let mut config = nodes.api("INFO", "log", &json!({}))["config"].take();
+    config["discard"] = json!("old");
+    nodes.api("UPDATE", "log", &config);
+    refused(&mut append(&nodes, ""), "unsupported", "discard \"old\"");
+    nodes.0[0].kill();
+    refused(&mut append(&nodes, ""), "unavailable", "could not connect");
+    refused(
+        &mut append(&Nodes::start(1, ""), ""),
+        "unsupported",
+        "without JetStream",
+    );
+}
+
+#[test]
+fn a_server_that_does_not_sync_takes_only_written_records() {
+    let nodes = Nodes::start(1, "jetstream { store_dir: store }");
+    refused(
+        &mut append(&nodes, ""),
+        "unsupported",
+        "sync_interval: always",
+    );
+    let log = nodes
+        .home("log")
+        .open(Mode::Write, Options::new().durability(Durability::Written))
+        .unwrap();
+    log.append_batch(&["written".into()]).unwrap();
+    let synced = log.append_batch_with(&["synced".into()], Durability::Synced.into());
+    assert_eq!(synced.unwrap_err().kind(), ErrorKind::Unsupported);
+    assert_eq!(
+        (log.durable_offset(), log.next_offset()),
+        (Ok(Offset(0)), Ok(Offset(1)))
+    );
+}
+
+#[test]
+fn an_old_server_is_refused() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    thread::spawn(move || {
+        let socket = listener.accept()?.0;
+        (&socket).write_all(b"INFO {\"version\":\"2.11.9\",\"jetstream\":true}\r\n")?;
+        let lines = BufReader::new(&socket).lines().map_while(Result::ok);
+        lines
+            .filter(|line| line == "PING")
+            .try_for_each(|_| (&socket).write_all(b"PONG\r\n"))
+    });
+    let error = NatsCluster::connect(&address, NatsOptions::default()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsupported);
+    assert!(error.to_string().contains("2.12 or later"), "{error}");
+}
+
+#[test]
+fn only_the_right_password_and_authority_connect() {
+    let directory = tempfile::tempdir().unwrap();
+    let [certificate, key] = ["certificate", "key"].map(|name| directory.path().join(name));
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    fs::write(&certificate, made.cert.pem()).unwrap();
+    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    let nodes = Nodes::start(
+        1,
+        &format!(
+            "{SYNCED}\nauthorization {{ user: ops, password: \"secret/1\" }}\n\
+         tls {{ cert_file: {certificate:?}, key_file: {key:?}, timeout: 20 }}"
+        ),
+    );
+    let with = |password: &str| {
+        let url = nodes.url().replace("//", &format!("//ops:{password}@"));
+        append(&nodes, &format!("--nats-url {url}"))
+    };
+    refused(
+        with("secret2").arg("--nats-ca").arg(&certificate),
+        "refused",
+        "password",
+    );
+    refused(&mut with("secret%2F1"), "refused", "--nats-ca");
+    let right = with("secret%2F1")
+        .arg("--nats-ca")
+        .arg(&certificate)
+        .output()
+        .unwrap();
+    assert!(right.status.success(), "{right:?}");
+}
+
+#[test]
+fn appends_go_on_after_a_record_that_is_too_large_and_a_full_stream() {
+    for count in [1, 3] {
+        let nodes = Nodes::start(count, SYNCED);
+        let mut options = nodes.options();
+        options.bytes_max = Some(1 << 20);
+        let cluster = NatsCluster::connect(&nodes.url(), options).unwrap();
+        let log = Home::nats(&cluster, "log")
+            .unwrap()
+            .open(Mode::Write, Options::new())
+            .unwrap();
+        let append = |bytes, sequences: std::ops::Range<u64>| {
+            let value = vec![0; bytes];
+            let batch: Vec<_> = sequences
+                .map(|n| NewRecord::new(&value).producer("a", n))
+                .collect();
+            let appended = log
+                .append_batch(&batch)
+                .inspect_err(|error| println!("{error}"));
+            appended.map(|it| it.start.0).map_err(|error| error.kind())
+        };
+        assert_eq!(append(1 << 20, 0..1), Err(ErrorKind::TooLarge));
+        assert_eq!(append(1_000_000, 0..32), Err(ErrorKind::TooLarge));
+        assert_eq!(append(200_000, 0..3), Ok(0));
+        assert_eq!(append(200_000, 3..6), Err(ErrorKind::Full));
+        assert_eq!(append(600_000, 3..4), Err(ErrorKind::Full));
+        log.truncate_before(Offset(3)).unwrap();
+        assert_eq!(append(200_000, 3..6), Ok(3));
+        assert_eq!(log.scan(Offset(3)).map(Result::unwrap).count(), 3);
+    }
+}

@@ -1,0 +1,82 @@
+//! Runs `proglog serve` on NATS.
+
+use std::{
+    io::{BufRead, BufReader, read_to_string},
+    time::Duration,
+};
+
+use proglog_tests::program::Running;
+use ureq::{Agent, http::Request};
+
+use crate::nodes::Nodes;
+
+pub(crate) struct Served {
+    pub(crate) process: Running,
+    url: String,
+    agent: Agent,
+}
+
+impl Served {
+    pub(crate) fn start(nodes: &Nodes, words: &str) -> Self {
+        let words = format!("serve --listen 127.0.0.1:0 --engine nats {words}");
+        let mut process = Running::start(&mut nodes.proglog(&words));
+        let (_, output, errors) = process.pipes();
+        let Some(Ok(line)) = BufReader::new(output).lines().next() else {
+            panic!("{}", read_to_string(errors).unwrap());
+        };
+        std::thread::spawn(|| print!("{}", read_to_string(errors).unwrap()));
+        let url = line
+            .split(' ')
+            .find(|it| it.starts_with("http://"))
+            .unwrap()
+            .to_owned();
+        let config = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_idle_connections(64)
+            .max_idle_connections_per_host(64)
+            .timeout_global(Some(Duration::from_secs(180)));
+        Self {
+            process,
+            url,
+            agent: config.build().into(),
+        }
+    }
+
+    /// Sends a request such as `POST /path`, and returns the status and the body of the answer.
+    pub(crate) fn ask(&self, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.url));
+        for (name, value) in headers
+            .iter()
+            .chain(&[("content-type", "application/json")])
+        {
+            request = request.header(*name, *value);
+        }
+        let mut answer = self.agent.run(request.body(body).unwrap()).unwrap();
+        (
+            answer.status().as_u16(),
+            answer.body_mut().read_to_string().unwrap(),
+        )
+    }
+
+    /// Sends a request that must succeed.
+    pub(crate) fn ok(&self, line: &str, body: &str) -> String {
+        let (status, answer) = self.ask(line, &[], body);
+        assert!(status < 300, "{line}: {status} {answer}");
+        answer
+    }
+
+    /// Appends to a stream as a producer, and returns the status.
+    pub(crate) fn produce(&self, stream: &str, id: &str, sequence: u64, body: &str) -> u16 {
+        let sequence = sequence.to_string();
+        let headers = [
+            ("producer-id", id),
+            ("producer-epoch", "0"),
+            ("producer-seq", &sequence),
+        ];
+        self.ask(&format!("POST /v1/stream/{stream}"), &headers, body)
+            .0
+    }
+}
