@@ -291,7 +291,9 @@ impl<B: Backend> Shared<B> {
     ) -> Result<(), BoxedError> {
         let bytes_max = self.backend.prepare_bytes();
         let has_worker = self.worker.can_be_employed();
-        if bytes_max == 0 || has_worker && synced.syncs < SYNCS_BEFORE_PREPARING {
+        // In a file system, many logs are opened for a single append.
+        let waits = has_worker || cfg!(target_os = "wasi");
+        if bytes_max == 0 || waits && synced.syncs < SYNCS_BEFORE_PREPARING {
             return Ok(());
         }
         if has_worker && synced.bytes > SYNCED_BYTES_MAX {
