@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
-    body::{Body, Bytes},
+    body::{Body, Bytes, HttpBody},
     http::{HeaderMap, HeaderValue, header},
 };
 use http_body_util::BodyExt;
@@ -72,8 +72,11 @@ pub(super) async fn read_body(
         room: None,
     };
     loop {
-        let frame = timeout(PAUSE_MAX, body.frame());
-        let Ok(Ok(frame)) = timeout_at(deadline, frame).await else {
+        if body.is_end_stream() {
+            return Ok(received);
+        }
+        let until = deadline.min(Instant::now() + PAUSE_MAX);
+        let Ok(frame) = timeout_at(until, body.frame()).await else {
             return Err(Problem::timeout());
         };
         let Some(frame) = frame else {
