@@ -22,8 +22,12 @@ pub(crate) enum Coding {
     Other(&'static str),
 }
 
-/// The bytes that each coding begins with.
-const BEGINNINGS: [(&[u8], Coding); 7] = [
+const UTF_32: &str = "iconv -f UTF-32 -t UTF-8";
+
+/// The bytes that each coding begins with. The first match counts.
+const BEGINNINGS: [(&[u8], Coding); 9] = [
+    (b"\xff\xfe\0\0", Coding::Other(UTF_32)),
+    (b"\0\0\xfe\xff", Coding::Other(UTF_32)),
     (b"BZh91AY&SY", Coding::Other("bunzip2 -c")),
     (b"PK\x03\x04", Coding::Other("unzip -p")),
     (b"\x1f\x8b\x08", Coding::Gzip),
@@ -56,6 +60,7 @@ impl Coding {
             Self::Zstd => "compressed with zstd",
             Self::Xz => "compressed with xz",
             Self::Utf16 { .. } => "UTF-16 text",
+            Self::Other(UTF_32) => "UTF-32 text",
             Self::Other(_) => "compressed",
         }
     }
@@ -90,8 +95,12 @@ type Whole<R> = io::Chain<Cursor<Vec<u8>>, R>;
 /// Reads the first bytes of an input, as few as are needed to tell its coding. Returns a reader of the whole input.
 pub(crate) fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, Whole<R>)> {
     let mut beginning = Vec::new();
-    let may_be_coded = |read: &[u8]| BEGINNINGS.iter().any(|(bytes, _)| bytes.starts_with(read));
-    while may_be_coded(&beginning) && Coding::of(&beginning).is_none() {
+    let may_be_coded = |read: &[u8]| {
+        BEGINNINGS
+            .iter()
+            .any(|(bytes, _)| bytes.len() > read.len() && bytes.starts_with(read))
+    };
+    while may_be_coded(&beginning) {
         if (&mut source).take(1).read_to_end(&mut beginning)? == 0 {
             break;
         }
@@ -107,7 +116,7 @@ impl Read for Refused {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
         let program = self.0;
         Err(io::Error::other(format!(
-            "it is compressed in a way that only other programs know; give the output of `{program} FILE`"
+            "it is coded in a way that only other programs know; give the output of `{program} FILE`"
         )))
     }
 }

@@ -2,7 +2,8 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs, io,
+    env, fs,
+    io::{self, IsTerminal},
     path::{Path, PathBuf},
 };
 
@@ -165,6 +166,7 @@ pub(crate) fn open_to_serve(
     let log = log.map_err(Failure::of_options)?;
     tell_limitations(&log.limitations());
     tell_recovery(directory, &log.recovery_report()?);
+    tell_if_new(&*log, directory);
     Ok((log, home))
 }
 
@@ -295,6 +297,13 @@ fn not_a_directory(directory: &Path) -> Failure {
         "invalid_argument",
         format!("{name} is a file; give the directory that holds the log"),
     )
+}
+
+/// Tells a user at a terminal that a log is new, for commands that keep running. Its name may be mistyped.
+pub(crate) fn tell_if_new(log: &dyn Engine, directory: &Path) {
+    if io::stderr().is_terminal() && log.next_offset() == Ok(Offset(0)) {
+        note(&format!("{} is a new log", directory.display()));
+    }
 }
 
 fn tell_limitations(limitations: &[Limitation]) {

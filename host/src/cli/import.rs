@@ -123,6 +123,7 @@ impl Import {
             decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
             log: None,
             is_begun: false,
+            is_new: false,
             expected: None,
             read_to: Offset(0),
             overlap: None,
@@ -171,6 +172,8 @@ struct Importer<'a> {
     log: Option<Box<dyn Engine>>,
     /// Whether [`Importer::begin`] has handled the first offset of the input.
     is_begun: bool,
+    /// Whether this import has created the log.
+    is_new: bool,
     /// The offset after the last item of the input. `None` before the first item.
     expected: Option<Offset>,
     /// The offset after the last item as the input gives it.
@@ -296,7 +299,9 @@ impl Importer<'_> {
     /// Takes a record at the next offset of the log, whatever its own was.
     fn take_renumbered(&mut self, item: Item) -> Result<(), Failure> {
         let Item::Record(mut record) = item else {
-            return self.append_batch(Cut::ByGap);
+            self.append_batch(Cut::ByGap)?;
+            self.is_after_gap = true;
+            return Ok(());
         };
         record.offset = match self.expected {
             Some(next) => next,

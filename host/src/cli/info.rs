@@ -146,7 +146,7 @@ fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
         None if summary.is_remote => {}
         None => writeln!(
             out,
-            "records    up to {}; `proglog verify {}` counts and checks them",
+            "records    at most {}; `proglog verify {}` counts and checks them",
             summary.next_offset.since(summary.lowest_offset),
             summary.directory
         )?,

@@ -167,7 +167,11 @@ impl Source {
         let (coding, reader) = recognize(reader)?;
         Ok(match (coding, coded) {
             (None, _) => Box::new(reader),
-            (Some(coding), Coded::Decode) => coding.decode(reader),
+            (Some(coding), Coded::Decode) => match recognize(coding.decode(reader))? {
+                // Compressed text may be UTF-16.
+                (Some(inner), reader) => inner.decode(reader),
+                (None, reader) => Box::new(reader),
+            },
             (Some(coding), Coded::Keep) => {
                 let other = match coding {
                     Coding::Other(program) => format!("`{program}` gives its text"),

@@ -9,6 +9,7 @@ use proglog_host::ErrorKind;
 use super::{
     Done,
     directory::open_to_read,
+    failure::Failure,
     options::{EngineArgs, parse_number, parse_offset, parse_time},
     records::{OutputArgs, RecordWriter, with_advice},
 };
@@ -56,6 +57,11 @@ impl Read {
             (Some(offset), _) => offset,
             (None, since) => log.first_since(since.unwrap_or_default())?,
         };
+        if self.offset.is_none() && next >= log.next_offset()? {
+            return Err(Failure::out_of_range(
+                "the log has no record since that time; give an earlier one",
+            ));
+        }
         // A scan may start at the end of the log, but here a record was requested. Reading it returns the right error.
         if next < log.lowest_offset()? || next >= log.next_offset()? {
             log.read(next)?;

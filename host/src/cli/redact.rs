@@ -46,10 +46,23 @@ impl Redact {
     pub(crate) fn run(&self) -> Done {
         require_log(&self.engine, &self.dir)?;
         let log = open_to_remove(&self.engine, &self.dir)?;
+        let record = log.read(self.offset).ok();
+        let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
         let redacted = log.redact(self.offset);
         let closed = log.close();
         let copies_left = redacted?;
         closed?;
+        if last.is_some_and(|last| last.offset == self.offset) {
+            note(
+                "this was the last record of its producer, which can now append it again; remove it there too, such as \
+                 from a file that is followed",
+            );
+        }
+        if self.dir.join("stream.json").exists() {
+            note(
+                "forks of this stream keep the record; redact it in each, or next time give the stream's URL",
+            );
+        }
         if copies_left {
             note(
                 "a copy of the log shares the old file, such as a snapshot, and still has the record; redact it there \

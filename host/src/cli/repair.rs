@@ -92,7 +92,7 @@ impl Repair {
         };
         if !self.dry_run {
             let log = open_to_read(engine, dir)?;
-            let report = log.verify()?;
+            let report = Progress::of_work(|| log.verify())?;
             log.close()?;
             if !report.is_sound() {
                 return Err(Failure::new(

@@ -190,12 +190,11 @@ impl What {
             return format!("no record is above {after}");
         }
         if self.older_than.is_some() {
-            return "the log got a record of its oldest segment later than that".to_owned();
+            return "only whole segments are removed, and the first has a newer record".to_owned();
         }
         match (self.before, bases.get(1)) {
-            (None, _) => {
-                "the log is not larger, or has only the segment that takes appends".to_owned()
-            }
+            (None, None) => "the last segment always stays, and this log has no other".to_owned(),
+            (None, Some(_)) => "the log is not larger than that".to_owned(),
             (Some(_), None) => format!(
                 "only whole segments are removed, and this log has one; --before {} empties it",
                 held.next

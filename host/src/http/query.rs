@@ -86,7 +86,7 @@ pub fn parse_since(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
         return text.parse().ok();
     }
-    let time = match humantime::parse_duration(text) {
+    let time = match humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
         Ok(ago) => SystemTime::now().checked_sub(ago)?,
         Err(_) => time_of(text).or_else(|| time_in_utc(text))?,
     };
@@ -96,7 +96,6 @@ pub fn parse_since(text: &str) -> Option<u64> {
 }
 
 fn time_in_utc(text: &str) -> Option<SystemTime> {
-    let time = humantime::parse_rfc3339_weak(text);
-    let date = || humantime::parse_rfc3339_weak(&format!("{text} 00:00:00"));
-    time.or_else(|_| date()).ok()
+    let parse = |rest| humantime::parse_rfc3339_weak(&format!("{text}{rest}")).ok();
+    ["", ":00", " 00:00:00"].into_iter().find_map(parse)
 }

@@ -142,7 +142,14 @@ fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Prob
     if body.is_empty() {
         return Err(wrong(&"the body is empty"));
     }
-    serde_json::from_slice(body).map_err(|error| wrong(&error))
+    serde_json::from_slice(body).map_err(|error| match body {
+        [0xef, 0xbb, 0xbf, ..] => wrong(&"the body begins with a byte-order mark"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] => {
+            wrong(&"the body is UTF-16, not UTF-8")
+        }
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, ..] | [0xfd, b'7', ..] => wrong(&"the body is compressed"),
+        _ => wrong(&error),
+    })
 }
 
 #[cfg(test)]

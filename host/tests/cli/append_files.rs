@@ -348,3 +348,56 @@ fn a_follower_outlives_its_server() {
     let tail = proglog("native", "tail", &[&stream]);
     assert_eq!(printed(tail, b""), b"1\n2\n");
 }
+
+#[test]
+fn misleading_names_and_copies_double_no_line() {
+    for parts in [
+        ["f.log.1", "f.log.2", "f.log.3"],
+        ["f.log-202610", "f.log-202611", "f.log-202612"],
+        ["f.log-29-11-2026", "f.log-30-11-2026", "f.log-01-12-2026"],
+    ] {
+        let log = NewLog::new("native");
+        let (file, path) = (log.path().join("f.log"), |name: &str| log.path().join(name));
+        let resume = || printed(log.verb("append", &[&file, &"--resume"]), b"");
+        // The times of files are coarse.
+        let tick = || thread::sleep(Duration::from_millis(30));
+        add(&path("f.log.old"), "old\n");
+        tick();
+        add(&file, "1\n");
+        resume();
+        tick();
+        fs::copy(&file, path("f.log.0")).unwrap();
+        add(&file, "2\n");
+        resume();
+        fs::remove_file(path("f.log.0")).unwrap();
+        for (part, line) in parts.into_iter().zip(3..) {
+            tick();
+            fs::rename(&file, path(part)).unwrap();
+            add(&path("f0.log"), "of another program\n");
+            add(&file, &format!("{line}\n"));
+            if line != 4 {
+                resume();
+            }
+        }
+        let (exit, told) = failed(
+            log.verb("append", &[&file, &path(parts[0]), &"--resume"]),
+            b"",
+        );
+        assert!(exit == 2 && told.contains("twice"), "{told}");
+        assert_eq!(log.all(&[]), b"1\n2\n3\n4\n5\n", "{parts:?}");
+        let redacted = run(log.verb("redact", &[&"4"]), b"");
+        assert!(stderr(&redacted).contains("remove it there too"));
+    }
+}
+
+#[test]
+fn compressed_utf_16_is_converted_and_utf_32_is_refused() {
+    let log = NewLog::new("native");
+    log.append(&["--decompress"], &gzip(b"\xff\xfea\0\n\0"));
+    let (_, told) = failed(
+        log.verb("append", &[&"--decompress"]),
+        b"\xff\xfe\0\0a\0\0\0",
+    );
+    assert!(told.contains("iconv"), "{told}");
+    assert_eq!(log.all(&[]), b"a\n");
+}

@@ -91,7 +91,7 @@ fn bad_input_keeps_what_stands_before_it(engine: &str) {
         "\n",
     );
     for (bad, what) in [
-        ("x", "is invalid: expected value, at column 1"),
+        ("x", "is invalid: it is not a JSON object"),
         (
             r#"{"offset":2,"value":"!"}"#,
             "is invalid: not standard base64",

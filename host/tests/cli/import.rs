@@ -485,7 +485,7 @@ fn it_can_give_new_offsets(engine: &str) {
     let exported = run(other.verb("export", &[]), b"").stdout;
     let log = NewLog::new(engine);
     for expected in [
-        "imported 0..=1 (2 records)\n",
+        "imported 0..=1 (2 records) to a new log\n",
         "imported 2..=3 (2 records)\n",
     ] {
         let told = run(log.verb("import", &[&"--renumber"]), &exported);

@@ -74,7 +74,7 @@ fn damage_in_a_sealed_segment_is_not_counted_as_records(engine: &str) {
     assert_eq!(run(log.verb("verify", &[]), b"").status.code(), Some(1));
     let text = text(&log);
     let records = format!(
-        "records    up to 3; `proglog verify {}` counts and checks them\n",
+        "records    at most 3; `proglog verify {}` counts and checks them\n",
         log.dir.display()
     );
     assert!(text.contains(&records), "{text}");

@@ -18,8 +18,15 @@ use sha2::{Digest, Sha256};
 
 use super::{
     super::{
-        Done, appended::Appended, directory::open_to_write, failure::Failure, progress::Progress,
-        signals::Stopped, sound::Sound, text::note,
+        Done,
+        appended::Appended,
+        coded::recognize,
+        directory::{open_to_write, tell_if_new},
+        failure::Failure,
+        progress::Progress,
+        signals::Stopped,
+        sound::Sound,
+        text::note,
     },
     Append,
     appender::{Appender, Followed},
@@ -102,6 +109,8 @@ impl Session<'_> {
         let mut files = paths
             .map(|path| FollowedFile::new(append, &*log, path))
             .collect::<Result<Vec<_>, _>>()?;
+        refuse_overlap(&files)?;
+        tell_if_new(&*log, &append.dir);
         let done = self.append_all(&mut files);
         for file in &files {
             self.appended.include(&file.appender.appended);
@@ -147,6 +156,25 @@ impl Session<'_> {
             }
         }
     }
+}
+
+/// Fails if some lines would be read through two of the files, as with `access.log*` after a rotation.
+fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
+    for (at, part) in files.iter().enumerate() {
+        let twice = files[..at].iter().find(|it| it.path == part.path);
+        let whole = || {
+            files
+                .iter()
+                .find(|it| parts::is_part_of(&part.path, &it.path))
+        };
+        if let Some(file) = twice.or_else(whole) {
+            let (part, file) = (part.path.display(), file.path.display());
+            return Err(Failure::usage(format!(
+                "the lines of {part} would be appended twice; give only {file}, whose older parts are found beside it"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// What happened to a file.
@@ -316,7 +344,18 @@ impl<'a> FollowedFile<'a> {
     fn open_and_begin(&mut self, part: Part, number: u64) -> Result<Option<Reading>, Failure> {
         let opened = part.open();
         match opened.map_err(|error| unreadable(&self.path, &error))? {
-            Some(file) => self.begin(part, file, number, 0).map(Some),
+            Some(file) => {
+                let beginning = File::open(&part.path).and_then(recognize);
+                if let Ok((Some(coding), _)) = beginning
+                    && !coding.is_compressed()
+                {
+                    let (name, what) = (part.path.display(), coding.describe());
+                    note(&format!(
+                        "{name} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines"
+                    ));
+                }
+                self.begin(part, file, number, 0).map(Some)
+            }
             None => Ok(None),
         }
     }

@@ -61,6 +61,34 @@ impl Part {
         self.rank == i128::MAX
     }
 
+    /// Returns whether this part was written after another. Names can mislead: numbers count up or down, and a date may
+    /// begin with the day. So times decide where they can be trusted.
+    fn follows(&self, other: &Self) -> bool {
+        let (by_name, by_time) = (self.rank > other.rank, self.modified > other.modified);
+        let apart = self
+            .modified
+            .duration_since(other.modified)
+            .unwrap_or_else(|it| it.duration());
+        let trusts_time = if self.is_current() || other.is_current() {
+            false
+        } else if self.is_compressed() || other.is_compressed() {
+            // A file that was changed before it was created has kept the time of its original.
+            let is_kept = |it: &Self| !it.is_compressed() || Some(it.modified) < it.created;
+            apart > SLACK && is_kept(self) && is_kept(other)
+        } else {
+            // A late write changes the time of an older part, but not its time of creation.
+            let are_named_alike = self.rank.signum() == other.rank.signum();
+            let confirms_name = self.created.cmp(&other.created) == self.rank.cmp(&other.rank);
+            !(apart.is_zero() || are_named_alike && confirms_name)
+        };
+        if trusts_time { by_time } else { by_name }
+    }
+
+    fn is_compressed(&self) -> bool {
+        let name = self.path.to_string_lossy();
+        without_compression(&name) != name
+    }
+
     /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed or
     /// removed meanwhile.
     pub(super) fn open(&self) -> io::Result<Option<File>> {
@@ -108,11 +136,13 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let (new, old): (Vec<&Part>, Vec<&Part>) = parts.iter().partition(is_new);
     let (copies, old) = match old.split_first() {
         Some((current, older)) if current.is_current() => {
-            if let Some(found) = with_lines(current)? {
-                // A copy that was made since tells that the file was copied and emptied.
+            if let Some(mut found) = with_lines(current)? {
+                // If a new copy goes on differently, the file was copied, emptied, and got the same lines again.
                 for copy in new.iter().rev() {
-                    if let Some(found) = with_lines(copy)? {
-                        return Ok(Some(found));
+                    if let Some(mut copy) = with_lines(copy)?
+                        && !begins_with(&mut found.1, &mut copy.1)?
+                    {
+                        return Ok(Some(copy));
                     }
                 }
                 return Ok(Some(found));
@@ -129,10 +159,28 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     Ok(None)
 }
 
+/// Returns whether a file has the last bytes of a copy in their place.
+fn begins_with(file: &mut File, copy: &mut File) -> io::Result<bool> {
+    let end = copy.metadata()?.len();
+    let bytes = end.min(64 << 10);
+    Ok(read_at(file, end - bytes, bytes)? == read_at(copy, end - bytes, bytes)?)
+}
+
+/// Returns whether one file has the name of an older part of another.
+pub(super) fn is_part_of(part: &Path, file: &Path) -> bool {
+    rank(&part.to_string_lossy(), &file.to_string_lossy()).is_some()
+}
+
+fn earliest(parts: impl Iterator<Item = Part>) -> Option<Part> {
+    parts.reduce(|first, part| if first.follows(&part) { part } else { first })
+}
+
 /// Returns the first part that was written to after `time`. That may be the file itself.
 pub(super) fn first_after(file: &Path, time: SystemTime) -> io::Result<Option<Part>> {
-    let mut parts = all(file)?.into_iter().rev();
-    Ok(parts.find(|part| part.is_current() || part.modified > time))
+    let parts = all(file)?.into_iter();
+    Ok(earliest(
+        parts.filter(|part| part.is_current() || part.modified > time),
+    ))
 }
 
 /// Returns the part that follows another one, which has `end` bytes, the last of them `last`.
@@ -145,26 +193,23 @@ pub(super) fn after(
 ) -> io::Result<Option<Part>> {
     let parts = all(file)?;
     let modified = opened.metadata()?.modified()?;
-    let mut rank = parts
-        .iter()
-        .find(|it| it.identity == part.identity)
-        .map(|it| it.rank);
+    let mut same = parts.iter().find(|it| it.identity == part.identity);
     // It may have been compressed meanwhile. Not every program keeps the whole time then.
     let may_be_copy = |it: &&Part| !it.is_current() && it.modified + SLACK >= modified;
     for copy in parts.iter().filter(may_be_copy) {
-        if rank.is_none()
+        if same.is_none()
             && let Some(mut opened) = copy.open()?
             && opened.metadata()?.len() == end
             && read_at(&mut opened, end - last.len() as u64, end)? == last
         {
-            rank = Some(copy.rank);
+            same = Some(copy);
         }
     }
-    let is_next = |it: &Part| match rank {
-        Some(rank) => it.rank > rank,
+    let is_next = |it: &&Part| match same {
+        Some(same) => it.follows(same),
         None => it.is_current() || it.modified > modified,
     };
-    Ok(parts.into_iter().rev().find(is_next))
+    Ok(earliest(parts.iter().filter(is_next).cloned()))
 }
 
 /// Returns the file itself, if it exists, and its older parts, the latest first.
@@ -230,8 +275,11 @@ fn rank(part: &str, name: &str) -> Option<i128> {
     }
     let is_of_time = |c: char| c.is_ascii_digit() || "-_.:+TZ".contains(c);
     let number = number(added).filter(|_| added.chars().all(is_of_time))?;
-    // Times grow, but the numbers of parts begin with the latest.
-    Some(if number < 1_000_000 { -number } else { number })
+    // Times grow, but the numbers of parts begin with the latest. worker2.log and worker-2.log are files of their own.
+    match number {
+        100_000.. => Some(number),
+        _ => added.starts_with('.').then_some(-number - 1),
+    }
 }
 
 /// Returns the rank of a file whose name has a lower number or time than `name`, and is the same otherwise.
@@ -320,6 +368,8 @@ mod tests {
             "access.log",
             "access.log.gz",
             "access-ssl.log",
+            "access2.log",
+            "access-2.log",
             "access.log.swp",
             "access.log.1.tmp",
             "error.log.1",

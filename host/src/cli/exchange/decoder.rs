@@ -77,7 +77,7 @@ impl Decoder {
                 let (item, end) = match read_line(line) {
                     Ok(read) => read,
                     Err(what) => {
-                        let what = spread_out(line).map_or(what, str::to_owned);
+                        let what = other_form(line).map_or(what, str::to_owned);
                         return Some(Err(Bad::Malformed(what)));
                     }
                 };
@@ -157,8 +157,8 @@ impl Decoder {
     }
 }
 
-/// Says what is wrong with a line that is only a part of some JSON.
-fn spread_out(line: &[u8]) -> Option<&'static str> {
+/// Says what is wrong with a line that is in another form than an export.
+fn other_form(line: &[u8]) -> Option<&'static str> {
     match line.trim_ascii() {
         [b'[', ..] => Some(
             "it begins a JSON array, but each record needs a line of its own; `jq -c '.[]' FILE` writes them so",
@@ -166,7 +166,19 @@ fn spread_out(line: &[u8]) -> Option<&'static str> {
         b"{" => Some(
             "its record goes on in the next line, but needs a single one; `jq -c . FILE` writes them so",
         ),
-        _ => None,
+        [b'{', 0, ..] | [0, b'{', ..] => {
+            Some("it is UTF-16 without a byte-order mark; convert it to UTF-8 with `iconv`")
+        }
+        [0, ..] => Some(
+            "it is not text; if it was exported with --format binary, import it with that option too",
+        ),
+        line @ [b'{', ..] => line
+            .windows(3)
+            .any(|it| it == b"}\r{")
+            .then_some("its lines end with CR alone; `tr '\\r' '\\n'` converts them"),
+        _ => Some(
+            "it is not a JSON object, as the lines of an export are; `proglog append --decompress` takes lines of any text",
+        ),
     }
 }
 

@@ -73,7 +73,7 @@ impl Importer<'_> {
                 );
                 return Err(Failure::new("out_of_place", what));
             }
-            self.log = Some(log);
+            (self.log, self.is_new) = (Some(log), true);
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use super::{
         failure::{Failure, in_flags},
         text::{count, print_json, print_report},
     },
-    Format, Importer,
+    Importer,
 };
 
 /// Counts what was imported.
@@ -38,14 +38,7 @@ impl Importer<'_> {
 
     /// Returns the failure of a line or frame that is invalid.
     pub(super) fn bad(&self, what: &str) -> Failure {
-        let is_all = self.decoder.number() == 1 && self.import.format == Format::Ndjson;
-        // The first byte of a binary export is 0, which is not JSON.
-        let advice = if is_all && what.ends_with("at column 1") {
-            "; if it was exported with --format binary, import it with that option too"
-        } else {
-            ""
-        };
-        self.refuse("bad_input", &format!("is invalid: {what}{advice}"))
+        self.refuse("bad_input", &format!("is invalid: {what}"))
     }
 
     /// Returns a failure that names the last line or frame of the input.
@@ -104,6 +97,12 @@ impl Importer<'_> {
                 count(records, "record")
             ),
         };
-        print_report(&format!("{imported}{absent}{had}{below}\n"))
+        let was_to_exist = self.import.append || self.import.renumber;
+        let to = if was_to_exist && self.is_new {
+            " to a new log"
+        } else {
+            ""
+        };
+        print_report(&format!("{imported}{to}{absent}{had}{below}\n"))
     }
 }
