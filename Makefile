@@ -65,7 +65,7 @@ instructions-update: setup-rust ## write the new instruction counts to core/benc
 	@exec .ci/instructions update
 
 public-api: setup-rust ## update the lists of the public API, which a test checks
-	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --package proglog-tests --test public_api
+	@PROGLOG_UPDATE_PUBLIC_API=1 cargo test --workspace --test public_api
 
 openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=)
 	@exec .ci/openapi

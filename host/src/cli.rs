@@ -58,7 +58,7 @@ Exit codes:
     3  no record has the requested offset
     4  another failure, such as a missing log, a record that is too large, or a full disk
     5  another writer has the log open
-    6  the first record would not get the offset given by --expect-next; after mirror: the copy differs
+    6  the first record would not get the offset given by --expect-next, or a mirror differs
   130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
   143  stopped by SIGTERM (likewise)";
 
@@ -161,7 +161,9 @@ fn refuse_unused_nats_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error
         && verb.ids().any(|id| id == "nats_url")
         && verb.value_source("nats_url") == Some(ValueSource::CommandLine)
         && verb
-            .get_raw("engine")
+            .try_get_raw("engine")
+            .ok()
+            .flatten()
             .is_some_and(|mut it| it.all(|engine| engine != "nats"))
     {
         let kind = clap::error::ErrorKind::ArgumentConflict;

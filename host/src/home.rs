@@ -7,7 +7,6 @@ use std::{fmt, path::Path, sync::Arc};
 use proglog::{Frame, Options};
 use serde::{Serialize, de::DeserializeOwned};
 
-pub(crate) use self::directory::failed;
 use crate::{Engine, Error, ErrorKind, Mode, Result};
 
 /// The name below which a server's streams are kept.
@@ -30,6 +29,14 @@ pub(crate) trait Keeper: fmt::Display + Send + Sync {
     /// Returns the directory, if the log is in one.
     fn path(&self) -> Option<&Path> {
         None
+    }
+    /// Makes this process the server of the home. A directory needs nothing but the lock of its log.
+    fn take_over(&self) -> Result<()> {
+        Ok(())
+    }
+    /// Fails if another server has taken over since.
+    fn check_in_charge(&self) -> Result<()> {
+        Ok(())
     }
     /// Fails if these frames are too large to be appended here in one call.
     fn check_fit(&self, _frames: &[Frame]) -> Result<()> {

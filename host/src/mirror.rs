@@ -35,6 +35,8 @@ pub struct Mirror {
     options: Options,
     /// The open logs, by the name and id of their stream. `None` is the home's own log.
     pairs: BTreeMap<Option<(String, u64)>, Pair>,
+    /// The ids of the streams that were removed while they were mirrored. A new one of the same name replaces the copy.
+    removed: BTreeMap<String, u64>,
     progress: Mirrored,
 }
 
@@ -70,6 +72,7 @@ impl Mirror {
             to,
             options,
             pairs: BTreeMap::new(),
+            removed: BTreeMap::new(),
             progress: Mirrored::default(),
         }
     }
@@ -122,7 +125,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Returns the names of the streams that only the copy has. A mirror never removes anything.
+    /// Returns the names of the streams that only the copy has.
     ///
     /// # Errors
     ///
@@ -142,9 +145,19 @@ impl Mirror {
             let to = home_of(&self.to, &config.name)?;
             found.insert(Some((config.name, config.id)), (from, to));
         }
-        self.pairs
-            .retain(|stream, _| found.remove(stream).is_some());
+        let gone: Vec<_> = self
+            .pairs
+            .extract_if(.., |stream, _| found.remove(stream).is_none())
+            .collect();
+        self.removed
+            .extend(gone.into_iter().filter_map(|(stream, _)| stream));
         for (stream, (from, to)) in found {
+            if let Some((name, id)) = &stream
+                && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
+                && Config::read(&to)?.is_some_and(|copy| copy.id == old)
+            {
+                to.keeper.discard(old)?;
+            }
             let pair = Pair::open(from, to, stream.as_ref().map(|(_, id)| *id), &self.options)?;
             self.pairs.insert(stream, pair);
         }

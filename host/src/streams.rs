@@ -44,8 +44,8 @@ pub struct Streams {
     home: Home,
     settings: Arc<Settings>,
     named: Mutex<HashMap<String, Arc<Stream>>>,
-    /// Held while streams are created or removed.
-    changing: Mutex<()>,
+    /// Held while streams are created or removed. Has the last outage that such a change met, and its time.
+    changing: Mutex<Option<(Instant, Error)>>,
     /// The files of removed streams, and the time of their removal, or of the server's start.
     removed: Mutex<Vec<(Instant, Home)>>,
     stopping: watch::Sender<bool>,
@@ -125,6 +125,7 @@ impl Streams {
     ///
     /// [`ErrorKind::Unavailable`] if a cluster does not say which streams there are.
     pub fn open_in(server: Home, options: Options, limits: StreamLimits) -> Result<Self> {
+        server.keeper.take_over()?;
         let (streams, outage) = Self::load(server, options, limits);
         outage.map_or(Ok(streams), Err)
     }
@@ -135,7 +136,7 @@ impl Streams {
         let mut streams = Self {
             settings: Arc::new(Settings { options, limits }),
             named: Mutex::default(),
-            changing: Mutex::new(()),
+            changing: Mutex::default(),
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
@@ -177,6 +178,15 @@ impl Streams {
         &self.unreadable
     }
 
+    /// Checks that these streams are still this server's. On NATS, another takes over if this one does not answer.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Locked`] if another server has taken over; this one must stop then. [`ErrorKind::Unavailable`].
+    pub fn check_in_charge(&self) -> Result<()> {
+        self.home.keeper.check_in_charge()
+    }
+
     /// Ends the requests that wait for new messages.
     pub fn stop(&self) {
         self.stopping.send_replace(true);
@@ -192,6 +202,16 @@ impl Streams {
     ///
     /// Returns the first error. The other streams are closed all the same.
     pub fn close(&self) -> Result<()> {
+        // The next start would begin their time to live again.
+        let expired: Vec<_> = self
+            .named()
+            .values()
+            .filter(|it| it.is_expired())
+            .cloned()
+            .collect();
+        expired
+            .iter()
+            .for_each(|stream| drop(self.remove_if_due(stream)));
         let streams: Vec<_> = self.named().drain().map(|(_, stream)| stream).collect();
         let closed: Vec<_> = streams.iter().map(|stream| stream.close()).collect();
         closed.into_iter().collect()
@@ -210,9 +230,9 @@ impl Streams {
             if must_retain && let Err(Refusal::Log(error)) = stream.retain_by_age() {
                 tracing::warn!("stream {}: {error}", stream.config.name);
             }
-            if stream.is_expired() {
+            if stream.is_expired() || stream.is_gone() {
                 // Ignore errors: the stream is not found any more, and the next call tries again.
-                let _ = self.remove_expired(&stream);
+                let _ = self.remove_if_due(&stream);
             } else if stream.unused() > IDLE {
                 let _ = stream.close_if_unused();
             }
@@ -261,7 +281,26 @@ impl Streams {
         name: &str,
         create: Create,
     ) -> Result<(Arc<Stream>, bool), Refusal> {
-        let _changing = self.changing();
+        self.change(|| self.find_or_make(name, create))
+    }
+
+    /// Makes one change at a time. Those that wait for one that meets an outage fail with it, so that waits do not add up.
+    fn change<T>(&self, change: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
+        let arrived = Instant::now();
+        let mut outage = self.changing();
+        if let Some((_, error)) = outage.as_ref().filter(|(time, _)| *time > arrived) {
+            return Err(error.clone().into());
+        }
+        let changed = change();
+        if let Err(Refusal::Log(error)) = &changed
+            && error.kind() == ErrorKind::Unavailable
+        {
+            *outage = Some((Instant::now(), error.clone()));
+        }
+        changed
+    }
+
+    fn find_or_make(&self, name: &str, create: Create) -> Result<(Arc<Stream>, bool), Refusal> {
         let home =
             home_of(&self.home, name).map_err(|error| Refusal::Invalid(error.to_string()))?;
         if !self.named().contains_key(name) {
@@ -270,7 +309,7 @@ impl Streams {
         }
         let found = self.named().get(name).cloned();
         if let Some(stream) = found {
-            if stream.is_expired() {
+            if stream.is_expired() || stream.is_gone() {
                 self.remove(&stream)?;
             }
             if stream.is_deleted() {
@@ -390,14 +429,17 @@ impl Streams {
     }
 
     pub(crate) fn delete(&self, name: &str) -> Result<(), Refusal> {
-        let _changing = self.changing();
-        let stream = self.get(name)?;
-        self.remove(&stream)
+        self.change(|| self.remove(&self.get(name)?))
     }
 
-    fn remove_expired(&self, stream: &Arc<Stream>) -> Result<(), Refusal> {
+    /// Removes a stream if it is expired, or if its removal failed before.
+    fn remove_if_due(&self, stream: &Arc<Stream>) -> Result<(), Refusal> {
         let _changing = self.changing();
-        if stream.is_expired() && !stream.is_deleted() && !stream.is_gone() {
+        let is_named = self
+            .named()
+            .get(&stream.config.name)
+            .is_some_and(|it| Arc::ptr_eq(it, stream));
+        if is_named && (stream.is_gone() || stream.is_expired() && !stream.is_deleted()) {
             self.remove(stream)?;
         }
         Ok(())
@@ -453,12 +495,22 @@ impl Streams {
             family.extend(new);
             at += 1;
         }
-        let mut has_copies = false;
+        // A fork that begins within a request has appended the first part of it as records of its own.
+        let has_part = |member: &Arc<Stream>| {
+            let mut line = std::iter::successors(Some(Arc::clone(member)), |it| self.source_of(it));
+            line.any(|it| it.config.sub_offsets().contains(&offset))
+        };
+        // A stream that cannot be read may be a fork.
+        let mut has_copies = !self.unreadable.is_empty();
         // Files that others share are counted as copies, so this stream comes last.
         for member in &family[1..] {
             // Another record may have this offset since one of them was truncated.
             let same = member.with(|log| log.read(offset));
-            if !same.is_ok_and(|same| same.frame() == record.frame()) {
+            if !same.is_ok_and(|same| {
+                same.frame() == record.frame()
+                    || has_part(member) && record.value().starts_with(same.value())
+                    || has_part(stream) && same.value().starts_with(record.value())
+            }) {
                 continue;
             }
             if member.is_deleted() || self.is_fork_of(member, stream) {
@@ -513,7 +565,7 @@ impl Streams {
         lock(&self.named)
     }
 
-    fn changing(&self) -> MutexGuard<'_, ()> {
+    fn changing(&self) -> MutexGuard<'_, Option<(Instant, Error)>> {
         lock(&self.changing)
     }
 }

@@ -44,7 +44,7 @@ impl Failure {
         Self::Told {
             exit,
             kind,
-            message: without_error_number(message.into()),
+            message: without_logins(&without_error_number(message.into())),
             conflict: None,
         }
     }
@@ -264,6 +264,19 @@ fn without_error_number(mut message: String) -> String {
         message.replace_range(start..=start + bytes, "");
     }
     message
+}
+
+/// Removes users and passwords from the URLs in a message.
+fn without_logins(message: &str) -> String {
+    let parts = message.split("://").enumerate().map(|(at, part)| {
+        let authority = part.split([' ', '/']).next().unwrap_or_default();
+        match authority.rfind('@') {
+            // Advice has this placeholder.
+            Some(end) if at > 0 && !part.starts_with("USER:") => &part[end + 1..],
+            _ => part,
+        }
+    });
+    parts.collect::<Vec<_>>().join("://")
 }
 
 impl From<Error> for Failure {

@@ -31,7 +31,7 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 /// readers are copied too. The original may be in use. If the command is stopped or killed, run it again: it continues
 /// where the copy ends. While it copies, it prints its progress and lag on standard error every two seconds.
 ///
-/// A mirror only adds. Records and streams that are removed from the original after they were copied stay in the copy.
+/// Records and streams that are removed from the original after they were copied stay in the copy.
 /// If the copy is not the beginning of the original, the exit code is 6.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("direction").required(true)), after_help = "\
@@ -42,7 +42,7 @@ pub(crate) struct Mirror {
     /// Log directory
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
-    /// Copy the directory to this log: nats://HOST:PORT/NAME
+    /// Copy the directory to this log: nats://HOST:PORT/NAME, or a name with --nats-url
     #[arg(long, value_name = "URL", group = "direction")]
     to: Option<String>,
     /// Copy this log to the directory
@@ -89,7 +89,7 @@ impl Mirror {
                     is_failing = false;
                     let _ = tell(mirror.progress());
                 }
-                Err(error) if is_last => return Err(error.into()),
+                Err(error) if is_last && (is_failing || !self.follow) => return Err(error.into()),
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
                     if !std::mem::replace(&mut is_failing, true) {
                         note(&format!("{error}; trying again until it works"));
@@ -118,8 +118,13 @@ impl Mirror {
 
     fn open(&self) -> Result<proglog_host::Mirror, Failure> {
         let url = self.to.as_deref().or(self.from.as_deref());
-        let (servers, name) = url.and_then(split_url).ok_or_else(|| {
-            Failure::usage("--to and --from take a log on NATS; give nats://HOST:PORT/NAME")
+        let named = self
+            .nats
+            .nats_url
+            .as_deref()
+            .zip(url.filter(|it| !it.contains("://")));
+        let (servers, name) = url.and_then(split_url).or(named).ok_or_else(|| {
+            Failure::usage("--to and --from take a log on NATS; give nats://HOST:PORT/NAME, or a name with --nats-url")
         })?;
         require_files(&EngineArgs::native(), &self.dir)?;
         if self.to.is_some() {

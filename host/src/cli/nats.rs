@@ -15,6 +15,9 @@ pub(crate) const HEADING: &str = "NATS (also as variables, such as PROGLOG_NATS_
 /// How to connect to NATS, and how to create logs there.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct NatsArgs {
+    /// The nodes, with commas between them: nats://USER:PASSWORD@HOST:PORT
+    #[arg(long, value_name = "URLS")]
+    pub(crate) nats_url: Option<String>,
     /// Monitoring URLs of all nodes, with commas between them, to check that they sync each write
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     nats_monitor: Vec<String>,
@@ -27,7 +30,7 @@ pub(crate) struct NatsArgs {
     /// Where the nodes keep a new log; memory needs --durability written
     #[arg(long, value_name = "STORAGE", default_value = "file", value_parser = ["file", "memory"])]
     nats_storage: String,
-    /// Size at which a new log refuses appends
+    /// Size at which a new log refuses appends; 0 for no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     nats_bytes_max: Option<u64>,
     /// How long to wait for a cluster without a leader

@@ -86,9 +86,6 @@ pub(crate) struct EngineArgs {
     /// wasm and native read and write the same files. With nats, a name takes the place of the directory.
     #[arg(long, value_enum, default_value_t)]
     engine: EngineArg,
-    /// Nodes for --engine nats, with commas between them: nats://USER:PASSWORD@HOST:PORT
-    #[arg(long, value_name = "URLS")]
-    nats_url: Option<String>,
     #[command(flatten)]
     nats: NatsArgs,
 }
@@ -144,7 +141,7 @@ impl EngineArgs {
             (Some((servers, name)), _) => self.nats.home(servers, name),
             (None, EngineArg::Wasm) => Ok(Home::directory(EngineKind::Wasm, log)),
             (None, EngineArg::Native) => Ok(Home::directory(EngineKind::Native, log)),
-            (None, EngineArg::Nats) => match (&self.nats_url, log.to_str()) {
+            (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
                 (Some(servers), Some(name)) => self.nats.home(servers, name),
                 (None, _) => Err(Failure::usage(
                     "--engine nats needs to know the nodes; give --nats-url nats://HOST:PORT",

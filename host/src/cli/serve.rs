@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     path::PathBuf,
     process::ExitCode,
-    sync::{Arc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -15,7 +15,7 @@ use proglog::Retention;
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles, serve_tls};
 use proglog_host::{
-    Engine, StreamLimits, Streams, Tokens,
+    Engine, ErrorKind, StreamLimits, Streams, Tokens,
     http::{GRACE, Guards, HttpOptions, app_with_streams, serve},
 };
 use tokio::{
@@ -29,7 +29,7 @@ use tokio::{
 use super::{
     Done,
     directory::open_to_serve,
-    failure::Failure,
+    failure::{Failure, exit},
     log_format::{LogFormat, LogLevel, log_to_stderr},
     options::{EngineArgs, StorageArgs, parse_bytes},
     retention::{RetentionArgs, retain},
@@ -207,7 +207,10 @@ impl Serve {
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
-        tokio::spawn(tidy(Arc::downgrade(&streams), read_again));
+        // Each has its own task, so that tokens are taken back even while streams hang.
+        tokio::spawn(repeat(move || read_again.read()));
+        let to_tidy = Arc::clone(&streams);
+        tokio::spawn(repeat(move || tidy(&to_tidy)));
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = app_with_streams(log_of_app, self.http_options(), streams_of_app, guards);
         let stopped = async {
@@ -326,17 +329,25 @@ pub(super) fn raise_file_limit() {
     }
 }
 
-/// Closes and removes streams and reads changed files again in the background, as long as the server runs.
-async fn tidy(streams: Weak<Streams>, files: ReadAgain) {
-    while let Some(streams) = streams.upgrade() {
-        let files = files.clone();
-        let tidy = move || {
-            streams.tidy();
-            files.read();
-        };
+/// Does some work in the background at intervals, as long as the server runs.
+async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
+    loop {
         // Ignore errors: a panic is printed, and the next call goes on.
-        let _ = spawn_blocking(tidy).await;
+        let _ = spawn_blocking(work.clone()).await;
         sleep(TIDY_EVERY).await;
+    }
+}
+
+/// Closes and removes streams. Ends the process if another server has taken over.
+fn tidy(streams: &Streams) {
+    match streams.check_in_charge() {
+        Ok(()) => streams.tidy(),
+        // All that was acknowledged as written or synced is in the cluster.
+        Err(error) if error.kind() == ErrorKind::Locked => {
+            note(&error.to_string());
+            std::process::exit(exit::LOCKED.into());
+        }
+        Err(_) => {}
     }
 }
 

@@ -82,6 +82,15 @@ impl OnNats {
         JetStream::find(&self.files.cluster, &self.prefix())
     }
 
+    /// Deletes the log and its files.
+    fn erase(&self) -> Result<()> {
+        if let Some(stream) = self.find()? {
+            self.check_in_charge()?;
+            stream.delete()?;
+        }
+        self.files.remove(&self.name)
+    }
+
     fn beside(&self, name: String) -> Home {
         let files = Arc::clone(&self.files);
         Home::of(Self { name, files })
@@ -90,8 +99,9 @@ impl OnNats {
     /// Fails unless these nodes have each message on stable storage when they acknowledge it.
     fn check_syncs(&self, in_memory: bool, nodes: &[String]) -> Result<()> {
         if in_memory {
-            let message =
-                format!("{self} is kept in memory and cannot be synced; give --durability written");
+            let message = format!(
+                "{self} is kept in memory and cannot be synced; use --nats-storage file, or append with --durability written"
+            );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let cluster = &self.files.cluster;
@@ -129,6 +139,7 @@ impl OnNats {
 impl Keeper for OnNats {
     fn open(&self, mode: Mode, options: Options, tell: Tell) -> Result<Box<dyn Engine>> {
         options.validate()?;
+        self.check_in_charge()?;
         let cluster = &self.files.cluster;
         let missing = || {
             let message = format!("there is no log at {self}; `proglog append` creates one");
@@ -156,6 +167,18 @@ impl Keeper for OnNats {
         }
         let log = NatsLog::open(stream, mode, options, syncs, tell)?;
         Ok(Box::new(log.ok_or_else(missing)?))
+    }
+
+    fn take_over(&self) -> Result<()> {
+        match self.files.take_over() {
+            // A server must start on a full cluster, so that streams can be deleted.
+            Err(error) if error.kind() == ErrorKind::Full => Ok(()),
+            taken => taken,
+        }
+    }
+
+    fn check_in_charge(&self) -> Result<()> {
+        self.files.check_in_charge()
     }
 
     fn check_fit(&self, frames: &[Frame]) -> Result<()> {
@@ -204,7 +227,10 @@ impl Keeper for OnNats {
     }
 
     fn discard(&self, _: u64) -> Result<Option<Home>> {
-        self.write(CONFIG_FILE, DISCARDED)?;
+        match self.write(CONFIG_FILE, DISCARDED) {
+            Err(error) if error.kind() == ErrorKind::Full => return self.erase().map(|()| None),
+            written => written?,
+        }
         Ok(self.delete().is_err().then(|| Home::of(self.clone())))
     }
 
@@ -213,10 +239,7 @@ impl Keeper for OnNats {
         if !self.is_discarded()? {
             return Ok(());
         }
-        if let Some(stream) = self.find()? {
-            stream.delete()?;
-        }
-        self.files.remove(&self.name)
+        self.erase()
     }
 }
 

@@ -102,7 +102,12 @@ impl Keeper for Directory {
 
     fn discard(&self, id: u64) -> Result<Option<Home>> {
         let removed = self.sibling(REMOVED, id);
-        rename(&self.path, &removed).map_err(|error| failed("remove", &self.path, &error))?;
+        // An earlier call may have failed after the rename.
+        let renamed = match removed.exists() && !self.path.exists() {
+            true => sync_name(&removed),
+            false => rename(&self.path, &removed),
+        };
+        renamed.map_err(|error| failed("remove", &self.path, &error))?;
         Ok(Some(Home::directory(self.kind, removed)))
     }
 
@@ -132,7 +137,7 @@ fn sync_name(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(crate) fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
+fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
     let message = format!("could not {what} {}: {error}", path.display());
     Error::new(ErrorKind::Io, message)
 }

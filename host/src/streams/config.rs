@@ -1,6 +1,9 @@
 //! What a stream was created with. It is kept in `stream.json`, in the stream's home.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
 
 use proglog::{Offset, Retention};
 use serde::{Deserialize, Serialize};
@@ -117,6 +120,19 @@ impl Config {
 
     pub(crate) fn write(&self, home: &Home) -> Result<()> {
         home.write_json(CONFIG_FILE, self)
+    }
+
+    /// Returns the offsets of the messages that a fork has because of its sub-offset.
+    pub(crate) fn sub_offsets(&self) -> Range<Offset> {
+        let Some(fork) = &self.fork else {
+            return Offset(0)..Offset(0);
+        };
+        let messages = if self.is_json() {
+            fork.sub_offset
+        } else {
+            fork.sub_offset.min(1)
+        };
+        fork.offset..fork.offset.plus(messages)
     }
 
     pub(crate) fn is_json(&self) -> bool {

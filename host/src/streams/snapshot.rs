@@ -1,56 +1,63 @@
 //! Copies the streams of a server.
 
-use std::{fs, io, path::Path};
+use std::path::Path;
 
 use proglog::{FileAccess, FsBackend, Log, Options};
 
-use super::{config::Config, readers, state};
-use crate::{
-    EngineKind, Home, Result,
-    home::{STREAMS, failed},
-};
+use super::{Config, FILES, home_of, readers};
+use crate::{EngineKind, Error, Home, Result};
 
 /// Copies all streams of a server's directory, as each is at one moment, to another directory that has none. Returns
 /// how many there are. The server may run meanwhile.
 ///
 /// # Errors
 ///
-/// Returns an error if a stream cannot be read or copied. Those before it are complete.
+/// Returns an error if a stream cannot be read or copied. The others are complete.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
-    let (from, to) = (server.join(STREAMS), copy.join(STREAMS));
+    let [from, to] = [server, copy].map(|path| Home::directory(EngineKind::Native, path));
     // The log at `/` has readers too.
-    if let Ok(readers) = fs::read(server.join(readers::FILE)) {
-        let file = copy.join(readers::FILE);
-        fs::write(&file, readers).map_err(|error| failed("write", &file, &error))?;
+    if let Some(readers) = from.keeper.read(readers::FILE)? {
+        to.keeper.write(readers::FILE, &readers)?;
     }
-    let entries = match fs::read_dir(&from) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries.and_then(Iterator::collect::<io::Result<Vec<_>>>),
+    let streams = from.keeper.streams()?;
+    let copied: Vec<_> = streams.iter().map(|it| snapshot_stream(it, &to)).collect();
+    let failed = copied.iter().filter(|it| it.is_err()).count();
+    let count: Result<u64> = copied.into_iter().map(|it| it.map(u64::from)).sum();
+    count.map_err(|error| {
+        Error::new(
+            error.kind(),
+            format!("{error}; the copy lacks {failed} of the streams"),
+        )
+    })
+}
+
+/// Copies a stream to another server's directory. Returns `false` if there is no stream, or if it is removed meanwhile.
+fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
+    if from.keeper.is_discarded()? {
+        return Ok(false);
+    }
+    let Some(config) = Config::read(from)? else {
+        return Ok(false);
     };
-    let mut copied = 0;
-    for entry in entries.map_err(|error| failed("read", &from, &error))? {
-        let (path, copy) = (entry.path(), to.join(entry.file_name()));
-        // Others are removed streams, unfinished ones, and directories of somebody else.
-        let Ok(Some(config)) = Config::read(&Home::directory(EngineKind::Native, &path)) else {
-            continue;
-        };
-        if entry.file_name().to_string_lossy().starts_with('.') {
-            continue;
-        }
-        // What the stream remembers must not be newer than the copy of its records.
-        let files = state::FILES.map(|name| (name, fs::read(path.join(name))));
-        fs::create_dir_all(&to).map_err(|error| failed("create", &to, &error))?;
-        snapshot_log(&path, &copy)?;
-        for (name, content) in files {
-            if let Ok(content) = content {
-                let file = copy.join(name);
-                fs::write(&file, content).map_err(|error| failed("write", &file, &error))?;
-            }
-        }
-        config.write(&Home::directory(EngineKind::Native, copy))?;
-        copied += 1;
+    // What the stream remembers must not be newer than the copy of its records.
+    let files = FILES.map(|name| (name, from.keeper.read(name)));
+    let to = home_of(server, &config.name)?;
+    let unfinished = to.keeper.begin(config.id)?;
+    let directories = from.keeper.path().zip(unfinished.keeper.path());
+    let copied = directories.map(|(from, to)| snapshot_log(from, to));
+    if Config::read(from)?.is_none_or(|now| now.id != config.id) {
+        // There is nothing to delete if the copy failed.
+        let _ = unfinished.keeper.delete();
+        return Ok(false);
     }
-    Ok(copied)
+    copied.transpose()?;
+    for (name, content) in files {
+        if let Some(content) = content? {
+            unfinished.keeper.write(name, &content)?;
+        }
+    }
+    config.write(&unfinished)?;
+    to.keeper.finish(config.id).map(|()| true)
 }
 
 /// Copies the log in one directory, which may be in use, to another.

@@ -161,7 +161,11 @@ fn help_has_examples_for_every_verb_and_exit_codes_once() {
         let text = help(&[verb, "--help"]);
         assert!(text.contains(&format!("  proglog {verb} ")), "{text}");
         let has_engine = text.contains("--engine <ENGINE>");
-        assert_eq!(has_engine, VERBS.contains(&verb), "{text}");
+        assert_eq!(
+            has_engine,
+            VERBS.contains(&verb) && verb != "mirror",
+            "{text}"
+        );
         assert!(!text.contains("Exit codes"), "{text}");
         let details = help(&["help", verb]);
         assert!(details.contains(&format!("  proglog {verb} ")), "{details}");

@@ -137,7 +137,7 @@ fn directories_of_others_are_left_alone(engine: &str) {
     let mut served = Served::start(engine, directory.path());
     let told = served.0.error_line();
     assert!(
-        told.contains("could not open the stream in") && told.contains("damaged"),
+        told.contains("stream.json in") && told.contains("damaged is invalid"),
         "{told}"
     );
     assert_eq!(served.ask(Method::GET, "mine", &[], "").status(), 404);

@@ -210,6 +210,13 @@ fn redacted_records_are_gone_from_forks_too(engine: &str) {
     };
     fork("f", "s");
     fork("g", "/v1/stream/%66");
+    let within = [
+        ("stream-forked-from", "s"),
+        ("stream-fork-offset", "0000000000000000_0000000000000007"),
+        ("stream-fork-sub-offset", "16"),
+    ];
+    assert_eq!(logs.ask("PUT", "/v1/stream/part", &within, "").0, 201);
+    fork("part/fork", "part");
     // The files of removed forks are kept for a day.
     fork("removed", "f");
     fork("removed/fork", "removed");
@@ -542,4 +549,19 @@ fn reading_goes_on_after_a_segment(engine: &str) {
         let path = format!("/v1/stream/s?{query}");
         assert_eq!(logs.ask("GET", &path, &[], "").1, left, "{query}");
     }
+}
+
+#[test]
+fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
+    let logs = Logs::new("native", StreamLimits::default());
+    let mut copy = Logs::new("native", StreamLimits::default());
+    let long = format!("/v1/stream/{}", "X".repeat(200));
+    for path in [&long, "/v1/stream/bad"] {
+        logs.ask("PUT", path, &[TEXT], "kept");
+    }
+    std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
+    let copied = proglog_host::snapshot_streams(logs.directory.path(), copy.directory.path());
+    assert!(copied.unwrap_err().to_string().contains("lacks 1 of"));
+    copy.restart();
+    assert_eq!(copy.ask("GET", &long, &[], "").1, "kept");
 }

@@ -126,7 +126,7 @@ fn stray_messages_are_skipped_and_lost_or_changed_ones_are_damage() {
     let other_record = log.read(Offset(0)).unwrap();
     nodes.request(
         subject,
-        "Proglog: 1 3 4 200 4 0 0 0\r\n",
+        "Proglog: 1 3 4 200 4 0 0 0 0\r\n",
         other_record.frame(),
     );
     assert_eq!(

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{Read, Write, read_to_string},
     path::Path,
     sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     thread,
@@ -11,6 +12,7 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Options};
 use proglog_host::Mode;
+use proglog_tests::program::Running;
 use rustix::process::Signal;
 
 use crate::{
@@ -199,22 +201,65 @@ fn without_a_majority_appends_fail_and_then_go_on_by_themselves() {
 }
 
 #[test]
-fn a_server_that_wakes_up_after_it_was_replaced_overwrites_nothing() {
+fn a_writer_that_wakes_up_after_it_was_replaced_appends_nothing() {
     let nodes = Nodes::start(1, SYNCED);
-    let old = Served::start(&nodes, "--dir log");
+    let mut old = Running::start(&mut nodes.proglog("append log --engine nats --acks"));
+    let (mut input, mut acks, errors) = old.pipes();
+    input.write_all(b"first\n").unwrap();
+    acks.read_exact(&mut [0; 2]).unwrap();
+    signal(old.id(), Signal::STOP);
+    let open = || nodes.home("log").open(Mode::Write, Options::new());
+    wait_until("the log is free", || open().is_ok());
+    signal(old.id(), Signal::CONT);
+    input.write_all(b"late\n").unwrap();
+    drop(input);
+    assert!(read_to_string(errors).unwrap().contains("another writer"));
+    assert_eq!(open().unwrap().next_offset(), Ok(Offset(1)));
+}
+
+#[test]
+fn a_server_that_wakes_up_after_it_was_replaced_removes_nothing_and_ends() {
+    let nodes = Nodes::start(1, SYNCED);
+    let mut old = Served::start(&nodes, "--dir log");
+    assert_eq!(
+        old.ask("PUT /v1/stream/s", &[("stream-ttl", "2")], "").0,
+        201
+    );
     signal(old.process.id(), Signal::STOP);
-    thread::sleep(Duration::from_millis(100));
-    let mut new = Served::start(&nodes, "--dir log");
-    assert_eq!(new.ok("POST /", r#"{"record":"bmV3"}"#), "{\"offset\":0}\n");
+    thread::sleep(Duration::from_secs(1));
+    let new = Served::start(&nodes, "--dir log");
+    new.ask("DELETE /v1/stream/s", &[], "");
+    new.ok("PUT /v1/stream/s", "1");
     signal(old.process.id(), Signal::CONT);
-    let append = || old.ask("POST /", &[], r#"{"record":"b2xk"}"#).1;
-    assert!(append().contains("another writer has appended"));
-    assert!(append().contains("\"locked\""));
-    new.process.kill();
-    wait_until("the old server takes over", || {
-        append() == "{\"offset\":1}\n"
-    });
-    assert!(old.ok("GET /?offset=0", "").contains("bmV3"));
+    wait_until("the old server ends", || old.process.ended().is_some());
+    assert_eq!(old.process.ended().unwrap().code(), Some(5));
+    new.ok("POST /v1/stream/s", "2");
+    assert_eq!(new.ok("GET /v1/stream/s", ""), "[1,2]");
+}
+
+#[test]
+fn a_batch_that_a_full_node_stores_in_part_does_not_count() {
+    let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 5000000 }"));
+    let server = Served::start(&nodes, "--dir log");
+    let batch = serde_json::json!(vec!["x".repeat(1000); 2000]).to_string();
+    server.ok("PUT /v1/stream/s", "0");
+    server.ok("PUT /v1/stream/fill", &batch);
+    server.ok("POST /v1/stream/fill", &batch);
+    let records = || {
+        let log = nodes
+            .home("log/streams/s")
+            .open(Mode::Read, Options::new())
+            .unwrap();
+        log.scan(Offset(0)).map(Result::unwrap).count()
+    };
+    for _ in 0..2 {
+        assert_eq!((server.produce("s", "a", 0, &batch), records()), (507, 1));
+    }
+    server.ok("DELETE /v1/stream/fill", "");
+    assert_eq!(
+        (server.produce("s", "a", 0, &batch), records()),
+        (200, 2001)
+    );
 }
 
 /// An append that fails drops those that wait for the same sync.

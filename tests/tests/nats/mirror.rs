@@ -110,11 +110,13 @@ fn a_running_server_moves_with_its_streams_and_readers() {
     let old = Served::start(&nodes, "--dir old");
     let mut following =
         Running::start(mirror(&nodes, root.path(), "--from", "old").arg("--follow"));
-    old.ok("PUT /v1/stream/s", "[1,2]");
+    old.ok("PUT /v1/stream/s", "[8,9]");
     let copy = Home::directory(EngineKind::Native, root.path().join("streams/s"));
     wait_until("the new stream is copied", || {
         next_offset(&copy) == Offset(2)
     });
+    old.ok("DELETE /v1/stream/s", "");
+    old.ok("PUT /v1/stream/s", "[1,2]");
     assert_eq!(old.produce("s", "a", 0, "3"), 200);
     old.ok("PUT /v1/readers/billing/s", r#"{"offset":1}"#);
     signal(following.id(), Signal::TERM);

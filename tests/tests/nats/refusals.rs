@@ -52,6 +52,11 @@ fn settings_that_would_break_a_promise_are_named() {
         "not_found",
         "no log",
     );
+    refused(
+        &mut nodes.proglog("mirror log nats://ops:secret@127.0.0.1/log"),
+        "invalid_argument",
+        "nats://127.0.0.1/log",
+    );
     let without_engine = format!("info log --nats-url {}", nodes.url());
     refused(
         &mut nodes.proglog(&without_engine),

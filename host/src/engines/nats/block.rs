@@ -16,7 +16,7 @@ pub(super) struct Block {
     pub(super) frames: Vec<Frame>,
 }
 
-/// Where a block is in its log. No number but `bytes` ever decreases from one block to the next, so each can be
+/// Where a block is in its log. Offsets, totals and times never decrease from one block to the next, so each can be
 /// searched for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
@@ -30,6 +30,8 @@ pub(super) struct Head {
     /// The latest timestamp and the latest time of arrival so far.
     pub(super) latest_ms: u64,
     pub(super) appended_ms: u64,
+    /// How many blocks were published together with this one, and follow it. It counts only once they are stored.
+    pub(super) following: u64,
 }
 
 impl Head {
@@ -49,6 +51,7 @@ impl Head {
                 total_frames,
                 latest_ms,
                 appended_ms,
+                following,
                 _,
             ] if first <= next => Ok(Some(Self {
                 sequence: message.sequence,
@@ -59,6 +62,7 @@ impl Head {
                 total_frames,
                 latest_ms,
                 appended_ms,
+                following,
             })),
             _ => Err(damaged(
                 message,
@@ -132,6 +136,7 @@ impl Block {
             head.total_frames,
             head.latest_ms,
             head.appended_ms,
+            head.following,
             random(),
         ];
         Message {

@@ -16,6 +16,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// The right to write to a log, until this is dropped.
 pub(super) struct Claim {
+    /// Whether another writer may still be connected, though it did not answer.
+    pub(super) has_silent_rival: bool,
     cluster: NatsCluster,
     release: Option<oneshot::Sender<()>>,
     answering: JoinHandle<()>,
@@ -26,9 +28,12 @@ impl Claim {
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
         let subject = format!("proglog.writer.{}", stream.name);
         let asked = client.request(subject.clone(), Bytes::new());
-        if let Some(Ok(_)) = cluster.wait(ANSWER_WAIT, asked) {
-            let message =
-                format!("the log at {cluster} is in use by another writer; stop it first");
+        let answer = cluster.wait(ANSWER_WAIT, asked);
+        if let Some(Ok(_)) = answer {
+            let message = format!(
+                "the NATS stream {} is in use by another writer; stop it first",
+                stream.name
+            );
             return Err(Error::new(ErrorKind::Locked, message).into());
         }
         let (release, mut released) = oneshot::channel();
@@ -49,6 +54,7 @@ impl Claim {
         });
         let unreachable = || Fault::Passing("no node can be reached".to_owned());
         Ok(Self {
+            has_silent_rival: answer.is_none(),
             answering: answering.flatten().ok_or_else(unreachable)?,
             release: Some(release),
             cluster,

@@ -141,7 +141,7 @@ impl NatsCluster {
             let (kind, advice) = match error.kind() {
                 ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => (
                     ErrorKind::Refused,
-                    "check the user and password in the URL, or --nats-credentials",
+                    "check the user and password in --nats-url, or --nats-credentials",
                 ),
                 kind if kind == ConnectErrorKind::Tls || is_of_handshake(&error) => {
                     (ErrorKind::Refused, "check --nats-ca and --nats-cert")

@@ -13,13 +13,18 @@ use super::{
     cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message, token},
 };
-use crate::Result;
+use crate::{Error, ErrorKind, Result, random};
+
+/// The log and the name of the file that says which server is in charge. No log has this name.
+const OWNER: (&str, &str) = ("/", "server");
 
 pub(super) struct Files {
     pub(super) cluster: NatsCluster,
     prefix: String,
     /// Created when the first file is written.
     stream: OnceLock<JetStream>,
+    /// The content of the file [`OWNER`], if a server has written it through this object.
+    owner: OnceLock<String>,
 }
 
 impl Files {
@@ -28,7 +33,29 @@ impl Files {
             cluster,
             prefix: format!("proglog.files.{}", token(server)),
             stream: OnceLock::new(),
+            owner: OnceLock::new(),
         }
+    }
+
+    /// Takes charge, so that an earlier server can no longer change files.
+    pub(super) fn take_over(&self) -> Result<()> {
+        let id = self.owner.get().cloned().unwrap_or(random().to_string());
+        self.write(OWNER.0, OWNER.1, id.as_bytes())?;
+        self.owner.get_or_init(|| id);
+        Ok(())
+    }
+
+    /// Fails if another server has taken charge since this one did.
+    pub(super) fn check_in_charge(&self) -> Result<()> {
+        if let Some(own) = self.owner.get()
+            && self
+                .read(OWNER.0, OWNER.1)?
+                .is_some_and(|id| id != own.as_bytes())
+        {
+            let message = "another server has taken over these logs; use that one";
+            return Err(Error::new(ErrorKind::Locked, message));
+        }
+        Ok(())
     }
 
     fn stream(&self) -> Result<Option<&JetStream>> {
@@ -84,6 +111,7 @@ impl Files {
             let old = stream
                 .next(1, &subject(log, file, 0))?
                 .map_or(0, |it| it.sequence);
+            self.check_in_charge()?;
             match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
                 Err(fault) if fault.is(WRONG_SEQUENCE) => {
                     Err(Fault::Passing(format!("{file} is changing")))
@@ -113,6 +141,7 @@ impl Files {
             return Ok(());
         };
         let last = self.cluster.retry(|| stream.status())?.state.last_seq;
+        self.check_in_charge()?;
         stream.purge(last + 1, Some(&format!("{}.>", token(log))))
     }
 }

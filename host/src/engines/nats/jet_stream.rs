@@ -52,6 +52,13 @@ pub(super) struct Status {
     pub(super) ts: String,
 }
 
+impl Status {
+    /// Returns whether the stream has no second replica. It can then keep a part of an atomic batch when it runs full.
+    pub(super) fn is_single(&self) -> bool {
+        self.config["num_replicas"] == 1
+    }
+}
+
 #[derive(Deserialize)]
 pub(super) struct Sequences {
     pub(super) first_seq: u64,
@@ -255,6 +262,11 @@ impl JetStream {
         let request = json!({"seq": below, "filter": subject.map(|it| self.subject(it))});
         let purge = || self.api::<Value>("PURGE", &request);
         self.cluster.retry(purge).map(drop)
+    }
+
+    pub(super) fn delete_message(&self, sequence: u64) -> Result<(), Fault> {
+        self.api::<Value>("MSG.DELETE", &json!({"seq": sequence, "no_erase": true}))
+            .map(drop)
     }
 
     pub(super) fn delete(&self) -> Result<()> {

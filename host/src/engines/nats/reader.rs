@@ -36,7 +36,7 @@ struct Seen {
 pub(super) struct Bounds {
     pub(super) first: Head,
     pub(super) last: Head,
-    /// The stream's last sequence. It is above the last block's if another program has published since.
+    /// The stream's last sequence. It is above the last block's after a torn tail, or a message of another program.
     pub(super) sequence: u64,
 }
 
@@ -57,19 +57,25 @@ impl Reader {
             mut last,
             sequence,
         } = self.bounds();
-        let state = self.stream.status()?.state;
+        let status = self.stream.status()?;
+        let state = &status.state;
         if state.last_seq < sequence {
             return Err(Fault::Passing(format!(
                 "its stream ends at message {}, though it had {sequence}",
                 state.last_seq
             )));
         }
-        for sequence in (sequence + 1..=state.last_seq).rev() {
-            let message = self
-                .stream
-                .next(sequence, ">")?
-                .ok_or_else(|| self.emptied())?;
-            if let Some(head) = Head::of(&message)? {
+        if state.last_seq > 0 && state.first_seq > state.last_seq {
+            return Err(self.emptied().into());
+        }
+        for sequence in (state.first_seq.max(sequence + 1)..=state.last_seq).rev() {
+            let head = match self.stream.next(sequence, ">")? {
+                Some(message) => Head::of(&message)?,
+                // A writer has removed a torn tail.
+                None if status.is_single() => None,
+                None => return Err(self.emptied().into()),
+            };
+            if let Some(head) = head.filter(|head| head.following == 0) {
                 last = head;
                 break;
             }
@@ -124,11 +130,15 @@ impl Reader {
     /// Returns the consecutive, sound blocks that one replica has from a sequence on.
     fn blocks_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Block> {
         let mut read: Vec<Block> = Vec::new();
+        let end = self.bounds().last.sequence;
         for message in self
             .stream
             .next_of_replica(sequence, bytes_max.min(READ_BYTES))
         {
-            let head = Head::of(&message).ok().flatten();
+            let head = Head::of(&message)
+                .ok()
+                .flatten()
+                .filter(|it| it.sequence <= end);
             let head = head.filter(|it| read.last().is_none_or(|last| last.head.next == it.first));
             match head.and_then(|head| Block::of(&message, head).ok()) {
                 Some(block) => read.push(block),

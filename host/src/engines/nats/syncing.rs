@@ -60,14 +60,16 @@ impl Answers {
             let request = request.config().timeout_global(Some(ANSWER_WAIT)).build();
             let body = request.call().and_then(|it| it.into_body().read_to_vec());
             let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+            // Messages must not have a password.
+            let url = url.rsplit('@').next().unwrap_or_default();
             let config = &node["jetstream"]["config"];
             match node["server_name"].as_str().filter(|_| config.is_object()) {
-                None => answers.silent.push(url.clone()),
+                None => answers.silent.push(url.to_owned()),
                 Some(name) if config["sync_always"] == true => answers.syncing.push(name.into()),
                 Some(_) => {
                     return Err(unsupported(&format!(
                         "the NATS node at {url} acknowledges records before they are synced; set `sync_interval: \
-                         always` in its `jetstream` block, or give --durability written"
+                         always` in its `jetstream` block, or append with --durability written"
                     )));
                 }
             }

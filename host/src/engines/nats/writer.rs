@@ -21,8 +21,8 @@ use super::{
     block::{Block, Head, records},
     claim::Claim,
     cluster::{Fault, WRONG_SEQUENCE},
-    jet_stream::Message,
-    reader::{Key, Reader},
+    jet_stream::{JetStream, Message},
+    reader::{Bounds, Key, Reader},
 };
 use crate::{Error, ErrorKind, Result, engines::scan::READ_BYTES, home::Tell};
 
@@ -104,13 +104,24 @@ impl Writer {
         }
         if self.claim.is_none() {
             let (claim, bounds) = self.retry(|Self { reader, .. }| {
-                Ok((Claim::take(&reader.stream)?, reader.refresh()?))
+                let (claim, bounds) = (Claim::take(&reader.stream)?, reader.refresh()?);
+                remove_torn_tail(&reader.stream, bounds)?;
+                Ok((claim, bounds))
             })?;
+            let must_fence = claim.has_silent_rival && bounds.last.sequence > 0;
             self.claim = Some(claim);
             self.published = Head {
                 sequence: bounds.sequence,
                 ..bounds.last
             };
+
+            // This makes the rival's next publish fail. On a full stream it fails anyway.
+            if must_fence
+                && let Err(error) = self.publish_empty_block()
+                && error.kind() != ErrorKind::Full
+            {
+                return Err(error);
+            }
         }
         Ok(())
     }
@@ -183,6 +194,9 @@ impl Writer {
             return Ok(());
         }
         if self.sent.is_empty() {
+            for (block, following) in self.buffered.iter_mut().rev().zip(0..) {
+                block.head.following = following;
+            }
             self.sent = self.buffered.iter().map(Block::to_message).collect();
         }
         match self.retry(Self::publish) {
@@ -248,7 +262,18 @@ impl Writer {
             {
                 return Ok(());
             }
-            _ => {}
+            _ => {
+                let status = stream.status()?;
+                if status.is_single()
+                    && status.state.last_seq > after
+                    && stream.next(self.end().sequence, ">")?.is_none()
+                {
+                    // Claiming the log again removes the torn tail.
+                    self.claim = None;
+                    let message = "NATS ran out of room within a batch; remove old records, or raise the limit in NATS";
+                    return Err(Error::new(ErrorKind::Full, message).into());
+                }
+            }
         }
         Err(Fault::Passing(format!(
             "its stream does not end at message {after}, the last that it acknowledged"
@@ -296,6 +321,23 @@ impl Writer {
         }
         Ok(&self.sequencer)
     }
+}
+
+/// Removes the blocks at the end of a stream that lack the rest of their batch.
+fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
+    let mut next = bounds.last.sequence + 1;
+    while next <= bounds.sequence
+        && let Some(message) = stream.next(next, ">")?
+    {
+        if !message.header.is_empty() {
+            if !stream.status()?.is_single() || stream.next(bounds.sequence + 1, ">")?.is_some() {
+                return Err(Fault::Passing("it is still storing a batch".to_owned()));
+            }
+            stream.delete_message(message.sequence)?;
+        }
+        next = message.sequence + 1;
+    }
+    Ok(())
 }
 
 /// Reads the producers from the end of the log. Damaged records are skipped.
