@@ -80,7 +80,7 @@ fn retention_removes_old_blocks_and_an_empty_log_keeps_its_offset() {
     };
     let minute = || Retention::new().age_max(Duration::from_secs(60));
     assert_eq!(lowest_after(minute(), Some(70_500)), 10);
-    assert_eq!(lowest_after(Retention::new().bytes_max(50_000), None), 95);
+    assert_eq!(lowest_after(Retention::new().bytes_max(50_000), None), 96);
     assert_eq!(
         reader.read(Offset(50)).unwrap_err().kind(),
         ErrorKind::OffsetOutOfRange

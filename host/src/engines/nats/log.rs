@@ -302,12 +302,13 @@ impl Engine for NatsLog {
     fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let Bounds { first, last, .. } = self.bounds_for(self.next_offset()?)?;
         let mut from = first.first;
-        if let Some(bytes_max) = retention.bytes_max {
-            let removed = last.total_bytes.saturating_sub(bytes_max);
-            from = self
-                .reader
-                .first_above(Key::Bytes, removed)?
-                .min(last.first);
+        let removed = last
+            .total_bytes
+            .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
+        if removed > first.position() {
+            // The block with the last byte that is too many goes as a whole, unless it is the newest.
+            let within = self.reader.first_above(Key::Bytes, removed - 1)?;
+            from = self.block_of(within)?[0].head.next.min(last.first);
         }
         if let Some(age) = retention.age_max {
             let now_ms = now_ms.map_or_else(|| self.cautious_now_ms(), Ok)?;
