@@ -9,6 +9,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use axum::{
     Router,
     extract::RawPathParams,
+    http::StatusCode,
     routing::{get, post},
 };
 use proglog::{AppendOptions, Offset};
@@ -173,9 +174,13 @@ fn check_json(record: &PostedRecord) -> Result<(), Problem> {
             .map_err(|error| error.to_string()),
     });
     parsed.map_err(|error| {
-        Problem::bad_request(format!(
-            "the stream has the type application/json, and a value is not valid JSON: {error}"
-        ))
+        Problem::new(
+            StatusCode::CONFLICT,
+            "content_type",
+            format!(
+                "the stream has the type application/json, and a value is not valid JSON: {error}"
+            ),
+        )
     })
 }
 

@@ -229,17 +229,14 @@ fn stream_name() -> Value {
     in_path("name", "The stream's name, which can have slashes", name())
 }
 
-/// Any value of JSON, but no empty array.
-fn values() -> Value {
-    json!({ "anyOf": [
-        { "type": "array", "minItems": 1 },
+/// Any JSON or text. An array or a text has at least `length_min` values or characters.
+fn message_types(length_min: u8) -> Value {
+    let values = json!({ "anyOf": [
+        { "type": "array", "minItems": length_min },
         { "type": ["object", "string", "number", "boolean", "null"] },
-    ] })
-}
-
-fn message_types() -> Value {
-    let text = json!({ "schema": { "type": "string", "minLength": 1 } });
-    json!({ "application/json": { "schema": values() }, "text/plain": text })
+    ] });
+    let text = json!({ "schema": { "type": "string", "minLength": length_min } });
+    json!({ "application/json": { "schema": values }, "text/plain": text })
 }
 
 fn streams() -> Paths {
@@ -279,7 +276,8 @@ fn streams() -> Paths {
             ("201", nothing("It is new")),
         ],
     );
-    put["requestBody"] = json!({ "content": message_types() });
+    // A stream can be created with an empty array or text.
+    put["requestBody"] = json!({ "content": message_types(0) });
     let mut post = operation(
         "Append messages",
         vec![stream_name(), closes()],
@@ -288,7 +286,7 @@ fn streams() -> Paths {
             ("204", nothing("Appended")),
         ],
     );
-    post["requestBody"] = json!({ "required": true, "content": message_types() });
+    post["requestBody"] = json!({ "required": true, "content": message_types(1) });
     let listed = json!({
         "type": "object", "required": ["streams"],
         "properties": { "streams": { "type": "array", "items": {

@@ -495,7 +495,7 @@ fn json_streams_take_and_give_lines() {
     // The second is a string that is not UTF-8.
     for value in ["aGk=", "Iv8i"] {
         let posted = format!("\"{value}\"");
-        assert_eq!(logs.ask("POST", "/v1/records/s", &[], &posted).0, 400);
+        assert_eq!(logs.ask("POST", "/v1/records/s", &[], &posted).0, 409);
     }
     assert_eq!(
         logs.ask("GET", "/v1/stream/s", &[], "").1,
