@@ -321,7 +321,8 @@ fn a_cut_stream_knows_its_producers_and_stays_closed(engine: &str) {
     for message in ["one", "two", "three"] {
         logs.ask("POST", "/v1/stream/s", &[TEXT], message);
     }
-    logs.json("PUT", "/v1/readers/r/s", "{\"offset\": 4}");
+    assert_eq!(logs.ask("PUT", "/v1/readers/r/s", &[], "[4]").0, 400);
+    logs.json("PUT", "/v1/readers/r/s", "{\"offset\": 4.0}");
     let tag = |logs: &Logs| {
         let path = "/v1/stream/s?offset=0000000000000000_0000000000000001";
         let (_, headers, _) = logs.server.call(request("GET", path, &[], ""));

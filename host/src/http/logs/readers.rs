@@ -20,6 +20,7 @@ use crate::{
         request::parse_producer_id,
         streams::{StreamServer, parse_offset},
     },
+    posted::{Fields, Object, WholeNumber},
     streams::{Position, Readers},
 };
 
@@ -133,7 +134,7 @@ pub(super) async fn keep_reader(
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Given {
-        Number(u64),
+        Number(WholeNumber),
         Text(String),
     }
     #[derive(Deserialize)]
@@ -141,17 +142,20 @@ pub(super) async fn keep_reader(
     struct PositionRequest {
         offset: Given,
     }
+    impl Fields for PositionRequest {
+        const EXPECTED: &'static str = "an object with `offset`";
+    }
     let (parts, body) = request.into_parts();
     state.server.refuse_other_origins(&parts.headers)?;
     let log = AnyLog::find(&state, &params)?;
     let body = read_body(&parts.headers, body, GET_BODY, &state.server.room).await?;
-    let request: PositionRequest = serde_json::from_slice(&body.bytes).map_err(|_| {
+    let Object::<PositionRequest>(request) = serde_json::from_slice(&body.bytes).map_err(|_| {
         Problem::bad_request(
             "send the offset after the last record that was handled, as {\"offset\":42}",
         )
     })?;
     let offset = match request.offset {
-        Given::Number(offset) => Offset(offset),
+        Given::Number(offset) => Offset(offset.0),
         Given::Text(text) => parse_offset(&text)?,
     };
     let next = log
