@@ -1,10 +1,12 @@
 //! The index: the file of 12-byte entries that map offsets to positions.
 
+mod holes;
 mod positions;
 
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-use self::positions::Positions;
+pub(crate) use self::holes::hole_in;
+use self::{holes::Holes, positions::Positions};
 use crate::{
     Error, Result, Tail, Views,
     error::BoxedError,
@@ -62,6 +64,8 @@ pub struct Index<F> {
     /// Mapped memory of the entries that the file had when it was opened. The file is mapped when one of them is first
     /// read.
     views: OnceLock<Option<Views>>,
+    /// The holes among these entries. They are searched when an entry of zeros is first read.
+    holes: OnceLock<Holes>,
     /// Positions of the entries that were added after the file was opened.
     recent: Positions,
     writing: Mutex<Writing>,
@@ -97,7 +101,13 @@ impl<F: BackendFile> Index<F> {
         let length = file.len().map_err(|e| Error::io("inspect", &name, e))?;
         let mut index = Self::in_memory(name, bytes_max);
         index.file = Some(file);
-        let opened = index.leading_entries(length / ENTRY_BYTES)?;
+        let whole = length / ENTRY_BYTES;
+        let mut opened = index.leading_entries(whole)?;
+        if opened < whole && index.may_have_hole_at(opened)? {
+            // Search again. Holes are filled in only among the opened entries.
+            index.opened = whole;
+            opened = index.leading_entries(whole)?;
+        }
         index.opened = opened;
         index.writing().written = opened;
         Ok(index)
@@ -111,6 +121,7 @@ impl<F: BackendFile> Index<F> {
             entries_max: (bytes_max / ENTRY_BYTES).min(ENTRIES_LIMIT),
             opened: 0,
             views: OnceLock::new(),
+            holes: OnceLock::new(),
             recent: Positions::default(),
             writing: Mutex::new(Writing {
                 written: 0,
@@ -155,13 +166,35 @@ impl<F: BackendFile> Index<F> {
             views.bytes().get(at..)?.first_chunk()
         });
         match mapped {
-            Some(&entry) => Ok(decode(entry)),
+            Some(&entry) if entry != [0; ENTRY] => Ok(decode(entry)),
+            Some(_) => self.entry_of_zeros(n).map(decode),
             None => {
                 let mut entry = [0; ENTRY];
                 self.read_file(&mut entry, n)?;
                 Ok(decode(entry))
             }
         }
+    }
+
+    /// Returns what entry `n` stands for, given that the file has zeros in its place.
+    #[cold]
+    fn entry_of_zeros(&self, n: u64) -> Result<[u8; ENTRY], BoxedError> {
+        if n > 0 && self.holes.get().is_none() {
+            let found = Holes::find(|buffer, position| self.read_stored(buffer, position))?;
+            let _ = self.holes.set(found);
+        }
+        let entry = self.holes.get().and_then(|holes| holes.entry(n));
+        Ok(entry.unwrap_or_default())
+    }
+
+    /// Returns whether the two entries before entry `n` belong to one frame.
+    fn may_have_hole_at(&self, n: u64) -> Result<bool, BoxedError> {
+        let Some(first) = n.checked_sub(2) else {
+            return Ok(false);
+        };
+        let mut two = [[0; ENTRY]; 2];
+        self.read_stored(two.as_flattened_mut(), first * ENTRY_BYTES)?;
+        Ok(decode(two[0]).1 == decode(two[1]).1)
     }
 
     #[inline]
@@ -526,7 +559,7 @@ impl<F: BackendFile> Index<F> {
         }
         let mut chunk = [0; CHUNK];
         loop {
-            match self.read_bytes(&mut chunk, position)? {
+            match self.read_stored(&mut chunk, position)? {
                 0 => return Ok(true),
                 read if zeros::all(&chunk[..read]) => position += read as u64,
                 _ => return Ok(false),
@@ -550,7 +583,7 @@ impl<F: BackendFile> Index<F> {
     pub(crate) fn is_zero_from(&self, mut position: u64) -> Result<bool, BoxedError> {
         let mut chunk = [0; 4096];
         loop {
-            let read = self.read_bytes(&mut chunk, position)?;
+            let read = self.read_stored(&mut chunk, position)?;
             if read == 0 {
                 return Ok(true);
             }
@@ -640,9 +673,28 @@ impl<F: BackendFile> Index<F> {
         self.read_bytes(entry, n * ENTRY_BYTES).map(drop)
     }
 
-    /// Reads bytes from the file from `position` on. Returns how many bytes it read: 0 if the index has no open file.
+    /// Reads like [`Index::read_stored`], and fills in the entries of holes. An entry must begin at `position`.
     fn read_bytes(&self, buffer: &mut [u8], position: u64) -> Result<usize, BoxedError> {
-        let Some(file) = &self.file else { return Ok(0) };
+        let read = self.read_stored(buffer, position)?;
+        let entries = buffer[..read].as_chunks_mut().0.iter_mut();
+        for (entry, n) in entries.zip(position / ENTRY_BYTES..self.opened) {
+            if *entry == [0; ENTRY] {
+                *entry = self.entry_of_zeros(n)?;
+            }
+        }
+        Ok(read)
+    }
+
+    /// Reads bytes of the file from `position` on, from its mapped memory if it is closed. Returns how many it read.
+    fn read_stored(&self, buffer: &mut [u8], position: u64) -> Result<usize, BoxedError> {
+        let Some(file) = &self.file else {
+            let start = usize::try_from(position).unwrap_or(usize::MAX);
+            let rest = self.views().and_then(|views| views.bytes().get(start..));
+            let rest = rest.unwrap_or_default();
+            let bytes = rest.len().min(buffer.len());
+            buffer[..bytes].copy_from_slice(&rest[..bytes]);
+            return Ok(bytes);
+        };
         // Entries in an unreadable block match no record, so they are rebuilt from the store.
         read_around(file, buffer, position, |_| ()).map_err(|e| Error::io("read", &self.name, e))
     }

@@ -15,7 +15,7 @@ use crate::{
     Error, Gap, GapCause, Offset, Result,
     error::{BoxedError, Damaged},
     format::{Framed, LENGTH_BYTES, encode_gap, frame_bytes, parse_framed},
-    index::encode_entry,
+    index::{ENTRY_BYTES, encode_entry, hole_in},
     recovery::leads,
     report::Damage,
     storage::{Access, Backend, BackendFile, unreadable::read_around},
@@ -310,7 +310,12 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
 
     /// Adds the missing entries of all offsets before `next`. They point to the frame that is written next.
     fn push_entries(&mut self, next: Offset) -> Result<(), BoxedError> {
+        let mut hole = hole_in(self.entries..next.since(self.base));
         while self.entries < next.since(self.base) {
+            if let Some(hole) = hole.take_if(|hole| hole.start == self.entries) {
+                self.index.skip_to(hole.end * ENTRY_BYTES)?;
+                self.entries = hole.end;
+            }
             let n = u32::try_from(self.entries).map_err(|_| self.damaged(Damaged::Misplaced))?;
             self.index.put(&encode_entry(n, self.out.end()))?;
             self.entries += 1;
@@ -437,6 +442,13 @@ impl<G: BackendFile> SequentialWriter<G> {
             return self.write(bytes);
         }
         self.waiting.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Leaves the bytes up to `position` unwritten. They read as zeros once more bytes follow.
+    fn skip_to(&mut self, position: u64) -> Result<(), BoxedError> {
+        self.flush()?;
+        self.written = position;
         Ok(())
     }
 

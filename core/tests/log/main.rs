@@ -11,6 +11,7 @@ mod failing;
 mod gap_damage;
 mod gap_frames;
 mod gaps;
+mod holes;
 mod hooked;
 mod leading;
 mod missing;

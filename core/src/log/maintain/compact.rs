@@ -92,7 +92,8 @@ pub struct Compacted {
     pub records_removed: u64,
     /// The size of the removed records' frames, in bytes.
     pub bytes_removed: u64,
-    /// The size of the rewritten stores before the compaction, in bytes. Their indexes keep their size.
+    /// The size of the rewritten stores before the compaction, in bytes. Their indexes keep their length, but
+    /// long gaps in them take no disk space.
     pub store_bytes_before: u64,
     /// The size of the rewritten stores after the compaction, in bytes.
     pub store_bytes_after: u64,

@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     ops::Range,
     path::Path,
     sync::Arc,
@@ -25,6 +25,7 @@ use crate::{
     index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX},
     segment::{Segment, index_name, store_base, store_name},
     storage::fs::sync_all,
+    zeros,
 };
 
 const ENTRY: usize = 12;
@@ -156,7 +157,7 @@ fn copy_sealed(
     let is_closed = Segment::is_closed_to(backend, entry.base, next, &log.shared.options)?;
     let index = index_name(entry.base);
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
-    match copy_file(&source.join(&index), &directory.join(&index), u64::MAX) {
+    match copy_with_holes(&source.join(&index), &directory.join(&index)) {
         Err(e) if e.is_not_found() => {}
         copied => drop(copied?),
     }
@@ -254,6 +255,25 @@ fn copy_file(from: &Path, to: &Path, bytes_max: u64) -> Result<u64, BoxedError> 
         let copied = io::copy(&mut source.take(bytes_max), &mut file)?;
         sync_all(&file)?;
         Ok(copied)
+    });
+    copied.map_err(|e| failed("copy", from, e))
+}
+
+/// Copies a file durably. Blocks of zeros take no disk space in the copy.
+fn copy_with_holes(from: &Path, to: &Path) -> Result<(), BoxedError> {
+    let source = File::open(from).map_err(|e| failed("open", from, e))?;
+    let copied = File::create(to).and_then(|mut file| {
+        let (mut block, mut end) = ([0; 4096], 0);
+        while let bytes @ 1.. = (&source).read(&mut block)? {
+            end += bytes as u64;
+            if zeros::all(&block[..bytes]) {
+                file.seek(SeekFrom::Start(end))?;
+            } else {
+                file.write_all(&block[..bytes])?;
+            }
+        }
+        file.set_len(end)?;
+        sync_all(&file)
     });
     copied.map_err(|e| failed("copy", from, e))
 }

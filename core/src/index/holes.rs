@@ -1,0 +1,58 @@
+//! Holes: entries in the middle of a long gap that were never written, and so take no disk space.
+
+use std::ops::Range;
+
+use super::{CHUNK, ENTRY, ENTRY_BYTES, decode, encode_entry};
+use crate::error::BoxedError;
+
+/// The smallest number of entries in a hole. Fewer would save hardly a block of the disk.
+const ENTRIES_MIN: u64 = 1024;
+
+/// Returns which of the entries of one frame are left out. The first two stay, to show that a hole may follow.
+pub(crate) fn hole_in(entries: Range<u64>) -> Option<Range<u64>> {
+    let hole = entries.start + 2..entries.end.saturating_sub(1);
+    (hole.end >= hole.start + ENTRIES_MIN).then_some(hole)
+}
+
+/// The holes of an index file, in order, each with the position that its entries stand for.
+#[derive(Debug)]
+pub(super) struct Holes(Vec<(Range<u64>, u64)>);
+
+impl Holes {
+    /// Reads a whole file with `read`, and finds zeros between two entries that have the same position. Positions never
+    /// decrease, so the entries in between have that position too.
+    pub(super) fn find(
+        read: impl Fn(&mut [u8], u64) -> Result<usize, BoxedError>,
+    ) -> Result<Self, BoxedError> {
+        let mut holes = Vec::new();
+        let mut chunk = [0; CHUNK];
+        // The last entry that is not zeros, if it is in its place: the number after it, and its position.
+        let mut before = None;
+        let mut n = 0;
+        while let bytes @ ENTRY.. = read(&mut chunk, n * ENTRY_BYTES)? {
+            for &entry in chunk[..bytes].as_chunks().0 {
+                if entry != [0; ENTRY] {
+                    let (relative, position) = decode(entry);
+                    let is_in_place = u64::from(relative) == n;
+                    if let Some((start, position_before)) = before
+                        && is_in_place
+                        && position == position_before
+                        && n >= start + ENTRIES_MIN
+                    {
+                        holes.push((start..n, position));
+                    }
+                    before = is_in_place.then_some((n + 1, position));
+                }
+                n += 1;
+            }
+        }
+        Ok(Self(holes))
+    }
+
+    /// Returns entry `n`, if it is in a hole.
+    pub(super) fn entry(&self, n: u64) -> Option<[u8; ENTRY]> {
+        let at = self.0.partition_point(|(hole, _)| hole.end <= n);
+        let (_, position) = self.0.get(at).filter(|(hole, _)| hole.start <= n)?;
+        Some(encode_entry(n.try_into().ok()?, *position))
+    }
+}
