@@ -15,8 +15,8 @@ use crate::{
     segment::{Place, Segment, SegmentFiles},
 };
 
-/// How many sealed segments are kept open if their files are mapped. Each takes two maps, and Linux allows a process
-/// 65,530.
+/// How many sealed segments are kept open if their files are mapped. Each takes two maps. The storage limits the maps
+/// of all logs together.
 const MAPPED_OPEN_MAX: usize = 16 << 10;
 /// How many sealed segments are kept open if their files are not mapped. Each takes two open files.
 const FILES_OPEN_MAX: usize = 32;

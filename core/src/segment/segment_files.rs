@@ -98,9 +98,9 @@ impl<F: BackendFile> SegmentFiles<F> {
         Ok(self.store.file_bytes()? > self.store.len())
     }
 
-    /// Returns whether the store is read only through mapped memory and its file is closed.
+    /// Returns whether both files are read only through mapped memory, and closed.
     pub(crate) fn is_mapped(&self) -> bool {
-        self.store.is_sealed()
+        self.store.is_sealed() && !self.index.has_file()
     }
 
     /// Returns whether all index entries were verified.

@@ -72,7 +72,8 @@ pub struct FsBackend {
 /// How the bytes of files are read and written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileAccess {
-    /// Stores and indexes are mapped into memory. Where that is impossible, the log uses [`FileAccess::Calls`].
+    /// Stores and indexes are mapped into memory. Where that is impossible, or the logs of this process have mapped
+    /// 40,000 files already, the log uses [`FileAccess::Calls`].
     #[default]
     Mapped,
     /// Files are read and written with system calls. This is the only way on wasm32-wasip1.

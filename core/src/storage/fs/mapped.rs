@@ -1,13 +1,28 @@
 //! Memory-mapped files.
 
-use std::{fs::File, io};
+use std::{
+    fs::File,
+    io,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::{Tail, Views};
 
-/// A read-only map, which begins at the start of the file.
+/// How many files all logs of a process map for reading. Linux allows a process 65,530 maps, and threads and the
+/// allocator need some too. Further files are read by system calls.
+const MAPS_MAX: usize = 40_000;
+static MAPS: AtomicUsize = AtomicUsize::new(0);
+
+/// A read-only map, which begins at the start of the file. It is counted in [`MAPS`].
 struct Map(MmapRaw);
+
+impl Drop for Map {
+    fn drop(&mut self) {
+        MAPS.fetch_sub(1, Relaxed);
+    }
+}
 
 impl AsRef<[u8]> for Map {
     fn as_ref(&self) -> &[u8] {
@@ -23,10 +38,14 @@ impl AsRef<[u8]> for Map {
 /// Maps the first `bytes` bytes of the file for reading. This may be more than the file has.
 pub(super) fn map(file: &File, bytes: u64) -> Option<Views> {
     let length = usize::try_from(bytes).ok().filter(|&length| length > 0)?;
+    if MAPS.load(Relaxed) >= MAPS_MAX {
+        return None;
+    }
     let map = MmapOptions::new()
         .len(length)
         .map_raw_read_only(file)
         .ok()?;
+    MAPS.fetch_add(1, Relaxed);
     Some(Views::new(Map(map)))
 }
 
