@@ -87,6 +87,7 @@ mod index;
 mod log;
 mod offset;
 mod options;
+mod prefetch;
 mod record;
 mod recovery;
 mod report;

@@ -12,7 +12,7 @@ use super::{Log, Shared};
 use crate::Gap;
 use crate::{
     Backend, Damaged, DefaultBackend, Error, Offset, Record, Result, error::BoxedError,
-    format::Layout, segment::SegmentFiles,
+    format::Layout, prefetch, segment::SegmentFiles,
 };
 
 /// How many bytes a scan reads at a time if the file is not mapped.
@@ -234,6 +234,7 @@ impl<B: Backend> Chunk<B> {
         let start = *at;
         let (layout, frame_bytes) = segment.layout_in(&bytes[start..], offset)?;
         *at = start + frame_bytes;
+        prefetch::after(bytes, start..*at);
         Some((bytes, start..*at, layout))
     }
 

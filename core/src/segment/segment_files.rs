@@ -21,6 +21,7 @@ use crate::{
         parse_gap,
     },
     index::Index,
+    prefetch,
     recovery::leading_gap,
     storage::BackendFile,
     store::{StoreFile, out_of_memory},
@@ -368,6 +369,7 @@ impl<F: BackendFile> SegmentFiles<F> {
             match frame_bytes(&found, room) {
                 Some(bytes) if bytes <= found.len() => {
                     found.truncate(bytes);
+                    prefetch::start_of(&found);
                     return Ok(found);
                 }
                 None if found.len() >= LENGTH_BYTES.min(all) => {

@@ -1,0 +1,41 @@
+//! Asks the processor to load memory into its cache before it is read. By itself it does so only after several reads
+//! have waited, and only to the end of a page.
+
+/// The size of a cache line.
+const LINE_BYTES: usize = 64;
+/// How far ahead memory is loaded.
+const AHEAD_BYTES: usize = 4 << 10;
+
+/// Begins to load the first bytes of `bytes`.
+#[inline(always)]
+pub(crate) fn start_of(bytes: &[u8]) {
+    let (lines, _) = bytes[..bytes.len().min(AHEAD_BYTES)].as_chunks::<LINE_BYTES>();
+    for line in lines {
+        load(&line[LINE_BYTES - 1]);
+    }
+}
+
+/// Begins to load as many bytes as `read` has, further on in `bytes`. For a reader that goes through them in order.
+#[inline(always)]
+pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
+    let line = |at| at / LINE_BYTES * LINE_BYTES + AHEAD_BYTES;
+    start_of(
+        bytes
+            .get(line(read.start)..line(read.end))
+            .unwrap_or_default(),
+    );
+}
+
+#[cfg(target_arch = "x86_64")]
+#[inline(always)]
+#[allow(unsafe_code, reason = "the instruction has no safe function")]
+fn load(byte: &u8) {
+    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+    // SAFETY: every x86-64 processor has this instruction, which changes no memory and cannot fail.
+    unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(byte).cast()) };
+}
+
+/// Does nothing: stable Rust has no such function for other processors.
+#[cfg(not(target_arch = "x86_64"))]
+#[inline(always)]
+fn load(_: &u8) {}
