@@ -19,7 +19,7 @@ help: ## show this list
 
 run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./data (LISTEN=, DATA=, ENGINE=)
 	@echo '==> Building the server and serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
-	@exec cargo run --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
+	@PROGLOG_THIS_PROCESSOR=1 exec cargo run --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
 test: setup lint types doc instructions ## install missing tools, then run all checks and tests

@@ -3,12 +3,17 @@
 
 use std::{
     env, fs,
+    panic::resume_unwind,
     path::{Path, PathBuf},
+    thread,
 };
 
 use anyhow::{Context, Result};
 
 include!("src/wasm_config.rs");
+
+/// If this variable is set, the wasm engine may not start on an older processor than that of this machine.
+const THIS_PROCESSOR: &str = "PROGLOG_THIS_PROCESSOR";
 
 fn main() -> Result<()> {
     let host = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").context("run this with cargo")?);
@@ -24,25 +29,27 @@ fn main() -> Result<()> {
 
     let wasi = fs::read(&module)?;
     // The module's checksums are several times faster with the instructions of x86-64-v3, which processors have had for
-    // ten years, and ten times slower without those of x86-64-v2, which they have had for twenty. A debug build is for
-    // the machine that makes it, so it needs one file only: each takes 20 seconds.
-    let x86_64 = env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "x86_64");
-    let levels: [Option<&[&str]>; 3] = match env::var("PROFILE").as_deref() {
-        _ if !x86_64 => [Some(&[]), None, None],
-        Ok("debug") => [Some(level_here()), None, None],
-        _ => [Some(&[]), Some(&X86_64_V2), Some(&X86_64_V3)],
+    // ten years, and ten times slower without those of x86-64-v2, which they have had for twenty. A debug build and
+    // `make run` are for the machine that makes them, so they need one file only.
+    println!("cargo::rerun-if-env-changed={THIS_PROCESSOR}");
+    let is_for_here = env::var_os(THIS_PROCESSOR).is_some() || env::var("PROFILE")? == "debug";
+    let levels: [Option<&[&str]>; 3] = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
+        "x86_64" if is_for_here => [Some(level_here()), None, None],
+        "x86_64" => [Some(&[]), Some(&X86_64_V2), Some(&X86_64_V3)],
+        _ => [Some(&[]), None, None],
     };
-    for (name, level) in ["proglog", "proglog-v2", "proglog-v3"]
-        .into_iter()
-        .zip(levels)
-    {
-        let compiled = level.map(|flags| precompile(&wasi, flags)).transpose()?;
-        fs::write(
-            out.join(name).with_extension("cwasm"),
-            compiled.unwrap_or_default(),
-        )?;
+    let compile = |level: Option<&[&str]>| level.map(|flags| precompile(&wasi, flags));
+    let compiled = thread::scope(|scope| {
+        let threads = levels.map(|level| scope.spawn(move || compile(level)));
+        threads.map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    });
+    for (name, compiled) in ["proglog", "proglog-v2", "proglog-v3"].iter().zip(compiled) {
+        let compiled = compiled.transpose()?.unwrap_or_default();
+        fs::write(out.join(name).with_extension("cwasm"), compiled)?;
     }
-    test_guests(&guests, &out)
+    #[cfg(feature = "test-guests")]
+    test_guests(&guests, &out)?;
+    Ok(())
 }
 
 /// Returns the features of the highest level that this machine has.
@@ -100,6 +107,7 @@ fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
 }
 
 /// Compiles the misbehaving guests that the library's tests use.
+#[cfg(feature = "test-guests")]
 fn test_guests(sources: &Path, out: &Path) -> Result<()> {
     for source in fs::read_dir(sources).into_iter().flatten() {
         let source = source?.path();

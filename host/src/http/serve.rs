@@ -3,12 +3,11 @@
 use std::{io, ops::RangeInclusive, pin::Pin, sync::Arc, time::Duration};
 
 use axum::Router;
+#[cfg(feature = "grpc")]
+use hyper_util::{rt::TokioExecutor, server::conn::auto};
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::{
-        conn::auto,
-        graceful::{GracefulShutdown, Watcher},
-    },
+    rt::{TokioIo, TokioTimer},
+    server::graceful::{GracefulShutdown, Watcher},
     service::TowerToHyperService,
 };
 use tokio::{
@@ -164,9 +163,15 @@ async fn answer(
     app: Router,
     watcher: Watcher,
 ) {
+    #[cfg(feature = "grpc")]
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder
-        .http1()
+    #[cfg(feature = "grpc")]
+    let mut http1 = builder.http1();
+    #[cfg(not(feature = "grpc"))]
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    #[cfg(not(feature = "grpc"))]
+    let http1 = &mut builder;
+    http1
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_WAIT)
         // Some clients close their sending side after the request, and still wait for the answer.

@@ -49,8 +49,8 @@ impl GuestModule {
             };
         }
         let load = || {
-            // wasmtime refuses a module that the processor cannot run. On other architectures, and in a debug
-            // build, the first two files are empty, and refused too.
+            // wasmtime refuses a module that the processor cannot run. On other architectures, and in a build
+            // for one processor, the first two files are empty, and refused too.
             load!("proglog-v3.cwasm")
                 .or_else(|_| load!("proglog-v2.cwasm"))
                 .or_else(|_| load!("proglog.cwasm"))
