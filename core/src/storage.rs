@@ -10,6 +10,7 @@ pub(crate) mod unreadable;
 use std::{
     fmt,
     io::{self, IoSlice},
+    ops::Range,
 };
 
 use crate::{Limitation, Tail, Views};
@@ -189,6 +190,12 @@ pub trait BackendFile {
     /// It is then unknown which bytes are durable. A later sync may succeed without writing them, so the log does not
     /// try again but poisons itself.
     fn sync(&self) -> io::Result<()>;
+
+    /// Begins to write these bytes of the file to the disk, because a sync will follow. Does not wait and promises
+    /// nothing: that sync reports a failure.
+    fn begin_sync(&self, bytes: Range<u64>) {
+        let _ = bytes;
+    }
 
     /// Opens the same file a second time, so that another thread can write and sync it. An operating system reports a
     /// failed write only once per open file. If two threads shared one, the second thread would not learn that bytes

@@ -24,6 +24,9 @@ use crate::{
 /// How many bytes are read or written at a time.
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// The disk begins to write a new file in parts of this size, while later ones are still copied.
+const BEGUN_BYTES: u64 = 1 << 20;
+
 /// Decides which records a rewrite removes.
 pub(crate) trait RecordFilter {
     /// Returns why the record at `offset` is removed, or `None` if it stays.
@@ -464,7 +467,12 @@ impl<G: BackendFile> SequentialWriter<G> {
         if !bytes.is_empty() {
             let written = self.file.write_at(bytes, self.written);
             written.map_err(|e| Error::io("write", &self.name, e))?;
+            let part_of = |position| position / BEGUN_BYTES * BEGUN_BYTES;
+            let begun = part_of(self.written);
             self.written += bytes.len() as u64;
+            if part_of(self.written) > begun {
+                self.file.begin_sync(begun..part_of(self.written));
+            }
         }
         Ok(())
     }

@@ -371,6 +371,11 @@ impl BackendFile for FsFile {
         platform::sync_data(&self.file)
     }
 
+    #[cfg(target_os = "linux")]
+    fn begin_sync(&self, bytes: std::ops::Range<u64>) {
+        sync::begin(&self.file, bytes);
+    }
+
     #[cfg(unix)]
     fn reopen(&self) -> io::Result<Option<Self>> {
         let again = Self {

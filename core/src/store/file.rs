@@ -59,6 +59,8 @@ pub(crate) struct StoreFile<F> {
     next_tail: Mutex<Option<(u64, Tail)>>,
     /// Whether anything was written since the last sync.
     unsynced: AtomicBool,
+    /// Position up to which the file had the frames when the last sync began; 0 before the first one.
+    synced: AtomicU64,
     /// Positions of unreadable bytes. Each one means that all bytes from there to the end of its 4,096-byte block are
     /// unreadable.
     unreadable: Mutex<Vec<u64>>,
@@ -89,6 +91,7 @@ impl<F: BackendFile> StoreFile<F> {
             prepared: Mutex::new(length),
             next_tail: Mutex::default(),
             unsynced: false.into(),
+            synced: 0.into(),
             unreadable: Mutex::default(),
         })
     }
@@ -307,6 +310,7 @@ impl<F: BackendFile> StoreFile<F> {
 
     /// Returns once all written bytes are on stable storage.
     pub(crate) fn sync(&self) -> Result<(), BoxedError> {
+        self.synced.store(self.written.load(Relaxed), Relaxed);
         // Clear the flag before syncing, so that writes during the sync are caught by the next one.
         if self.unsynced.swap(false, Acquire)
             && let Err(e) = self.file().and_then(F::sync)
@@ -507,6 +511,10 @@ impl<F: BackendFile> StoreFile<F> {
     /// Takes the memory that was mapped ahead, if any, and the position of its first byte.
     pub(super) fn take_next_tail(&self) -> Option<(u64, Tail)> {
         self.next_tail().take()
+    }
+
+    pub(super) fn synced(&self) -> u64 {
+        self.synced.load(Relaxed)
     }
 
     pub(super) fn appended(&self, end: u64) {

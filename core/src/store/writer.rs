@@ -16,6 +16,11 @@ const LARGE_BYTES: usize = BUFFER_BYTES / 2;
 /// Smallest and largest part of the file that is mapped for writing, in bytes.
 const MAPPED_BYTES: RangeInclusive<usize> = 256 << 10..=4 << 20;
 
+/// If a sync is expected, the disk begins to write frames in parts of this size, while later ones are still encoded.
+const BEGUN_BYTES: u64 = 256 << 10;
+/// No sync is expected once this many bytes were appended after the last one.
+const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
+
 /// The writer of a store. A store has only one.
 #[derive(Debug)]
 pub(crate) struct StoreWriter {
@@ -36,6 +41,8 @@ pub(crate) struct StoreWriter {
     written: u64,
     /// Position up to which the file is filled with zeros or reserved for this writer.
     claimed: u64,
+    /// Position up to which the disk has begun to write frames ahead of a sync.
+    begun: u64,
 }
 
 impl StoreWriter {
@@ -53,6 +60,7 @@ impl StoreWriter {
             end,
             written: end,
             claimed: 0,
+            begun: 0,
         }
     }
 
@@ -100,6 +108,7 @@ impl StoreWriter {
         mapped: bool,
     ) -> Result<(), BoxedError> {
         self.flush(store)?;
+        self.begin_sync(store);
         if mapped && !self.refused {
             match self.map(store) {
                 Ok(Some(tail)) => {
@@ -129,6 +138,20 @@ impl StoreWriter {
         };
         self.use_tail(store, tail, false);
         Ok(())
+    }
+
+    /// Lets the disk begin with the flushed frames, if the last sync was so recent that another one is expected.
+    fn begin_sync<F: BackendFile>(&mut self, store: &StoreFile<F>) {
+        let synced = store.synced();
+        let bytes = self.begun.max(synced)..self.written / BEGUN_BYTES * BEGUN_BYTES;
+        let is_expected = synced > 0 && bytes.end <= synced + UNSYNCED_BYTES_MAX;
+        if is_expected
+            && bytes.end >= bytes.start + BEGUN_BYTES / 2
+            && let Ok(file) = store.file()
+        {
+            self.begun = bytes.end;
+            file.begin_sync(bytes);
+        }
     }
 
     /// Returns the file's memory from the end of the frames on. It may have been mapped ahead; otherwise it is mapped

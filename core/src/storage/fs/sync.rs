@@ -11,6 +11,20 @@ pub(crate) fn data(file: &File) -> io::Result<()> {
     or_plainly(file, file.sync_data())
 }
 
+/// Begins to write bytes of a file to the disk. Must not wait for them: that would take the error of a failed write away
+/// from the next sync.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "rustix does not have this call")]
+pub(super) fn begin(file: &File, bytes: std::ops::Range<u64>) {
+    use std::os::fd::AsRawFd;
+    let (start, length) = (
+        bytes.start.cast_signed(),
+        bytes.end.saturating_sub(bytes.start).cast_signed(),
+    );
+    // SAFETY: the call gets no memory, and the descriptor is open as long as `file` lives.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), start, length, libc::SYNC_FILE_RANGE_WRITE) };
+}
+
 /// Syncs a file's bytes and all of its metadata.
 pub(crate) fn all(file: &File) -> io::Result<()> {
     or_plainly(file, file.sync_all())
