@@ -218,6 +218,9 @@ impl<B: Backend> Segment<B> {
                 frame = following;
             }
             writer.fill(store, filled);
+            if next.is_some() && cfg!(not(target_os = "unknown")) {
+                writer.turn_over_in_batch(store)?;
+            }
         }
         let timestamp_ms_max = frames.timestamp_ms_max;
         // With `Durability::Synced`, the thread that syncs also flushes, in one write for all waiting threads.

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::StoreFile;
-use crate::{Error, Tail, error::BoxedError, storage::BackendFile};
+use crate::{Error, Tail, error::BoxedError, format::frame_bytes, storage::BackendFile};
 
 /// Size of the frame buffer if the file already has space for the frames. It equals the size of one write of zeros,
 /// because the kernel caches the bytes of one write together.
@@ -11,6 +11,8 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// Size of the frame buffer if the file has to grow. The kernel finds space for one large write with less work than for
 /// several small ones.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
+/// Room in the buffer of a batch for the frames that lie across its two boundaries.
+const OVERLAP_BYTES: usize = 4 << 10;
 /// Frames of at least this size are written directly, without the buffer.
 const LARGE_BYTES: usize = BUFFER_BYTES / 2;
 /// Smallest and largest part of the file that is mapped for writing, in bytes.
@@ -123,21 +125,60 @@ impl StoreWriter {
                 Ok(None) | Err(_) => self.refused = true,
             }
         }
-        let has_space = self.claimed >= self.end + BUFFER_BYTES as u64;
-        let capacity = if has_space {
+        let capacity = if self.has_space() {
             BUFFER_BYTES
         } else {
             BUFFER_BYTES_MAX
         };
-        let tail = match self.spare.take() {
-            Some(spare) if spare.capacity() == capacity => spare,
-            _ => {
-                let made = Tail::heap(capacity);
-                made.map_err(|e| store.failed("allocate memory for", e))?
-            }
-        };
+        let tail = self.buffer(store, capacity)?;
         self.use_tail(store, tail, false);
         Ok(())
+    }
+
+    /// Switches to another buffer in the middle of a batch, if the file has to grow. Writes only up to a multiple of the
+    /// buffer's size, and takes the rest along: the kernel caches such a write in one large page, not in a dozen.
+    ///
+    /// The file then ends in half a frame. That does no harm here, because it ends in half a batch anyway.
+    #[cold]
+    pub(crate) fn turn_over_in_batch<F: BackendFile>(
+        &mut self,
+        store: &StoreFile<F>,
+    ) -> Result<(), BoxedError> {
+        let boundary = self.end - self.end % BUFFER_BYTES_MAX as u64;
+        if self.mapped || self.has_space() || boundary <= self.written {
+            return Ok(());
+        }
+        let mut next = self.buffer(store, BUFFER_BYTES_MAX + OVERLAP_BYTES)?;
+        // Take whole frames along, because readers find a frame either in the file or in the buffer.
+        let mut rest = self.buffered_from(self.tail_start);
+        while let Some(bytes) = frame_bytes(rest, rest.len() as u64)
+            && (rest.len() - bytes) as u64 >= self.end - boundary
+        {
+            rest = &rest[bytes..];
+        }
+        next.spare()[..rest.len()].copy_from_slice(rest);
+        next.fill(rest.len());
+        self.flush_to(store, boundary)?;
+        self.begin_sync(store);
+        self.use_tail(store, next, false);
+        Ok(())
+    }
+
+    /// Returns whether the file has space for a small buffer of frames.
+    fn has_space(&self) -> bool {
+        self.claimed >= self.end + BUFFER_BYTES as u64
+    }
+
+    /// Returns an empty buffer.
+    fn buffer<F: BackendFile>(
+        &mut self,
+        store: &StoreFile<F>,
+        capacity: usize,
+    ) -> Result<Tail, BoxedError> {
+        match self.spare.take() {
+            Some(spare) if spare.capacity() == capacity => Ok(spare),
+            _ => Tail::heap(capacity).map_err(|e| store.failed("allocate memory for", e)),
+        }
     }
 
     /// Lets the disk begin with the flushed frames, if the last sync was so recent that another one is expected.
@@ -245,18 +286,34 @@ impl StoreWriter {
         if self.written == self.end {
             return Ok(());
         }
-        self.claim(store, self.end);
-        let Some(tail) = &self.tail else {
-            return Ok(());
-        };
-        let from = usize::try_from(self.written - self.tail_start).unwrap_or(usize::MAX);
+        self.flush_to(store, self.end)
+    }
+
+    #[inline]
+    fn flush_to<F: BackendFile>(
+        &mut self,
+        store: &StoreFile<F>,
+        end: u64,
+    ) -> Result<(), BoxedError> {
+        self.claim(store, end);
+        let bytes = usize::try_from(end - self.written).unwrap_or(usize::MAX);
+        let bytes = &self.buffered_from(self.written)[..bytes];
         let written = store
             .file()
-            .and_then(|file| file.write_at(tail.filled_from(from), self.written));
+            .and_then(|file| file.write_at(bytes, self.written));
         written.map_err(|e| store.failed("write", e))?;
-        self.written = self.end;
-        store.wrote(self.written);
+        self.written = end;
+        store.wrote(end);
         Ok(())
+    }
+
+    /// Returns the bytes in the buffer from this position of the store on.
+    #[inline]
+    fn buffered_from(&self, position: u64) -> &[u8] {
+        let from = usize::try_from(position - self.tail_start).unwrap_or(usize::MAX);
+        self.tail
+            .as_ref()
+            .map_or(&[], |tail| tail.filled_from(from))
     }
 
     /// Returns whether frames are written through the file's mapped memory.
