@@ -461,6 +461,13 @@ impl<F: BackendFile> StoreFile<F> {
         if self.file_bytes().map_or(true, |length| length < *prepared) {
             return;
         }
+        // Zeros after the end of the segment would be written for nothing.
+        let room = self.bytes_max.load(Relaxed).saturating_sub(start);
+        let bytes = match usize::try_from(room) {
+            Ok(0) => return,
+            Ok(room) => bytes.min(room.saturating_add(PREPARED_AT_A_TIME)),
+            Err(_) => bytes,
+        };
         // Ignore errors. The writer will try to map the memory itself and will handle the error.
         let mapped = self.file().and_then(|file| file.map_tail(start, bytes));
         if let Ok(Some(tail)) = mapped {
