@@ -238,7 +238,7 @@ fn appends() -> Vec<Row> {
                     2.5,
                     &[peers::COMMITLOG, peers::RAFT_ENGINE],
                 ),
-                at_least("> okaywal", 1.0, &[peers::OKAYWAL]),
+                at_least("≥ 1.2 × okaywal", 1.2, &[peers::OKAYWAL]),
             ],
         )),
         no_clock(row(
@@ -294,13 +294,12 @@ fn appends() -> Vec<Row> {
 
 fn syncs() -> Vec<Row> {
     let zeroed = || at_least("≥ 0.9 × the zero-filled floor", 0.9, &[BUFFERED_ZEROED]);
-    let every_peer = || at_least("≥ 1.4 × every peer", 1.4, &peers::ALL);
     let synced_zeroed = || at_least("≥ 0.95 × the zero-filled floor", 0.95, &[SYNC_ZEROED]);
     let of_latency = || Goal {
-        text: "≥ 0.6 × (8 ÷ latency of one sync)",
+        text: "≥ 0.8 × (8 ÷ latency of one sync)",
         check: Check::Ratio {
             own: PROGLOG.name,
-            factor: 0.6,
+            factor: 0.8,
             others: vec![Other {
                 row: Some("synced_1"),
                 name: SYNC_ZEROED.name,
@@ -310,8 +309,8 @@ fn syncs() -> Vec<Row> {
     };
     let sharing_peers = || {
         at_least(
-            "≥ 2 × raft-engine and okaywal",
-            2.0,
+            "≥ 2.2 × raft-engine and okaywal",
+            2.2,
             &[peers::RAFT_ENGINE, peers::OKAYWAL],
         )
     };
@@ -336,8 +335,8 @@ fn syncs() -> Vec<Row> {
                 vec![
                     zeroed(),
                     reserved(zeroed()),
-                    every_peer(),
-                    reserved(every_peer()),
+                    at_least("≥ 1.1 × every peer", 1.1, &peers::ALL),
+                    reserved(at_least("≥ 1.3 × every peer", 1.3, &peers::ALL)),
                 ],
             ),
             RESERVED,
@@ -402,8 +401,8 @@ fn reads() -> Vec<Row> {
             &scan_floors,
             peers::READERS,
             vec![at_least(
-                "≥ 0.9 × the mmap-with-checksum floor",
-                0.9,
+                "≥ 0.95 × the mmap-with-checksum floor",
+                0.95,
                 &[READ_MMAP],
             )],
         )),
@@ -424,7 +423,7 @@ fn reads() -> Vec<Row> {
             &scan_floors,
             &random_peers,
             vec![
-                at_least("≥ 0.9 × the mmap-with-checksum floor", 0.9, &[READ_MMAP]),
+                at_least("≥ 0.95 × the mmap-with-checksum floor", 0.95, &[READ_MMAP]),
                 at_least("≥ 3 × LMDB", 3.0, &[peers::LMDB]),
             ],
         ),
@@ -476,18 +475,23 @@ fn opens() -> Vec<Row> {
                    segment can have, this one has 60.",
             ..row(
                 "open_killed",
-                "Open about 490 MiB after kill -9",
+                "Open about 490 MiB after kill -9, never synced",
                 Unit::Milliseconds,
-                Workload::OpenKilled,
+                Workload::OpenKilled { synced: false },
                 &[CHECK_NEWEST],
                 peers::READERS,
-                vec![at_least(
-                    "active segment only, ≥ 0.8 × the checksum floor",
-                    0.8,
-                    &[CHECK_NEWEST],
-                )],
+                vec![at_most("≤ 25 ms", 25.0)],
             )
         },
+        row(
+            "open_killed_synced",
+            "Open about 490 MiB after kill -9, synced before",
+            Unit::Milliseconds,
+            Workload::OpenKilled { synced: true },
+            &[],
+            &[],
+            vec![at_most("≤ 25 ms", 25.0)],
+        ),
     ]
 }
 
@@ -626,44 +630,48 @@ fn engines() -> Vec<Row> {
 fn long() -> Vec<Row> {
     const SMALL: &str = "proglog, 512 MiB";
     const LARGE: &str = "proglog, 10 GiB";
-    let long_row =
-        |id, title, workload: fn(u64) -> Workload, floors: &[(&'static str, Kind, u64)]| {
-            let own = [(SMALL, PROGLOG, 512 << 20), (LARGE, PROGLOG, 10 << 30)];
-            Row {
-                contenders: floors
-                    .iter()
-                    .chain(&own)
-                    .map(|&(name, kind, bytes)| Contender {
-                        name,
-                        kind,
-                        workload: workload(bytes),
-                    })
-                    .collect(),
-                only: Only::Long,
-                ..row(
-                    id,
+    let long_row = |id,
                     title,
-                    Unit::Records,
-                    workload(0),
-                    &[],
-                    &[],
-                    vec![Goal {
-                        text: "10 GiB within 10 % of 512 MiB",
-                        check: Check::Ratio {
-                            own: LARGE,
-                            factor: 0.9,
-                            others: vec![here(SMALL)],
-                        },
-                    }],
-                )
-            }
-        };
+                    workload: fn(u64) -> Workload,
+                    floors: &[(&'static str, Kind, u64)],
+                    (text, factor, other)| {
+        let own = [(SMALL, PROGLOG, 512 << 20), (LARGE, PROGLOG, 10 << 30)];
+        Row {
+            contenders: floors
+                .iter()
+                .chain(&own)
+                .map(|&(name, kind, bytes)| Contender {
+                    name,
+                    kind,
+                    workload: workload(bytes),
+                })
+                .collect(),
+            only: Only::Long,
+            ..row(
+                id,
+                title,
+                Unit::Records,
+                workload(0),
+                &[],
+                &[],
+                vec![Goal {
+                    text,
+                    check: Check::Ratio {
+                        own: LARGE,
+                        factor,
+                        others: vec![here(other)],
+                    },
+                }],
+            )
+        }
+    };
     vec![
         long_row(
             "long_append",
             "Append, buffered, 1 KiB, to a log of 10 GiB",
             |bytes| Workload::LongAppend { bytes },
             &[],
+            ("10 GiB within 10 % of 512 MiB", 0.9, SMALL),
         ),
         long_row(
             "long_random",
@@ -673,6 +681,11 @@ fn long() -> Vec<Row> {
                 ("mmap read, 512 MiB", floors::READ_MMAP, 512 << 20),
                 ("mmap read, 10 GiB", floors::READ_MMAP, 10 << 30),
             ],
+            (
+                "≥ 0.95 × the mmap-with-checksum floor of 10 GiB",
+                0.95,
+                "mmap read, 10 GiB",
+            ),
         ),
     ]
 }

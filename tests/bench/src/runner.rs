@@ -93,7 +93,7 @@ impl Runner {
             Data::Closed { .. } | Data::Grown { .. } | Data::Segments { .. } => {
                 self.made(row, contender, data)?
             }
-            Data::Killed => {
+            Data::Killed { .. } => {
                 let made = self.made(row, contender, data)?;
                 let fresh = self.fresh()?;
                 copy(&made, &fresh)?;
@@ -126,8 +126,7 @@ impl Runner {
     /// Returns the directory of the log that a measurement needs. Makes the log if it does not exist yet.
     fn made(&mut self, row: &Row, contender: &Contender, data: Data) -> Result<PathBuf> {
         // The floor for opening a log after a kill reads the log of proglog.
-        let of = if data == Data::Killed && contender.kind.name == crate::floors::CHECK_NEWEST.name
-        {
+        let of = if contender.kind.name == crate::floors::CHECK_NEWEST.name {
             "proglog"
         } else {
             contender.kind.name
@@ -198,7 +197,7 @@ impl Runner {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let killed = contender.workload.data() == Data::Killed && what == "fill";
+        let killed = matches!(contender.workload.data(), Data::Killed { .. }) && what == "fill";
         wait(child, killed)
     }
 }

@@ -49,7 +49,9 @@ pub enum Workload {
     OpenSegments {
         segments: u64,
     },
-    OpenKilled,
+    OpenKilled {
+        synced: bool,
+    },
     Disk {
         value_bytes: usize,
         closed: bool,
@@ -78,8 +80,8 @@ pub enum Data {
     Grown { bytes: u64 },
     /// A closed log with this number of segments.
     Segments { segments: u64 },
-    /// A copy of a log whose process was killed.
-    Killed,
+    /// A copy of a log whose process was killed, with or without a sync after its last append.
+    Killed { synced: bool },
 }
 
 impl Workload {
@@ -90,7 +92,7 @@ impl Workload {
             }
             Self::LongAppend { bytes } | Self::LongRandom { bytes } => Data::Grown { bytes },
             Self::OpenSegments { segments } => Data::Segments { segments },
-            Self::OpenKilled => Data::Killed,
+            Self::OpenKilled { synced } => Data::Killed { synced },
             _ => Data::Fresh,
         }
     }
@@ -99,7 +101,7 @@ impl Workload {
         match self {
             Self::Append { promise, .. } => promise,
             Self::Synced { .. } | Self::BatchSync => Promise::Synced,
-            Self::OpenKilled => Promise::Written,
+            Self::OpenKilled { .. } => Promise::Written,
             _ => Promise::Buffered,
         }
     }
@@ -142,8 +144,8 @@ impl Given<'_> {
             Data::Closed { bytes } | Data::Grown { bytes } => (bytes, None),
             // A segment of 4 KiB has room for three frames with values of 1 KiB.
             Data::Segments { segments } => (segments * 3 * 1024, Some(4 << 10)),
-            Data::Killed if self.quick => (60_000 << 10, None),
-            Data::Killed => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
+            Data::Killed { .. } if self.quick => (60_000 << 10, None),
+            Data::Killed { .. } => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
             Data::Fresh => (0, None),
         };
         let bytes = match self.data {
@@ -183,7 +185,10 @@ pub fn fill(kind: &Kind, given: &Given<'_>) -> Result<()> {
             subject.sync()?;
         }
     }
-    if given.data == Data::Killed {
+    if let Data::Killed { synced } = given.data {
+        if synced {
+            subject.sync()?;
+        }
         // SAFETY: this only sends a signal, and to this process itself.
         unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
     }
@@ -205,7 +210,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::Scan { verify_once } => scan(kind, given, verify_once),
         Workload::Random { threads } => random(kind, given, threads),
         Workload::Open | Workload::OpenSegments { .. } => opened(kind, given),
-        Workload::OpenKilled => open_killed(kind, given),
+        Workload::OpenKilled { .. } => open_killed(kind, given),
         Workload::Disk {
             value_bytes,
             closed,
