@@ -13,6 +13,7 @@ mod gap_frames;
 mod gaps;
 mod holes;
 mod hooked;
+mod large_batches;
 mod leading;
 mod missing;
 mod not_yet;
