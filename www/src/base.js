@@ -188,8 +188,8 @@ export class LogBase {
     if (!Array.isArray(records)) throw invalid("the records of a batch must be in an array; give an array of records or values");
     checkOptions(options, "an append", APPEND_OPTIONS);
     const isValue = (/** @type {unknown} */ record) => typeof record === "string" || isBytes(record);
-    // Unlike `map`, `Array.from` also visits missing elements, which are then refused.
-    const whole = Array.from(records, (record) => {
+    // In the copy, `map` also visits missing elements, which are then refused.
+    const whole = [...records].map((record) => {
       if (isValue(record)) return { value: /** @type {string} */ (record) };
       checkOptions(record, "a record of a batch", RECORD_FIELDS);
       return /** @type {NewRecord} */ (record);

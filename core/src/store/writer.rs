@@ -125,7 +125,8 @@ impl StoreWriter {
                 Ok(None) | Err(_) => self.refused = true,
             }
         }
-        let capacity = if self.has_space() {
+        // In a browser each write costs more than its bytes.
+        let capacity = if self.has_space() && cfg!(not(target_os = "unknown")) {
             BUFFER_BYTES
         } else {
             BUFFER_BYTES_MAX

@@ -147,12 +147,15 @@ impl Entry<'_> {
     /// Returns the record to append.
     #[must_use]
     pub fn record(&self) -> NewRecord<'_> {
-        NewRecord::new(self.value)
-            .key(self.key)
-            .headers(&self.headers)
-            .timestamp_ms(self.timestamp_ms)
-            .appended_ms(self.appended_ms)
-            .producer(self.producer_id, self.producer_sequence)
+        // Set the fields in place. In the browser's module, each method of `NewRecord` would copy the whole record.
+        let mut record = NewRecord::default();
+        if !self.producer_id.is_empty() {
+            record = record.producer(self.producer_id, self.producer_sequence);
+        }
+        (record.value, record.key, record.headers) = (self.value, self.key, &self.headers);
+        record.timestamp_ms = Some(self.timestamp_ms);
+        record.appended_ms = Some(self.appended_ms);
+        record
     }
 }
 
