@@ -9,7 +9,7 @@ WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
 
-.PHONY: help run test setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
+.PHONY: help run check test setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
 	instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -22,7 +22,10 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 	@PROGLOG_THIS_PROCESSOR=1 exec cargo run --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
-test: setup lint types doc instructions ## install missing tools, then run all checks and tests
+check: lint types ## the quick checks: format, lints, types and unit tests
+	@cargo test --workspace --lib --bins
+
+test: setup ## install missing tools, then run all checks and tests
 	@exec .ci/test
 
 setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox, nats-server

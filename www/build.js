@@ -32,8 +32,10 @@ const here = dirname(fileURLToPath(import.meta.url));
 const dist = join(here, "dist");
 rmSync(dist, { recursive: true, force: true });
 console.log("Compiling the wasm modules (a minute or two the first time)");
-const cargo = ["run", "--quiet", "--package", "proglog-modules", "--example", "npm", "--", dist];
-execFileSync("cargo", cargo, { cwd: dirname(here), stdio: "inherit" });
+// `make test` has built this example already.
+const built = process.env["PROGLOG_MODULES_BIN"];
+const cargo = ["run", "--quiet", "--package", "proglog-modules", "--example", "npm", "--"];
+execFileSync(built ?? "cargo", [...(built ? [] : cargo), dist], { cwd: dirname(here), stdio: "inherit" });
 writeFileSync(
   join(dist, "proglog.d.ts"),
   `export { Directory } from "../src/module.js";
