@@ -716,9 +716,10 @@ pub(crate) fn push_entry(entries: &mut Vec<u8>, offset: u32, position: u64) {
 /// Encodes an entry as it is stored in the file. `offset` is the record's offset minus the segment's base.
 #[inline]
 pub(crate) fn encode_entry(offset: u32, position: u64) -> [u8; ENTRY] {
-    let [a, b, c, d] = offset.to_be_bytes();
-    let [e, f, g, h, i, j, k, l] = position.to_be_bytes();
-    [a, b, c, d, e, f, g, h, i, j, k, l]
+    let mut entry = [0; ENTRY];
+    entry[..size_of::<u32>()].copy_from_slice(&offset.to_be_bytes());
+    entry[size_of::<u32>()..].copy_from_slice(&position.to_be_bytes());
+    entry
 }
 
 fn decode(entry: [u8; ENTRY]) -> (u32, u64) {
