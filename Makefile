@@ -9,7 +9,7 @@ WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
 
-.PHONY: help run check test setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
+.PHONY: help run check test test-long setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
 	instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -27,6 +27,9 @@ check: lint types ## the quick checks: format, lints, types and unit tests
 
 test: setup ## install missing tools, then run all checks and tests
 	@exec .ci/test
+
+test-long: setup ## run the random tests and the kills for longer, with new seeds (SEED=)
+	@exec .ci/test-long $(SEED)
 
 setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox, nats-server
 	@.ci/setup nats
@@ -109,8 +112,7 @@ bench-server bench-nats: setup-rust
 	@.ci/setup nats
 	@cargo build --release --package proglog-host --features nats
 	@cargo run --release --manifest-path tests/bench-server/Cargo.toml -- $@ \
-		"$$(cargo metadata --format-version 1 --no-deps | node -p 'JSON.parse(fs.readFileSync(0, "utf8")).target_directory')/release/proglog" \
-		. $(ROUNDS)
+		"$$(.ci/target)/release/proglog" . $(ROUNDS)
 
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'
