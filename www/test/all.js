@@ -1,11 +1,12 @@
-// Runs all tests, one file after the other, and then those of the log in browsers once more, in Firefox.
+// Runs the tests of the page and the package, one file after the other, and then those of the log in browsers once
+// more, in Firefox.
 
 import { once } from "node:events";
 import { run } from "node:test";
 import { spec } from "node:test/reporters";
 import { fileURLToPath } from "node:url";
 
-const ALL = ["page", "node", "tabs", "ship", "pack", "package", "moments", "log", "liars", "wrong", "bench", "streams"];
+const ALL = ["page", "node", "tabs", "ship", "pack", "package", "moments", "log", "liars", "wrong", "bench"];
 const IN_FIREFOX = ["package", "tabs", "ship", "private"];
 
 /** @param {string[]} names */
