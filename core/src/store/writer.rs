@@ -125,8 +125,10 @@ impl StoreWriter {
                 Ok(None) | Err(_) => self.refused = true,
             }
         }
+        // The first buffer is small, because a server has thousands of logs that never fill it.
+        let is_small_enough = self.tail.is_none() || self.has_space();
         // In a browser each write costs more than its bytes.
-        let capacity = if self.has_space() && cfg!(not(target_os = "unknown")) {
+        let capacity = if is_small_enough && cfg!(not(target_os = "unknown")) {
             BUFFER_BYTES
         } else {
             BUFFER_BYTES_MAX
@@ -356,4 +358,25 @@ pub(crate) fn out_of_memory(name: &str) -> BoxedError {
         name,
         std::io::ErrorKind::OutOfMemory.into(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BUFFER_BYTES, BUFFER_BYTES_MAX};
+    use crate::{Access, Backend, MemoryBackend, Store, Tail};
+
+    #[test]
+    fn a_store_takes_a_large_buffer_only_once_it_has_filled_a_small_one() {
+        let file = MemoryBackend::new()
+            .open("0.store", Access::Create)
+            .unwrap();
+        let mut store = Store::new(file, "0.store").unwrap();
+        let mut capacities = Vec::new();
+        for _ in 0..100 {
+            store.append(&[1; 1000]).unwrap();
+            capacities.extend(store.writer.tail.as_ref().map(Tail::capacity));
+        }
+        capacities.dedup();
+        assert_eq!(capacities, [BUFFER_BYTES, BUFFER_BYTES_MAX]);
+    }
 }

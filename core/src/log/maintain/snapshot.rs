@@ -159,7 +159,7 @@ fn copy_sealed(
     // The index may be written while it is copied. If the copy is wrong, it is rebuilt when the segment is read.
     match copy_with_holes(&source.join(&index), &directory.join(&index)) {
         Err(e) if e.is_not_found() => {}
-        copied => drop(copied?),
+        copied => copied?,
     }
     let store = store_name(entry.base);
     let (from, to) = (source.join(&store), directory.join(&store));
