@@ -9,8 +9,10 @@ mod stream;
 
 use std::{
     collections::HashMap,
+    iter,
     path::Path,
     sync::{Arc, Mutex, MutexGuard},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -37,6 +39,8 @@ const REMOVED_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 const IDLE: Duration = Duration::from_secs(30);
 /// How often messages that are too old are removed from streams that get no new ones.
 const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
+/// How many streams are closed at the same time when the server stops. Their syncs share the disk's flushes.
+const CLOSED_AT_ONCE: usize = 32;
 
 /// The streams of a server. Each is a log with a name, in a directory of its own below `streams/` in the server's
 /// directory.
@@ -213,8 +217,22 @@ impl Streams {
             .iter()
             .for_each(|stream| drop(self.remove_if_due(stream)));
         let streams: Vec<_> = self.named().drain().map(|(_, stream)| stream).collect();
-        let closed: Vec<_> = streams.iter().map(|stream| stream.close()).collect();
-        closed.into_iter().collect()
+        let helpers = streams.len().min(CLOSED_AT_ONCE);
+        let (left, outcomes) = (Mutex::new(streams), Mutex::new(Vec::new()));
+        let close_all = || {
+            for stream in iter::from_fn(|| lock(&left).pop()) {
+                let closed = stream.close();
+                lock(&outcomes).push(closed);
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..helpers {
+                // Ignore errors: the other threads do the work.
+                let _ = thread::Builder::new().spawn_scoped(scope, close_all);
+            }
+            close_all();
+        });
+        lock(&outcomes).drain(..).collect()
     }
 
     /// Closes streams that are not used, removes those that are expired, and the files of those that were removed long
