@@ -172,6 +172,10 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
         [0, ..] => Some(
             "it is not text; if it was exported with --format binary, import it with that option too",
         ),
+        // A line that was cut off may end in half a character.
+        line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => {
+            Some("it is not UTF-8; if Windows has saved it, `iconv -f cp1252 -t utf-8` converts it")
+        }
         line @ [b'{', ..] => line
             .windows(3)
             .any(|it| it == b"}\r{")
@@ -195,6 +199,13 @@ mod tests {
     use super::{super::Encoder, Bad, Decoder, Format, Item};
 
     const FORMATS: [Format; 2] = [Format::Ndjson, Format::Binary];
+
+    #[test]
+    fn a_line_in_a_code_page_is_told_from_one_that_was_cut_off() {
+        let advice = super::other_form(b"{\"a\":\"\xe9\"}\r");
+        assert!(advice.is_some_and(|text| text.contains("cp1252")));
+        assert_eq!(super::other_form(b"{\"a\":\"\xc3"), None);
+    }
 
     /// Returns a log with records of every kind.
     fn log() -> Log<MemoryBackend> {
