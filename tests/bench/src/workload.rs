@@ -521,12 +521,30 @@ fn anonymous_bytes() -> Result<u64> {
     Ok(kib.context("no RssAnon")?.trim().parse::<u64>()? << 10)
 }
 
-/// Reads all files of a directory, so that they are in the page cache.
+/// Reads all files of a directory until they are in the page cache. Some virtual machines take back pages that were not
+/// used for a minute, so the first pass over a large log can lose its beginning.
 fn warm(path: &Path) -> Result<()> {
+    const PASSES_MAX: usize = 6;
+    let read_from_disk = || -> Option<String> {
+        let counts = fs::read_to_string("/proc/self/io").ok()?;
+        let line = counts.lines().find(|line| line.starts_with("read_bytes"));
+        line.map(str::to_owned)
+    };
+    for _ in 0..PASSES_MAX {
+        let before = read_from_disk();
+        read_files(path)?;
+        if read_from_disk() == before {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn read_files(path: &Path) -> Result<()> {
     for entry in fs::read_dir(path)? {
         let path = entry?.path();
         if path.is_dir() {
-            warm(&path)?;
+            read_files(&path)?;
         } else {
             std::io::copy(&mut fs::File::open(path)?, &mut std::io::sink())?;
         }
