@@ -13,6 +13,8 @@ mod mapped;
 mod owner;
 #[cfg(unix)]
 mod sync;
+#[cfg(target_os = "linux")]
+mod uncached;
 
 #[cfg(not(windows))]
 use std::sync::OnceLock;
@@ -347,7 +349,13 @@ impl BackendFile for FsFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
-        uninterrupted(|| platform::read_at(&self.file, buffer, position))
+        match uninterrupted(|| platform::read_at(&self.file, buffer, position)) {
+            #[cfg(target_os = "linux")]
+            Err(e) if e.raw_os_error() == Some(libc::EIO) => {
+                uncached::read_at(&self.file, buffer, position).ok_or(e)
+            }
+            read => read,
+        }
     }
 
     fn write_at(&self, mut bytes: &[u8], mut position: u64) -> io::Result<()> {

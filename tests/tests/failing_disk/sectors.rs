@@ -3,7 +3,7 @@
 use std::{fs, ops::Range};
 
 use fastrand::Rng;
-use proglog::{Log, Offset};
+use proglog::{Log, Offset, Options};
 use proglog_tests::seeds;
 
 use crate::{
@@ -32,9 +32,41 @@ pub(crate) fn read_around(kind: FileSystem, native: bool) -> Result<(), String> 
             }
         }
     }
+    if native {
+        failures.extend(repair_large_store(&mut machine).err());
+    }
     match failures.len() {
         0 => Ok(()),
         failed => Err(format!("{failed} bad pages:\n{}", failures.join("\n"))),
+    }
+}
+
+/// The kernel reads a large file in groups of pages, and fails a whole group for one bad page. A repair still gives up
+/// only the record on that page.
+fn repair_large_store(machine: &mut Machine) -> Result<(), String> {
+    const BAD: u8 = 100;
+    machine.begin();
+    let log = Log::open(machine.directory(), Options::new()).unwrap();
+    let values: Vec<_> = (0..128).map(|n| vec![n; 2 * PAGE_BYTES]).collect();
+    log.append_batch(&values).unwrap();
+    log.close().unwrap();
+    machine.unmount();
+    let pages = machine.disk.pages();
+    let mut found = pages
+        .iter()
+        .filter(|(_, page)| page.starts_with(&[BAD; PAGE_BYTES]));
+    let (&number, _) = found.next().expect("the disk has the record");
+    machine.start_with(pages);
+    machine.disk.damage(number);
+    let repair = Log::repair(machine.directory(), Options::new()).map_err(|e| e.to_string())?;
+    let lost: Vec<_> = repair
+        .lost
+        .iter()
+        .map(|it| it.first.0..=it.last.0)
+        .collect();
+    match lost == [BAD.into()..=BAD.into()] {
+        true => Ok(()),
+        false => Err(format!("the repair of a large store gives up {lost:?}")),
     }
 }
 

@@ -6,8 +6,6 @@ use std::{collections::BTreeMap, io};
 
 use serde::{Deserialize, Serialize};
 
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-use crate::FsBackend;
 use crate::log::{
     Log,
     open::{OpenedLog, open_to_look, open_to_write},
@@ -19,6 +17,8 @@ use crate::{
     recovery::GAP_ENTRIES_MAX,
     segment::{Place, Rewritten, Segment, damaged_name, make_of_gap, set_aside, sync_directory},
 };
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+use crate::{FileAccess, FsBackend};
 
 /// The changes that a repair made, or would make.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -168,9 +168,7 @@ impl Log<FsBackend> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn repair(directory: impl AsRef<Path>, options: Options) -> Result<Repair> {
-        // Opening read-only fails if the directory is missing. Opening for writing would create it.
-        FsBackend::open_read_only(&directory)?;
-        Self::repair_on(FsBackend::open(directory)?, options)
+        Self::repair_on(Self::files_to_repair(directory.as_ref())?, options)
     }
 
     /// Returns what [`Log::repair`] would change, and changes nothing. No other writer can open the log in the
@@ -180,8 +178,14 @@ impl Log<FsBackend> {
     ///
     /// Those of [`Log::repair`].
     pub fn plan_repair(directory: impl AsRef<Path>, options: Options) -> Result<Repair> {
-        FsBackend::open_read_only(&directory)?;
-        Self::plan_repair_on(FsBackend::open(directory)?, options)
+        Self::plan_repair_on(Self::files_to_repair(directory.as_ref())?, options)
+    }
+
+    fn files_to_repair(directory: &Path) -> Result<FsBackend> {
+        // Opening read-only fails if the directory is missing. Opening for writing would create it.
+        FsBackend::open_read_only(directory)?;
+        // A bad sector under a map would kill the process.
+        Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
     }
 }
 
