@@ -16,6 +16,12 @@ fn a_copy_loses_what_the_log_loses_and_gives_no_offset_again() {
     assert!(lost.get() > 500, "{lost:?}");
 }
 
+#[test]
+fn a_copy_keeps_a_record_that_only_a_damaged_entry_confirms() {
+    assert_eq!(round(&mut Rng::with_seed(1_798_200_587)), 0);
+    assert_eq!(round(&mut Rng::with_seed(1_798_200_692)), 13);
+}
+
 fn round(rng: &mut Rng) -> usize {
     let root = memory_directory();
     let (directory, copy) = (root.path().join("log"), root.path().join("copy"));

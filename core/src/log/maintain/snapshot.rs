@@ -22,7 +22,7 @@ use crate::log::{
 use crate::{
     Access, Backend, Error, FsBackend, FsFile, GapCause, Offset, Options, Result,
     error::BoxedError,
-    index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX},
+    index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX, encode_entry},
     segment::{Segment, index_name, store_base, store_name},
     storage::fs::sync_all,
     zeros,
@@ -195,11 +195,7 @@ fn copy_active(
     let end = active.store_bytes();
     // Copy the index before the store, so that the store has every record that the index lists.
     let name = index_name(active.base());
-    copy_entries(
-        &source.join(&name),
-        &directory.join(&name),
-        next.since(active.base()),
-    )?;
+    copy_entries(&source.join(&name), &directory.join(&name), active, next)?;
     let name = store_name(active.base());
     let copied = copy_file(&source.join(&name), &directory.join(&name), end)?;
     if copied < end {
@@ -209,15 +205,20 @@ fn copy_active(
     Ok(())
 }
 
-/// Copies the first entries of an index, at most `entries_max`, without the zeros that may follow them.
-fn copy_entries(from: &Path, to: &Path, entries_max: u64) -> Result<(), BoxedError> {
+/// Copies the first entries of the active segment's index, up to `next`, without the zeros that may follow them.
+fn copy_entries(
+    from: &Path,
+    to: &Path,
+    active: &SegmentFiles<FsFile>,
+    next: Offset,
+) -> Result<(), BoxedError> {
     let file = match File::open(from) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         opened => opened.map_err(|e| failed("open", from, e))?,
     };
     let mut entries = Vec::new();
     let read = file
-        .take(index_bytes(from, entries_max)?)
+        .take(index_bytes(from, next.since(active.base()))?)
         .read_to_end(&mut entries);
     read.map_err(|e| failed("read", from, e))?;
     // Keep the entries up to the last one whose number matches its place in the file.
@@ -228,12 +229,27 @@ fn copy_entries(from: &Path, to: &Path, entries_max: u64) -> Result<(), BoxedErr
     // it would count as an entry.
     let bytes = fs::metadata(from).map_or(0, |found| found.len());
     let is_lone = in_place == 1 && entries[..ENTRY] == [0; ENTRY] && bytes > LONE_ENTRY_BYTES_MAX;
-    let kept = if is_lone { 0 } else { in_place * ENTRY };
+    entries.truncate(if is_lone { 0 } else { in_place * ENTRY });
+    confirm_records(&mut entries, active, next);
     let written = File::create(to).and_then(|mut file| {
-        file.write_all(&entries[..kept])?;
+        file.write_all(&entries)?;
         sync_all(&file)
     });
     written.map_err(|e| failed("write", to, e))
+}
+
+/// Sets the entries of all records that the log has found in its store. A damaged index may confirm a record beside the
+/// whole store, but not beside the shorter copy.
+fn confirm_records(entries: &mut Vec<u8>, active: &SegmentFiles<FsFile>, next: Offset) {
+    for (n, offset) in (0..=u32::MAX).zip(active.base().0..next.0) {
+        let found = active.position(Offset(offset)).ok();
+        let Some(position) = found.filter(|&position| position < active.store_bytes()) else {
+            return;
+        };
+        let at = n as usize * ENTRY;
+        entries.resize(entries.len().max(at + ENTRY), 0);
+        entries[at..at + ENTRY].copy_from_slice(&encode_entry(n, position));
+    }
 }
 
 /// Returns how many bytes of an index hold entries, counting at most `entries_max` entries.
