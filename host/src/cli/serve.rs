@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
     process::ExitCode,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::http::{HeaderValue, Uri, uri::Authority};
@@ -37,9 +37,9 @@ use super::{
     text::{note, visible},
 };
 
-/// How long closing the log may take. Together with [`GRACE`], this is less than the ten seconds after which Docker
-/// kills a container.
-const CLOSING_MAX: Duration = Duration::from_secs(3);
+/// How long running requests, which have [`GRACE`], and closing the logs may take together. Docker kills a container
+/// after ten seconds.
+const STOPPING_MAX: Duration = Duration::from_secs(9);
 
 /// How often unused streams are closed, expired ones removed, and the tokens read again.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
@@ -213,9 +213,11 @@ impl Serve {
         tokio::spawn(repeat(move || tidy(&to_tidy)));
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = app_with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let mut signalled = Instant::now();
         let stopped = async {
             // This ends with an error when the sender is dropped, which means that a signal arrived.
             let _ = stopped.await;
+            signalled = Instant::now();
         };
         let finished = match tls {
             #[cfg(feature = "tls")]
@@ -225,7 +227,8 @@ impl Serve {
         if !finished {
             note("some requests did not finish in time and were cut off");
         }
-        close(log, streams).await
+        let left = STOPPING_MAX.saturating_sub(signalled.elapsed());
+        close(log, streams, left).await
     }
 
     /// Returns whether clients have to show who they are.
@@ -399,9 +402,9 @@ fn parse_origin(text: &str) -> Result<HeaderValue, String> {
 }
 
 /// Closes the log and the streams, even if a request that was cut off still uses them.
-async fn close(log: Arc<Box<dyn Engine>>, streams: Arc<Streams>) -> Done {
+async fn close(log: Arc<Box<dyn Engine>>, streams: Arc<Streams>, within: Duration) -> Done {
     let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
-    match timeout(CLOSING_MAX, closing).await {
+    match timeout(within, closing).await {
         Ok(Ok(closed)) => {
             closed?;
             Ok(ExitCode::SUCCESS)
