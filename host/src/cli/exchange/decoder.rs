@@ -173,9 +173,9 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
             "it is not text; if it was exported with --format binary, import it with that option too",
         ),
         // A line that was cut off may end in half a character.
-        line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => {
-            Some("it is not UTF-8; if Windows has saved it, `iconv -f cp1252 -t utf-8` converts it")
-        }
+        line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => Some(
+            "it is not UTF-8; if the whole file is in a code page of Windows, `iconv -f cp1252 -t utf-8` converts it",
+        ),
         line @ [b'{', ..] => line
             .windows(3)
             .any(|it| it == b"}\r{")
