@@ -41,7 +41,7 @@ async function runSuite(t, engine) {
     env: { ...process.env, STREAMS_URL: server.url.slice(0, -1) },
     stdio: ["ignore", "ignore", "inherit"],
   });
-  await once(suite, "exit").finally(() => server.stop());
+  const [code] = await once(suite, "exit").finally(() => server.stop());
   nats?.stop();
   const { testResults } = JSON.parse(readFileSync(report, "utf8"));
   /** @type {Result[]} */
@@ -50,6 +50,6 @@ async function runSuite(t, engine) {
   deepEqual(failed.map(({ fullName, failureMessages }) => `${fullName}: ${failureMessages[0]}`), []);
   const passed = results.filter(({ status }) => status === "passed").length;
   t.diagnostic(`${engine}: ${passed} of the suite's tests passed`);
-  ok(passed >= 332, `only ${passed} tests passed`);
+  ok(passed >= 332 && code === 0, `${passed} tests passed, and the suite ended with ${code}`);
   await scratch.remove();
 }
