@@ -14,11 +14,13 @@ use crate::browser::{Browser, FaultHandle, is_io, read_all};
 
 type OpfsLog = Log<Opfs<FaultHandle>>;
 
+/// With timestamps, one checksum in 256 would end in a zero, and look like prepared space to these tests.
+fn without_clock() -> Options {
+    Options::new().clock(proglog::Clock::NONE)
+}
+
 fn options() -> Options {
-    Options::new()
-        .segment_bytes_max(200)
-        .index_bytes_max(480)
-        .clock(proglog::Clock::NONE)
+    without_clock().segment_bytes_max(200).index_bytes_max(480)
 }
 
 /// What a log is to hold.
@@ -308,7 +310,7 @@ fn a_durable_append_is_a_write_a_flush_and_an_entry() {
 /// A log of twenty records that was killed at rest, and how many bytes its store has past them.
 fn killed_at_rest() -> (Browser, usize) {
     let browser = Browser::on(FaultBackend::new()).unwrap();
-    let log = browser.log(&Options::new()).unwrap();
+    let log = browser.log(&without_clock()).unwrap();
     for n in 0..20 {
         log.append(&value(n)).unwrap();
     }
@@ -349,7 +351,7 @@ fn what_stands_in_space_that_was_prepared_is_found_by_a_scan() {
                 Some(bytes) => store.write_at(&bytes, end).unwrap(),
                 None => {
                     let other = Browser::on(FaultBackend::new()).unwrap();
-                    let log = other.log(&Options::new()).unwrap();
+                    let log = other.log(&without_clock()).unwrap();
                     for n in 0..21 {
                         log.append(&value(n)).unwrap();
                     }
