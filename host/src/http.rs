@@ -135,7 +135,9 @@ use self::{
     problem::Problem,
     request::{AppendRequest, RecordsRequest},
 };
-use crate::{Engine, Result, Tokens, metrics::METRICS, page, streams::Streams};
+use crate::{
+    Engine, Result, Tokens, metrics::METRICS, page, shared_sync::check_generation, streams::Streams,
+};
 
 pub use problem::{ConflictJson, kind_name};
 pub use query::parse_since;
@@ -408,11 +410,8 @@ async fn read(State(server): State<Server>, request: Request) -> Result<Response
     let mut taken = None;
     loop {
         let (answers, room) = (server.answers.clone(), taken.take());
-        let attempt = server.call(move |engine| {
-            let record = engine.read(offset);
-            let record = record.map_err(|error| Problem::of(error, engine))?;
-            Ok(answers.answer(record, room))
-        });
+        let own = Arc::clone(&server.own);
+        let attempt = server.call(move |_| Ok(answers.answer(own.read(offset)?, room)));
         match attempt.await? {
             Attempt::Made(response) => return Ok(response),
             // Do not keep the record while waiting for memory: reading it again costs less.
@@ -470,13 +469,11 @@ async fn ship(
     let shipped = server.call(move |engine| {
         let now_ms = Clock::default().now_ms().unwrap_or_default();
         let frames = Bytes::from_owner(body.bytes);
-        let generation = engine.generation();
+        let (generation, hold) = (engine.generation(), own.unsynced.hold(engine));
         let shipped = ship::ship(engine, &own.health, &id, &frames, now_ms)?;
+        check_generation(engine, generation)?;
+        hold.release();
         own.look();
-        // If the log was opened again during the call, the final sync did not cover the records appended before that.
-        if engine.generation() != generation {
-            return Err(Problem::reopened());
-        }
         Ok(shipped)
     });
     Ok(json(StatusCode::OK, &shipped.await?))

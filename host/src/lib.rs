@@ -26,6 +26,7 @@ mod mirror;
 mod page;
 mod posted;
 mod queue;
+mod shared_sync;
 mod streams;
 
 use std::{

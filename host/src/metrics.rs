@@ -22,6 +22,7 @@ pub(crate) struct Metrics {
     registry: Registry,
     records: Counter,
     record_bytes: Counter,
+    appends: Histogram,
     commits: Histogram,
     commit_appends: Histogram,
     requests: Histogram,
@@ -41,6 +42,7 @@ impl Metrics {
             registry: Registry::with_prefix("proglog"),
             records: Counter::default(),
             record_bytes: Counter::default(),
+            appends: seconds(),
             commits: seconds(),
             commit_appends: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
             requests: seconds(),
@@ -67,6 +69,12 @@ impl Metrics {
             "Size of these records",
             Unit::Bytes,
             self.record_bytes.clone(),
+        );
+        all.register_with_unit(
+            "append",
+            "Time from the arrival of an append in its log's queue to its answer",
+            Unit::Seconds,
+            self.appends.clone(),
         );
         all.register_with_unit(
             "commit",
@@ -122,6 +130,10 @@ impl Metrics {
     pub(crate) fn appended(&self, records: usize, bytes: u64) {
         self.records.inc_by(records as u64);
         self.record_bytes.inc_by(bytes);
+    }
+
+    pub(crate) fn append_answered(&self, took: Duration) {
+        self.appends.observe(took.as_secs_f64());
     }
 
     pub(crate) fn committed(&self, took: Duration, requests: usize) {

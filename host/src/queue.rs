@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use self::holding_up::HoldingUp;
+use crate::metrics::METRICS;
 
 /// A job that takes less time than this may hold up one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
@@ -81,7 +82,8 @@ pub(crate) struct Queue<J> {
 }
 
 struct Jobs<J> {
-    waiting: Vec<J>,
+    /// The jobs, and when each has arrived.
+    waiting: Vec<(J, Instant)>,
     /// Whether a thread is working.
     is_working: bool,
     /// Whether the last job came alone and took less time than [`SHORT`].
@@ -117,7 +119,7 @@ impl<J> Queue<J> {
     /// Adds a job. Returns whether the caller must see to it that somebody works.
     fn add(&self, job: J) -> bool {
         let mut jobs = self.lock();
-        jobs.waiting.push(job);
+        jobs.waiting.push((job, Instant::now()));
         if jobs.enough == Some(jobs.waiting.len()) {
             self.are_enough.notify_one();
         }
@@ -158,9 +160,14 @@ impl<J> Queue<J> {
         let _working = Working(self);
         let waiting = mem::take(&mut self.lock().waiting);
         let (began, count) = (Instant::now(), waiting.len());
+        let (waiting, arrivals): (_, Vec<_>) = waiting.into_iter().unzip();
         carry_out(waiting);
+        let ended = Instant::now();
+        for arrived in arrivals {
+            METRICS.append_answered(ended - arrived);
+        }
         let mut jobs = self.lock();
-        jobs.was_short = count == 1 && began.elapsed() < SHORT;
+        jobs.was_short = count == 1 && ended - began < SHORT;
         jobs.is_working = !jobs.waiting.is_empty();
         jobs.done = if jobs.is_working { count } else { 0 };
         !jobs.is_working

@@ -4,7 +4,7 @@ mod messages;
 #[cfg(test)]
 mod tests;
 
-use std::{pin::Pin, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -33,7 +33,7 @@ use self::messages::{
     ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ProduceRequest,
     ProduceResponse, Record, Server as ServerMessage,
 };
-use super::{Problem, Server};
+use super::{AnyLog, Problem, Server};
 use crate::{Result, posted::PostedRecord};
 
 /// `log.proto`, compiled. A test compares them.
@@ -142,11 +142,8 @@ async fn consume(State(server): State<Server>, request: HttpRequest) -> HttpResp
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
         let (server, offset) = (server.clone(), Offset(request.into_inner().offset));
         async move {
-            let read = server.call(move |engine| {
-                engine
-                    .read(offset)
-                    .map_err(|error| Problem::of(error, engine))
-            });
+            let own = Arc::clone(&server.own);
+            let read = server.call(move |_| own.read(offset));
             Ok(Response::new(response(&read.await?)))
         }
     });
@@ -194,13 +191,9 @@ async fn follow(
     mut from: Offset,
     sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
 ) -> Result<(), Problem> {
+    let log = AnyLog::Own(Arc::clone(&server.own));
     while !sender.is_closed() && !*server.stopping.borrow() {
-        let read = server.call(move |engine| {
-            let end = engine.next_offset()?;
-            let frames = engine.read_batch(from, READ_BYTES);
-            Ok((end, frames.map_err(|error| Problem::of(error, engine))?))
-        });
-        let (end, mut frames) = read.await?;
+        let (end, mut frames) = log.frames(server, from, READ_BYTES).await?;
         if frames.as_bytes().is_empty() {
             // The log may end with removed records.
             from = from.max(end);

@@ -12,7 +12,7 @@ use axum::{
     http::StatusCode,
     routing::{get, post},
 };
-use proglog::{AppendOptions, Offset};
+use proglog::{AppendOptions, Frames, Offset};
 
 pub(super) use self::records::{NEXT_OFFSET, ReadRecords, durability, records};
 use self::{
@@ -82,6 +82,26 @@ impl AnyLog {
                 ServerState::run_in(&stream.calls, call).await
             }
         }
+    }
+
+    /// Returns the log's end, and frames from an offset on.
+    pub(super) async fn frames(
+        &self,
+        server: &Server,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<(Offset, Frames), Problem> {
+        let log = self.clone();
+        let read = move |engine: &dyn Engine| {
+            let unsynced = match &log {
+                Self::Own(own) => &own.unsynced,
+                Self::Stream(stream) => &stream.unsynced,
+            };
+            let end = unsynced.end(engine)?;
+            let frames = unsynced.read_on(engine, from, bytes_max);
+            Ok((end, frames.map_err(|error| Problem::of(error, engine))?))
+        };
+        self.with(server, read).await
     }
 
     /// Makes a call that removes records.

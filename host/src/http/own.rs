@@ -6,10 +6,10 @@ use std::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use proglog::{AppendOptions, Durability, NewRecord, Offset};
+use proglog::{AppendOptions, NewRecord, Offset, Record};
 use tokio::{
     sync::{oneshot, watch},
     task::spawn_blocking,
@@ -22,6 +22,7 @@ use crate::{
     metrics::{Counted, METRICS},
     posted::PostedRecord,
     queue::{Queue, Worker, submit},
+    shared_sync::{SharedSync, Unsynced},
 };
 
 /// How often to look for records that the program around this server appended itself.
@@ -30,6 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 pub(super) struct OwnLog {
     pub(super) engine: Arc<Box<dyn Engine>>,
     pub(super) health: Health,
+    pub(super) unsynced: Unsynced,
     appends: Queue<Job>,
     /// The next offset, as far as it is known. Wakes those who wait for records.
     next: watch::Sender<Offset>,
@@ -48,6 +50,7 @@ impl OwnLog {
         Arc::new(Self {
             engine,
             health: Health::default(),
+            unsynced: Unsynced::default(),
             appends: Queue::default(),
             next: watch::Sender::new(Offset(0)),
             is_looking: AtomicBool::new(false),
@@ -89,57 +92,40 @@ impl OwnLog {
     /// Carries out appends, one after the other, and syncs them together before they are answered.
     fn commit(&self, jobs: Vec<Job>) {
         let engine = &**self.engine;
-        let began = Instant::now();
-        let are_many = jobs.len() > 1;
-        // The log's generation when the first append was written that others sync.
-        let mut written_in = None;
+        let mut sync = SharedSync::begin(engine, &self.unsynced, jobs.len());
         let mut done = Vec::with_capacity(jobs.len());
         for job in jobs {
-            let mut options = job.options;
-            let durability = options.durability.unwrap_or_else(|| engine.durability());
-            let is_shared = are_many && durability == Durability::Synced;
-            if is_shared {
-                options.durability = Some(Durability::Buffered);
-            }
             let records: Vec<NewRecord<'_>> = job
                 .records
                 .iter()
                 .map(PostedRecord::as_new_record)
                 .collect();
-            let appended = engine.append_batch_with(&records, options);
+            let append = |options| engine.append_batch_with(&records, options);
+            let appended = sync.append(job.options, append);
             self.health.note(&appended);
             if appended.is_ok() {
                 let bytes = job.records.iter().map(|it| it.value.len() as u64).sum();
                 METRICS.appended(records.len(), bytes);
-                if is_shared {
-                    written_in.get_or_insert_with(|| engine.generation());
-                }
             }
-            done.push((job.answer, is_shared, appended));
+            done.push((job.answer, appended));
         }
-        let synced = match written_in {
-            None => Ok(()),
-            Some(generation) => {
-                let synced = engine.sync();
-                self.health.note(&synced);
-                synced.map_err(Problem::from).and_then(|()| {
-                    match engine.generation() == generation {
-                        true => Ok(()),
-                        false => Err(Problem::reopened()),
-                    }
-                })
-            }
-        };
-        METRICS.committed(began.elapsed(), done.len());
+        let synced = sync.finish();
+        if synced.is_err() {
+            self.health.note(&synced);
+        }
         self.look();
-        for (answer, is_shared, appended) in done {
-            let told = match (&synced, appended) {
-                (Err(problem), Ok(_)) if is_shared => Err(problem.clone()),
-                (_, appended) => appended.map_err(Problem::from),
-            };
+        for (answer, appended) in done {
+            let told = appended.and_then(|offsets| synced.clone().map(|()| offsets));
             // Ignore errors: the client has left.
-            let _ = answer.send(told);
+            let _ = answer.send(told.map_err(Problem::from));
         }
+    }
+
+    /// Reads a record. This may block.
+    pub(super) fn read(&self, offset: Offset) -> Result<Record, Problem> {
+        let engine = &**self.engine;
+        let read = self.unsynced.read(engine, offset);
+        read.map_err(|error| Problem::of(error, engine))
     }
 
     /// Wakes those who wait if the log ends elsewhere than before.
@@ -151,7 +137,7 @@ impl OwnLog {
 
     /// Notes where the log ends.
     pub(super) fn refresh(&self) {
-        if let Ok(next) = self.engine.next_offset() {
+        if let Ok(next) = self.unsynced.end(&**self.engine) {
             self.next
                 .send_if_modified(|known| std::mem::replace(known, next) != next);
         }

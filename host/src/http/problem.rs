@@ -124,12 +124,6 @@ impl Problem {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "busy", message)
     }
 
-    pub(super) fn reopened() -> Self {
-        let message = "the log failed and was opened again during this request, so some of the sent records may be \
-                       missing; send them again";
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, "poisoned", message)
-    }
-
     pub(super) fn bug() -> Self {
         let message = "the request failed because of a bug in proglog and may or may not have been carried out; \
                        see the server's standard error";

@@ -25,6 +25,7 @@ use crate::{
     metrics::METRICS,
     queue::{Queue, Worker, submit},
     random,
+    shared_sync::{SharedSync, Unsynced, reopened},
 };
 
 /// After this many bytes, what a stream remembers is written again, so that opening it after a crash is fast.
@@ -62,6 +63,7 @@ pub(crate) struct Stream {
     settings: Arc<Settings>,
     log: Mutex<LogState>,
     appends: Queue<Job>,
+    pub(crate) unsynced: Unsynced,
     /// `None` until the log was opened once.
     tail: watch::Sender<Option<Tail>>,
     used: Mutex<Instant>,
@@ -134,6 +136,7 @@ impl Stream {
             settings,
             log: Mutex::new(LogState::Closed),
             appends: Queue::default(),
+            unsynced: Unsynced::default(),
             tail: watch::Sender::new(None),
             used: Mutex::new(Instant::now()),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
@@ -223,49 +226,33 @@ impl Stream {
                 return;
             }
         };
-        let began = Instant::now();
         let is_disk_full = self.settings.limits.is_disk_full(&self.home);
         let mut held = lock(&open.held);
-        let are_many = jobs.len() > 1;
-        // The log's generation when the first append was written that others sync.
-        let mut written_in = None;
+        let mut sync = SharedSync::begin(&*open.engine, &self.unsynced, jobs.len());
         let mut done = Vec::with_capacity(jobs.len());
         for Job { request, answer } in jobs {
             let bytes = bytes_of(&request);
             let mut options = request.options;
-            let durability = options.durability.unwrap_or(Durability::Synced);
-            let is_shared = are_many && durability == Durability::Synced;
-            options.durability = Some(match is_shared {
-                true => Durability::Buffered,
-                false => durability,
+            options.durability.get_or_insert(Durability::Synced);
+            let appended = sync.append(options, |options| {
+                self.make_room(&open, &mut held, bytes, is_disk_full)?;
+                let state = self.state(&open, &mut held.state)?;
+                state.append(&*open.engine, &request, &self.config.content_type, options)
             });
-            let appended = self
-                .make_room(&open, &mut held, bytes, is_disk_full)
-                .and_then(|()| {
-                    let state = self.state(&open, &mut held.state)?;
-                    state.append(&*open.engine, &request, &self.config.content_type, options)
-                });
             match &appended {
                 Ok(appended) if appended.is_new => {
                     held.appended(bytes);
                     METRICS.appended(request.messages.len(), bytes);
-                    if is_shared {
-                        written_in.get_or_insert_with(|| open.engine.generation());
-                    }
                 }
                 Err(Refusal::Log(error)) if is_unknown(error) => held.state = None,
                 _ => {}
             }
             done.push((answer, appended));
         }
-        let mut synced = written_in.map_or(Ok(()), |_| open.engine.sync());
+        let mut synced = sync.finish();
         let is_outdated = |state: &State| state.is_outdated(&*open.engine);
-        if written_in.is_some_and(|generation| generation != open.engine.generation())
-            || held.state.as_ref().is_some_and(is_outdated)
-        {
-            let what =
-                "the log failed and was opened again, so this append may be missing; send it again";
-            synced = synced.and(Err(Error::new(ErrorKind::Poisoned, what)));
+        if held.state.as_ref().is_some_and(is_outdated) {
+            synced = synced.and(Err(reopened()));
         }
         if synced.is_err() {
             held.state = None;
@@ -274,7 +261,6 @@ impl Stream {
         {
             self.publish(state);
         }
-        METRICS.committed(began.elapsed(), done.len());
         for (answer, appended) in done {
             let told = match (&synced, appended) {
                 (Err(error), Ok(_)) => Err(error.clone().into()),

@@ -1,6 +1,9 @@
 //! The server's answers, without a socket.
 #![cfg(unix)]
 
+#[expect(dead_code, reason = "the core's tests use more of it")]
+#[path = "../../../core/tests/log/hooked.rs"]
+mod hooked;
 #[path = "../shared/program/mod.rs"]
 mod program;
 #[path = "../shared/server/mod.rs"]
@@ -11,3 +14,4 @@ mod log;
 mod page;
 mod scan_end;
 mod streams;
+mod unsynced;

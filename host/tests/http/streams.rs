@@ -26,6 +26,7 @@ on_both_engines!(
     a_gap_at_the_end_moves_the_end_of_a_stream,
     the_last_message_of_a_closed_stream_is_found_after_a_restart,
     reading_goes_on_after_a_segment,
+    metrics_count_and_time_the_appends_of_all_logs,
 );
 
 /// A server with streams, which can be started again.
@@ -565,4 +566,34 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
     assert!(copied.unwrap_err().to_string().contains("lacks 1 of"));
     copy.restart();
     assert_eq!(copy.ask("GET", &long, &[], "").1, "kept");
+}
+
+fn metrics_count_and_time_the_appends_of_all_logs(engine: &str) {
+    let logs = Logs::new(engine, StreamLimits::default());
+    let text = [("content-type", "text/plain")];
+    assert_eq!(logs.ask("PUT", "/v1/stream/a", &text, "").0, 201);
+    let value = |name: &str| -> u64 {
+        let (_, metrics) = logs.ask("GET", "/metrics", &[], "");
+        let prefix = format!("proglog_{name} ");
+        let found = metrics.lines().find_map(|it| it.strip_prefix(&prefix));
+        found.expect(name).parse().unwrap()
+    };
+    let counts = [
+        "appended_records_total",
+        "appended_bytes_total",
+        "append_seconds_count",
+        "commit_seconds_count",
+    ];
+    let before = counts.map(value);
+    // An append is timed just after its answer, so the last of each log may be missing.
+    for _ in 0..3 {
+        assert_eq!(logs.ask("POST", "/v1/stream/a", &text, "x").0, 204);
+        let written = logs.ask("POST", "/v1/records?durability=written", &[], "\"eA==\"");
+        assert_eq!(written.0, 200);
+    }
+    // The other tests of this process count too.
+    for (name, before) in counts.into_iter().zip(before) {
+        assert!(value(name) >= before + 4, "{name}");
+    }
+    assert!(value("open_streams") >= 1);
 }

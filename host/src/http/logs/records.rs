@@ -14,7 +14,6 @@ use super::{AnyLog, LINES, Start};
 use crate::{
     Engine, Token,
     access::Right,
-    engines::read_on,
     http::{
         GET_BODY, RecordJson, Server, ServerState, json,
         problem::Problem,
@@ -107,13 +106,7 @@ pub(in crate::http) async fn records(
     } = read;
     let (mut taken, mut wait) = (None, Some(read.wait).filter(|wait| !wait.is_zero()));
     loop {
-        let (end, frames) = log
-            .with(server, move |engine| {
-                let end = engine.next_offset()?;
-                let frames = read_on(engine, from, bytes_max);
-                Ok((end, frames.map_err(|error| Problem::of(error, engine))?))
-            })
-            .await?;
+        let (end, frames) = log.frames(server, from, bytes_max).await?;
         // The log may end with removed records.
         let end = end.max(from);
         if frames.as_bytes().is_empty()
