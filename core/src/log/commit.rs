@@ -29,6 +29,9 @@ const SYNCS_AWAKE: u32 = 2;
 const SYNCS_BEFORE_PREPARING: u64 = 8;
 /// The minimum and maximum number of bytes to prepare ahead of the records while appends are running.
 const PREPARE_BYTES: RangeInclusive<u64> = 64 << 10..=4 << 20;
+/// Space is prepared for at most this many syncs like the last. Syncs wait while zeros are written, so small ones would
+/// otherwise wait many times as long as they take.
+const SYNCS_PREPARED: u64 = 2048;
 /// If a sync covers more bytes than this, the worker prepares space only while no records are appended. Writing zeros
 /// between such large syncs would cost more time than it saves.
 const SYNCED_BYTES_MAX: u64 = 128 << 10;
@@ -304,6 +307,7 @@ impl<B: Backend> Shared<B> {
             return Ok(());
         }
         let ahead = (2 * synced.bytes_in_all)
+            .min(SYNCS_PREPARED * synced.bytes)
             .clamp(*PREPARE_BYTES.start(), *PREPARE_BYTES.end())
             .min(bytes_max);
         let segment_end = self.options.segment_bytes_max;
