@@ -46,6 +46,13 @@ pub fn first_or_new(name: &str) -> u64 {
     variable(name, "SEED").unwrap_or_else(|| fastrand::u64(..1 << 40))
 }
 
+/// Adds random bytes to a value. This is much faster than drawing each byte.
+pub fn extend(value: &mut Vec<u8>, bytes: usize, rng: &mut Rng) {
+    let start = value.len();
+    value.resize(start + bytes, 0);
+    rng.fill(&mut value[start..]);
+}
+
 /// Prints how to repeat a round, if the round panics.
 struct Replay<'a> {
     name: &'a str,

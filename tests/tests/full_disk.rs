@@ -28,7 +28,7 @@ mod linux {
     use libtest_mimic::{Arguments, Trial};
     use proglog::{Clock, Durability, Error, Log, NewRecord, Offset, Options};
     use proglog_host::{Engine, Mode, WasmLog};
-    use proglog_tests::mounts;
+    use proglog_tests::{mounts, seeds};
     use tempfile::TempDir;
 
     pub(super) fn main() -> ExitCode {
@@ -394,7 +394,7 @@ mod linux {
                 Records::Mixed => rng.usize(0..100),
             };
             let mut value = n.to_string().into_bytes();
-            value.resize_with(bytes + value.len(), || rng.u8(..));
+            seeds::extend(&mut value, bytes, &mut rng);
             value
         }
 

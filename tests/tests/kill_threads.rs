@@ -115,7 +115,7 @@ impl AppendId {
             } else {
                 rng.usize(0..300)
             };
-            value.resize_with(value.len() + bytes, || rng.u8(..));
+            seeds::extend(&mut value, bytes, &mut rng);
             value
         };
         (0..self.records).map(value).collect()

@@ -15,6 +15,7 @@ use std::{
 use fastrand::Rng;
 use proglog::{AppendOptions, Clock, Compaction, Durability, Log, NewRecord, Offset, Options};
 use proglog_host::{Engine, EngineKind, ErrorKind, Mode, open};
+use proglog_tests::seeds;
 use serde::{Deserialize, Serialize};
 
 /// This variable is set when the test program is started again as this process.
@@ -96,7 +97,7 @@ pub(crate) fn value_of(number: u64) -> Vec<u8> {
         rng.usize(10..900)
     };
     let mut value = format!("record {number} ").into_bytes();
-    value.resize_with(value.len() + bytes, || rng.u8(..));
+    seeds::extend(&mut value, bytes, &mut rng);
     value
 }
 

@@ -462,7 +462,7 @@ fn value(offset: u64, batch: &Range<u64>) -> Vec<u8> {
     } else {
         rng.usize(..300)
     };
-    value.resize_with(16 + bytes, || rng.u8(..));
+    seeds::extend(&mut value, bytes, &mut rng);
     value
 }
 

@@ -213,7 +213,7 @@ fn value(generation: u64, offset: u64, batch: &Range<u64>) -> Vec<u8> {
     } else {
         rng.usize(..300)
     };
-    value.resize_with(32 + bytes, || rng.u8(..));
+    seeds::extend(&mut value, bytes, &mut rng);
     value
 }
 

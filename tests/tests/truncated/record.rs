@@ -4,8 +4,7 @@ use std::ops::Range;
 
 use fastrand::Rng;
 use proglog::{Offset, Record};
-
-const HEAD_BYTES: usize = 32;
+use proglog_tests::seeds;
 
 /// Returns the value of a record. It begins with the generation, the offset and the batch, and the other bytes follow
 /// from these.
@@ -22,7 +21,7 @@ pub(crate) fn value(generation: u64, offset: u64, batch: &Range<u64>) -> Vec<u8>
         // store.
         [40, rng.usize(..200)][usize::from(rng.u8(..4) == 0)]
     };
-    value.resize_with(HEAD_BYTES + bytes, || rng.u8(..));
+    seeds::extend(&mut value, bytes, &mut rng);
     value
 }
 
