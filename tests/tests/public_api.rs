@@ -66,6 +66,14 @@ fn documentation() -> &'static Path {
         let cargo = || {
             let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             cargo.current_dir(ROOT);
+            // The build script of ring watches these, so it would be compiled again, with all that depends on it.
+            let is_of_this_test =
+                |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+            for (name, _) in
+                env::vars_os().filter(|(name, _)| is_of_this_test(&name.to_string_lossy()))
+            {
+                cargo.env_remove(name);
+            }
             cargo
         };
         // Use the same packages and features as `make doc`, so that no dependency is compiled again.
