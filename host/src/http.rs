@@ -114,7 +114,7 @@ use axum::{
     body::Bytes,
     extract::{Path, RawQuery, Request, State},
     http::{HeaderMap, HeaderValue, Method, StatusCode, header},
-    middleware::{from_fn, from_fn_with_state},
+    middleware::from_fn_with_state,
     response::{IntoResponse, Response},
     routing::{get, post},
 };
@@ -294,7 +294,7 @@ fn router(
     if !guards.hosts.is_empty() {
         app = app.layer(from_fn_with_state(guards.hosts.into(), access::check_host));
     }
-    app.layer(from_fn(watched::watch))
+    watched::watched(app)
 }
 
 type Server = Arc<ServerState>;

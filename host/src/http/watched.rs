@@ -1,43 +1,59 @@
 //! Measures and logs each request, and keeps answers that can change out of caches.
 
-use std::time::Instant;
+use std::{convert::Infallible, time::Instant};
 
 use axum::{
+    Router,
     extract::Request,
     http::{HeaderValue, header},
-    middleware::Next,
+    middleware::{Next, from_fn},
     response::Response,
 };
+use tower::ServiceBuilder;
 use tracing::Level;
 
 use crate::metrics::METRICS;
 
+/// Adds all this to each route.
+pub(super) fn watched(mut app: Router) -> Router {
+    if tracing::enabled!(Level::DEBUG) {
+        app = app.layer(from_fn(log));
+    }
+    // Unlike `from_fn`, these layers allocate nothing.
+    let layers = ServiceBuilder::new().map_request(name_host);
+    app.layer(layers.map_future(measure))
+}
+
 /// Adds the header `Host` to a request of HTTP/2, which has the host in its URI. All checks read the header.
-fn name_host(request: &mut Request) {
+fn name_host(mut request: Request) -> Request {
     let authority = request.uri().authority();
     let host = authority.and_then(|it| HeaderValue::from_str(it.as_str()).ok());
     if let Some(host) = host {
         request.headers_mut().entry(header::HOST).or_insert(host);
     }
+    request
 }
 
-/// Measures how long an answer takes to begin, and logs the request. Tells caches not to keep the answer, unless its
-/// handler has said what they may do.
-pub(super) async fn watch(mut request: Request, next: Next) -> Response {
+/// Measures how long an answer takes to begin. Tells caches not to keep it, unless its handler has said what they may do.
+async fn measure(
+    answer: impl Future<Output = Result<Response, Infallible>>,
+) -> Result<Response, Infallible> {
     let began = Instant::now();
-    name_host(&mut request);
-    let asked = tracing::enabled!(Level::DEBUG)
-        .then(|| format!("{} {}", request.method(), request.uri().path()));
-    let mut response = next.run(request).await;
+    let mut response = answer.await?;
     let no_store = HeaderValue::from_static("no-store");
     response
         .headers_mut()
         .entry(header::CACHE_CONTROL)
         .or_insert(no_store);
-    let (took, status) = (began.elapsed(), response.status());
-    METRICS.answered(took, status.is_server_error());
-    if let Some(asked) = asked {
-        tracing::debug!("{asked} {} {} us", status.as_u16(), took.as_micros());
-    }
+    METRICS.answered(began.elapsed(), response.status().is_server_error());
+    Ok(response)
+}
+
+async fn log(request: Request, next: Next) -> Response {
+    let asked = format!("{} {}", request.method(), request.uri().path());
+    let began = Instant::now();
+    let response = next.run(request).await;
+    let (status, took) = (response.status().as_u16(), began.elapsed().as_micros());
+    tracing::debug!("{asked} {status} {took} us");
     response
 }
