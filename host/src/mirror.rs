@@ -52,6 +52,9 @@ pub struct Mirrored {
     pub lag: u64,
 }
 
+/// The names and contents of small files.
+type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
+
 /// A log and its copy.
 struct Pair {
     from: Home,
@@ -93,33 +96,18 @@ impl Mirror {
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         self.find_logs()?;
         let (mut files, mut lag) = (Vec::new(), 0_u64);
-        for pair in self.pairs.values() {
-            // The files must not be newer than the copied records.
-            files.push(pair.changed_files()?);
-            pair.source.refresh()?;
-            lag = lag.saturating_add(pair.source.next_offset()?.since(pair.next()?));
+        for (stream, pair) in &self.pairs {
+            let looked = unless_removed(pair.look(), &pair.from, id_of(stream))?;
+            let (changed, behind) = looked.unwrap_or_default();
+            files.push(changed);
+            lag = lag.saturating_add(behind);
         }
         (self.progress.logs, self.progress.lag) = (self.pairs.len() as u64, lag);
         for ((stream, pair), files) in self.pairs.iter_mut().zip(files) {
-            if pair.target.is_none() {
-                pair.create(stream.as_ref().map(|(_, id)| *id), &self.options)?;
-            }
-            let end = pair.source.next_offset()?;
-            pair.check_is_copy()?;
-            while let Some(target) = &pair.target
-                && let before = target.next_offset()?
-                && before < end
-            {
-                if go_on(self.progress).is_break() {
-                    return Ok(());
-                }
-                self.progress.records += copy_portion(&*pair.source, &**target, end)?;
-                let copied = target.next_offset()?.since(before);
-                self.progress.lag = self.progress.lag.saturating_sub(copied);
-            }
-            for (file, content) in files {
-                pair.to.keeper.write(file, &content)?;
-                pair.files.insert(file, content);
+            let id = id_of(stream);
+            let copied = pair.catch_up(id, &self.options, files, &mut self.progress, go_on);
+            if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
+                break;
             }
         }
         Ok(())
@@ -158,10 +146,27 @@ impl Mirror {
             {
                 to.keeper.discard(old)?;
             }
-            let pair = Pair::open(from, to, stream.as_ref().map(|(_, id)| *id), &self.options)?;
-            self.pairs.insert(stream, pair);
+            let id = id_of(&stream);
+            let opened = Pair::open(from.clone(), to, id, &self.options);
+            let opened = unless_removed(opened, &from, id)?;
+            self.pairs.extend(opened.map(|pair| (stream, pair)));
         }
         Ok(())
+    }
+}
+
+fn id_of(stream: &Option<(String, u64)>) -> Option<u64> {
+    stream.as_ref().map(|(_, id)| *id)
+}
+
+/// Turns an error into `None` if its reason is that the stream with this id was removed meanwhile.
+fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<Option<T>> {
+    let is_removed = || Config::read(home).is_ok_and(|found| found.map(|it| it.id) != id);
+    match result {
+        Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
+            Ok(None)
+        }
+        result => result.map(Some),
     }
 }
 
@@ -202,6 +207,46 @@ impl Pair {
         Ok(pair)
     }
 
+    /// Returns the small files that have changed, and how many offsets the copy lacks.
+    fn look(&self) -> Result<(ChangedFiles, u64)> {
+        // The files must not be newer than the copied records.
+        let files = self.changed_files()?;
+        self.source.refresh()?;
+        Ok((files, self.source.next_offset()?.since(self.next()?)))
+    }
+
+    /// Copies the records that were there at the last [`Pair::look`], and then its files.
+    fn catch_up(
+        &mut self,
+        id: Option<u64>,
+        options: &Options,
+        files: ChangedFiles,
+        progress: &mut Mirrored,
+        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
+        if self.target.is_none() {
+            self.create(id, options)?;
+        }
+        let end = self.source.next_offset()?;
+        self.check_is_copy()?;
+        while let Some(target) = &self.target
+            && let before = target.next_offset()?
+            && before < end
+        {
+            if go_on(*progress).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+            progress.records += copy_portion(&*self.source, &**target, end)?;
+            let copied = target.next_offset()?.since(before);
+            progress.lag = progress.lag.saturating_sub(copied);
+        }
+        for (file, content) in files {
+            self.to.keeper.write(file, &content)?;
+            self.files.insert(file, content);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
     fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
         let lowest = self.source.lowest_offset()?;
         home.open(Mode::Write, options.clone().initial_offset(lowest))
@@ -231,7 +276,7 @@ impl Pair {
         }
     }
 
-    fn changed_files(&self) -> Result<Vec<(&'static str, Vec<u8>)>> {
+    fn changed_files(&self) -> Result<ChangedFiles> {
         let mut changed = Vec::new();
         for file in FILES.into_iter().chain([CONFIG_FILE]) {
             let content = self.from.keeper.read(file)?;

@@ -69,11 +69,11 @@ impl Mirror {
         raise_file_limit();
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
-        let mut told = (Instant::now(), 0);
+        let mut told = (Instant::now(), None);
         let mut tell = |progress: Mirrored| {
-            if told.0.elapsed() >= TELL_EVERY && told.1 != progress.records {
+            if told.0.elapsed() >= TELL_EVERY && told.1 != Some(progress) {
                 note(&describe(progress));
-                told = (Instant::now(), progress.records);
+                told = (Instant::now(), Some(progress));
             }
             match stopped.exit() {
                 Some(_) if !self.follow => ControlFlow::Break(()),
@@ -96,7 +96,7 @@ impl Mirror {
                     }
                 }
                 Err(error) if is_failing => return Err(error.into()),
-                // A stream may have been removed or compacted while it was read, so try once more.
+                // A log may have been compacted or truncated while it was read, so try once more.
                 Err(_) => is_failing = true,
             }
             thread::sleep(LOOK_EVERY);

@@ -10,7 +10,12 @@ mod reader;
 mod syncing;
 mod writer;
 
-use std::{fmt, sync::Arc};
+use std::{
+    fmt,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use proglog::{Durability, Frame, Options};
 use serde_json::{Value, json};
@@ -18,7 +23,7 @@ use serde_json::{Value, json};
 pub use self::cluster::{NatsCluster, NatsOptions};
 use self::{
     files::Files,
-    jet_stream::{JetStream, token},
+    jet_stream::{JetStream, Node, Status, token},
     log::NatsLog,
 };
 use crate::{
@@ -31,6 +36,9 @@ use crate::{
 const NAME_BYTES_MAX: usize = 400;
 /// The content of `stream.json` while a stream is created or removed. NATS cannot rename a stream instead.
 const DISCARDED: &[u8] = b"null";
+/// How long a writer waits for a node that runs, as far as its leader knows, but whose monitoring port is silent.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
+const SILENT_RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// The place of one log on NATS.
 #[derive(Clone)]
@@ -97,7 +105,7 @@ impl OnNats {
     }
 
     /// Fails unless these nodes have each message on stable storage when they acknowledge it.
-    fn check_syncs(&self, in_memory: bool, nodes: &[String]) -> Result<()> {
+    fn check_syncs(&self, in_memory: bool, nodes: &[Node]) -> Result<()> {
         if in_memory {
             let message = format!(
                 "{self} is kept in memory and cannot be synced; use --nats-storage file, or append with --durability written"
@@ -108,20 +116,42 @@ impl OnNats {
         cluster.monitors.check(&cluster.options, nodes)
     }
 
-    /// Fails if a stream has a setting with which it would drop or hold back acknowledged messages.
-    fn check_settings(&self, stream: &JetStream, config: &Value) -> Result<()> {
-        let replicas = self.files.cluster.options.replicas;
-        let replicas = replicas.filter(|&it| config["num_replicas"].as_u64() < Some(it.into()));
-        let needed = [
+    /// Returns the status of the log's stream, and whether its nodes sync. A node that has just died looks like one with a
+    /// wrong monitoring URL, so this asks again for up to `patience`.
+    fn examine(&self, stream: &JetStream, patience: Duration) -> Result<(Status, Result<()>)> {
+        let began = Instant::now();
+        loop {
+            let status = self.files.cluster.retry(|| stream.status())?;
+            let syncs =
+                self.check_syncs(status.config["storage"] != "file", &stream.nodes(&status));
+            let is_silent = matches!(&syncs, Err(error) if error.kind() == ErrorKind::Unavailable);
+            if !is_silent || began.elapsed() >= patience {
+                return Ok((status, syncs));
+            }
+            thread::sleep(SILENT_RETRY_AFTER);
+        }
+    }
+
+    /// Fails if a stream has fewer than `replicas`, a setting with which it would drop or hold back acknowledged
+    /// messages, or one that differs from `needed`.
+    fn check_settings(
+        &self,
+        stream: &JetStream,
+        config: &Value,
+        replicas: Option<u64>,
+        needed: &[(&str, Value)],
+    ) -> Result<()> {
+        let replicas = replicas.max(self.files.cluster.options.replicas.map(u64::from));
+        let replicas = replicas.filter(|&it| config["num_replicas"].as_u64() < Some(it));
+        let of_all = [
             ("retention", json!("limits")),
-            ("discard", json!("new")),
             ("max_age", json!(0)),
-            ("max_msgs_per_subject", json!(-1)),
             ("max_msg_size", json!(-1)),
             ("allow_atomic", json!(true)),
         ];
-        let wrong = needed
+        let wrong = of_all
             .into_iter()
+            .chain(needed.iter().cloned())
             .chain(replicas.map(|it| ("num_replicas", json!(it))))
             .chain((config["persist_mode"] == "async").then(|| ("persist_mode", json!("default"))))
             .find(|(setting, value)| config[setting] != *value);
@@ -130,9 +160,20 @@ impl OnNats {
         };
         let (name, found) = (&stream.name, &config[setting]);
         let message = format!(
-            "the NATS stream of {self} has {setting} {found}; set it to {value} with `nats stream edit {name}`"
+            "a NATS stream of {self} has {setting} {found}; set it to {value} with `nats stream edit {name}`"
         );
         Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Fails unless the server's files are as safe as its log. Without them, its streams cannot be found.
+    fn check_files(&self) -> Result<()> {
+        let Some(files) = self.files.stream()? else {
+            return Ok(());
+        };
+        let config = |of: &JetStream| Ok(self.files.cluster.retry(|| of.status())?.config);
+        let of_log: Result<Option<Value>> = self.find()?.as_ref().map(config).transpose();
+        let replicas = of_log?.and_then(|config| config["num_replicas"].as_u64());
+        self.check_settings(files, &config(files)?, replicas, &[])
     }
 }
 
@@ -157,19 +198,27 @@ impl Keeper for OnNats {
                 JetStream::create(cluster, &self.prefix(), config)?
             }
         };
-        let status = cluster.retry(|| stream.status())?;
-        let syncs = self.check_syncs(status.config["storage"] != "file", &stream.nodes(&status));
+        let patience = match mode {
+            Mode::Write => SILENT_WAIT,
+            Mode::Read => Duration::ZERO,
+        };
+        let (status, syncs) = self.examine(&stream, patience)?;
         if must_sync {
             syncs.clone()?;
         }
         if mode == Mode::Write {
-            self.check_settings(&stream, &status.config)?;
+            let needed = [
+                ("discard", json!("new")),
+                ("max_msgs_per_subject", json!(-1)),
+            ];
+            self.check_settings(&stream, &status.config, None, &needed)?;
         }
         let log = NatsLog::open(stream, mode, options, syncs, tell)?;
         Ok(Box::new(log.ok_or_else(missing)?))
     }
 
     fn take_over(&self) -> Result<()> {
+        self.check_files()?;
         match self.files.take_over() {
             // A server must start on a full cluster, so that streams can be deleted.
             Err(error) if error.kind() == ErrorKind::Full => Ok(()),

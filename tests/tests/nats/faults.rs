@@ -20,6 +20,8 @@ use crate::{
     served::Served,
 };
 
+/// Where a node keeps its messages.
+const STREAMS: &str = "jetstream/$G/streams";
 const CLIENTS: usize = 32;
 const APPENDS_MIN: u64 = 100_000;
 /// How many appends to each log must succeed while a node is down, and again after it is back.
@@ -97,7 +99,7 @@ fn cause_faults(nodes: &mut Nodes, load: &Load) {
         load.wait_for_more();
         match fault {
             Fault::Emptied => fs::remove_dir_all(node.store()).unwrap(),
-            Fault::Damaged => assert!(damage(&node.store().join("jetstream/$G/streams")) > 0),
+            Fault::Damaged => assert!(damage(&node.store().join(STREAMS), &overwrite_middle) > 0),
             _ => {}
         }
         match fault {
@@ -114,19 +116,62 @@ fn cause_faults(nodes: &mut Nodes, load: &Load) {
     }
 }
 
-/// Overwrites some bytes in the middle of each file of messages. Returns the number of files.
-fn damage(path: &Path) -> usize {
+/// Offers each file of messages to `change`, which returns whether it has changed it. Returns the number of such files.
+fn damage(path: &Path, change: &dyn Fn(&mut [u8]) -> bool) -> usize {
     if let Ok(entries) = fs::read_dir(path) {
-        return entries.map(|entry| damage(&entry.unwrap().path())).sum();
+        return entries
+            .map(|entry| damage(&entry.unwrap().path(), change))
+            .sum();
     }
     let mut bytes = fs::read(path).unwrap();
-    let middle = bytes.len() / 2;
-    if path.extension().is_none_or(|it| it != "blk") || middle < 1000 {
+    if path.extension().is_none_or(|it| it != "blk") || !change(&mut bytes) {
         return 0;
     }
-    bytes[middle..middle + 100].fill(0x55);
     fs::write(path, bytes).unwrap();
     1
+}
+
+fn overwrite_middle(bytes: &mut [u8]) -> bool {
+    let middle = bytes.len() / 2;
+    (middle >= 1000)
+        .then(|| bytes[middle..middle + 100].fill(0x55))
+        .is_some()
+}
+
+#[test]
+fn a_leader_with_damaged_messages_hides_no_stream_and_no_record() {
+    let (mut nodes, copy) = (Nodes::start(3, SYNCED), tempfile::tempdir().unwrap());
+    let server = Served::start(&nodes, "--dir shop --nats-timeout 150s");
+    server.ok("PUT /v1/stream/s", "[1]");
+    server.ok("POST /v1/stream/s", r#""the last one""#);
+    drop(server);
+    for log in ["files.shop", "shop/streams/s"] {
+        // A leader has all messages.
+        nodes.make_leader(log, 2);
+    }
+    nodes.0[2].stop();
+    for text in [r#""name":"s""#, "the last one"] {
+        let flip = |bytes: &mut [u8]| {
+            let found = bytes
+                .windows(text.len())
+                .rposition(|it| it == text.as_bytes());
+            found.map(|at| bytes[at] ^= 1).is_some()
+        };
+        assert_eq!(
+            damage(&nodes.0[2].store().join(STREAMS), &flip),
+            1,
+            "{text}"
+        );
+    }
+    nodes.0[2].start();
+    nodes.wait_until_healthy();
+    for log in ["files.shop", "shop/streams/s"] {
+        nodes.make_leader(log, 2);
+    }
+    let mut mirror = nodes.proglog("mirror --from shop --nats-timeout 150s");
+    let output = mirror.arg(copy.path()).output().unwrap();
+    let summary = b"mirrored 2 records of 2 logs; up to date\n";
+    assert_eq!(output.stdout, summary, "{output:?}");
 }
 
 #[test]
@@ -148,11 +193,7 @@ fn every_acknowledged_append_is_there_once_whatever_one_node_does() {
     for leader in 0..3 {
         let mut found = vec![0; CLIENTS];
         for name in ["load", "load/streams/s"] {
-            wait_until("the node leads", || {
-                let wanted = serde_json::json!({"placement": {"preferred": format!("n{leader}")}});
-                nodes.api("LEADER.STEPDOWN", name, &wanted);
-                nodes.leader(name) == leader
-            });
+            nodes.make_leader(name, leader);
             let log = nodes.home(name).open(Mode::Read, Options::new()).unwrap();
             for record in log.scan(Offset(0)) {
                 let (client, sequence): (usize, u64) =

@@ -115,6 +115,11 @@ fn a_running_server_moves_with_its_streams_and_readers() {
     wait_until("the new stream is copied", || {
         next_offset(&copy) == Offset(2)
     });
+    // Streams that come and go while they are copied do not end the mirror.
+    for _ in 0..50 {
+        old.ok("DELETE /v1/stream/s", "");
+        old.ok("PUT /v1/stream/s", "[7]");
+    }
     old.ok("DELETE /v1/stream/s", "");
     old.ok("PUT /v1/stream/s", "[1,2]");
     assert_eq!(old.produce("s", "a", 0, "3"), 200);

@@ -126,9 +126,14 @@ impl Nodes {
             .unwrap_or_default()
     }
 
-    /// Calls JetStream's API for the stream of a log.
+    /// Calls JetStream's API for the stream of a log, or with `files.NAME` for that of a server's files.
     pub(crate) fn api(&self, call: &str, log: &str, body: &Value) -> Value {
-        let subject = json!({"subject": format!("proglog.log.{log}.>")}).to_string();
+        let kind = if log.starts_with("files.") {
+            ""
+        } else {
+            "log."
+        };
+        let subject = json!({"subject": format!("proglog.{kind}{log}.>")}).to_string();
         let names = self.request("$JS.API.STREAM.NAMES", "", subject.as_bytes());
         let name = names["streams"][0].as_str().unwrap_or("unknown");
         self.request(
@@ -150,6 +155,16 @@ impl Nodes {
         });
         leader.unwrap()
     }
+
+    pub(crate) fn make_leader(&self, log: &str, node: usize) {
+        wait_until("the node leads", || {
+            if self.leader(log) != node {
+                let wanted = json!({"placement": {"preferred": format!("n{node}")}});
+                self.api("LEADER.STEPDOWN", log, &wanted);
+            }
+            self.leader(log) == node
+        });
+    }
 }
 
 impl Node {
@@ -167,6 +182,12 @@ impl Node {
             process.kill().unwrap();
             process.wait().unwrap();
         }
+    }
+
+    /// Ends the server in an orderly way.
+    pub(crate) fn stop(&mut self) {
+        self.signal(Signal::TERM);
+        self.process.take().unwrap().wait().unwrap();
     }
 
     pub(crate) fn signal(&self, number: Signal) {

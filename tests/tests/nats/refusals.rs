@@ -12,7 +12,10 @@ use proglog::{Durability, NewRecord, Offset, Options};
 use proglog_host::{ErrorKind, Home, Mode, NatsCluster, NatsOptions};
 use serde_json::{Value, json};
 
-use crate::nodes::{Nodes, SYNCED};
+use crate::{
+    nodes::{Nodes, SYNCED, wait_until},
+    served::Served,
+};
 
 /// Runs a command that must fail with this kind of error, and with these words in its message.
 pub(crate) fn refused(command: &mut Command, kind: &str, words: &str) {
@@ -79,6 +82,44 @@ fn settings_that_would_break_a_promise_are_named() {
         &mut append(&Nodes::start(1, ""), ""),
         "unsupported",
         "without JetStream",
+    );
+}
+
+#[test]
+fn a_cluster_is_refused_if_a_node_is_unchecked_or_the_files_have_too_few_replicas() {
+    let nodes = Nodes::start(3, SYNCED);
+    drop(Served::start(
+        &nodes,
+        "--dir log --nats-replicas 1 --nats-timeout 150s",
+    ));
+    let mut config = nodes.api("INFO", "log", &json!({}))["config"].take();
+    config["num_replicas"] = json!(3);
+    nodes.api("UPDATE", "log", &config);
+    wait_until("the log has three replicas", || {
+        let replicas = nodes.api("INFO", "log", &json!({}))["cluster"]["replicas"].take();
+        replicas[0]["current"] == true && replicas[1]["current"] == true
+    });
+    let serve = nodes
+        .proglog("serve --dir log --engine nats --listen 127.0.0.1:0")
+        .output();
+    let told = String::from_utf8(serve.unwrap().stderr).unwrap();
+    assert!(
+        told.contains("num_replicas 1") && told.contains("proglog-files-log"),
+        "{told}"
+    );
+    // A port of the node that is not its monitoring port.
+    let (mut monitors, leader) = (nodes.options().monitors, nodes.leader("log"));
+    monitors[leader] = nodes
+        .url()
+        .split(',')
+        .nth(leader)
+        .unwrap()
+        .replace("nats:", "http:");
+    let monitors = format!("--nats-monitor {}", monitors.join(","));
+    refused(
+        &mut append(&nodes, &monitors),
+        "unavailable",
+        "monitoring URL",
     );
 }
 

@@ -371,7 +371,8 @@ impl From<ApiError> for Error {
         let (kind, advice) = match error.err_code {
             _ if error.is_for_want_of_room() => (
                 ErrorKind::Full,
-                "remove old records with `proglog truncate`, or raise the limit in NATS",
+                "remove old records with `proglog truncate`, by the log's URL if a server has it, or raise the limit with \
+                 `nats stream edit`",
             ),
             code if TOO_LARGE.contains(&code) => (ErrorKind::TooLarge, "raise the limit in NATS"),
             NOT_CLUSTERED => (

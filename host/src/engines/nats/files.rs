@@ -58,7 +58,7 @@ impl Files {
         Ok(())
     }
 
-    fn stream(&self) -> Result<Option<&JetStream>> {
+    pub(super) fn stream(&self) -> Result<Option<&JetStream>> {
         if self.stream.get().is_none()
             && let Some(found) = JetStream::find(&self.cluster, &self.prefix)?
         {
@@ -72,12 +72,12 @@ impl Files {
             return Ok(None);
         };
         self.cluster.retry(|| {
-            let Some(first) = stream.next(1, &subject(log, file, 0))? else {
+            let Some(first) = stream.only(&subject(log, file, 0))? else {
                 return Ok(None);
             };
             let mut content = first.payload.to_vec();
             for part in 1..first.header.parse().unwrap_or(1) {
-                match stream.next(1, &subject(log, file, part))? {
+                match stream.only(&subject(log, file, part))? {
                     Some(more) if more.sequence == first.sequence + part => {
                         content.extend(more.payload)
                     }
@@ -109,7 +109,7 @@ impl Files {
         self.cluster.retry(|| {
             // The condition keeps an attempt that arrives late from replacing a newer version.
             let old = stream
-                .next(1, &subject(log, file, 0))?
+                .only(&subject(log, file, 0))?
                 .map_or(0, |it| it.sequence);
             self.check_in_charge()?;
             match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
@@ -123,16 +123,14 @@ impl Files {
 
     /// Returns the logs that have a file of this name.
     pub(super) fn logs_with(&self, file: &str) -> Result<Vec<String>> {
-        let (mut logs, mut sequence) = (Vec::new(), 1);
-        let subject = format!("*.{}.0", token(file));
-        while let Some(stream) = self.stream()?
-            && let Some(found) = self.cluster.retry(|| stream.next(sequence, &subject))?
-        {
-            let log = found.subject.split('.').next().unwrap_or_default();
-            logs.push(percent_decode_str(log).decode_utf8_lossy().into_owned());
-            sequence = found.sequence + 1;
-        }
-        Ok(logs)
+        let Some(stream) = self.stream()? else {
+            return Ok(Vec::new());
+        };
+        let filter = format!("*.{}.0", token(file));
+        let subjects = self.cluster.retry(|| stream.subjects(&filter))?;
+        let logs = subjects.iter().filter_map(|it| it.split('.').next());
+        let decoded = |log| percent_decode_str(log).decode_utf8_lossy().into_owned();
+        Ok(logs.map(decoded).collect())
     }
 
     /// Removes all files of a log.

@@ -3,7 +3,7 @@
 //! A stream is found by its subjects, and its name ends with a random number. So a request that a stopped node passes on
 //! late cannot reach a newer stream with the same subjects.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use async_nats::HeaderMap;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -24,6 +24,8 @@ use crate::{Error, ErrorKind, Result};
 const HEADER: &str = "Proglog";
 /// How long a replica may take to send messages before the leader is asked instead.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
+/// Running replicas answer their leader every second.
+const HEARD_WITHIN: Duration = Duration::from_millis(1500);
 const READ_MESSAGES_MAX: u64 = 4096;
 
 pub(super) struct JetStream {
@@ -50,6 +52,9 @@ pub(super) struct Status {
     cluster: Option<Replicas>,
     /// The time of the leader's clock, in RFC 3339.
     pub(super) ts: String,
+    /// How many subjects match the request.
+    #[serde(default)]
+    total: usize,
 }
 
 impl Status {
@@ -63,6 +68,9 @@ impl Status {
 pub(super) struct Sequences {
     pub(super) first_seq: u64,
     pub(super) last_seq: u64,
+    /// The subjects that match the request, and how many messages each has.
+    #[serde(default)]
+    subjects: BTreeMap<String, u64>,
 }
 
 #[derive(Deserialize)]
@@ -75,6 +83,16 @@ struct Replicas {
 #[derive(Deserialize)]
 struct Replica {
     name: String,
+    /// The time since the leader has heard from it, in nanoseconds. 0 if it never has.
+    #[serde(default)]
+    active: u64,
+}
+
+/// A node that keeps a stream.
+pub(super) struct Node {
+    pub(super) name: String,
+    /// Whether it has just answered.
+    pub(super) is_running: bool,
 }
 
 /// Encodes any text as one token of a subject.
@@ -139,7 +157,11 @@ impl JetStream {
     }
 
     pub(super) fn status(&self) -> Result<Status, Fault> {
-        let status: Status = self.api("INFO", &json!({}))?;
+        self.status_for(&json!({}))
+    }
+
+    fn status_for(&self, request: &Value) -> Result<Status, Fault> {
+        let status: Status = self.api("INFO", request)?;
         // Without a leader, a replica answers that may be behind.
         match &status.cluster {
             Some(Replicas { leader: None, .. }) => Err(Fault::Passing("it has no leader".into())),
@@ -147,13 +169,59 @@ impl JetStream {
         }
     }
 
-    /// Returns the names of the nodes that keep the stream.
-    pub(super) fn nodes(&self, status: &Status) -> Vec<String> {
-        let Some(Replicas { leader, replicas }) = &status.cluster else {
-            return vec![self.cluster.client.server_info().server_name];
+    /// Returns the nodes that keep the stream.
+    pub(super) fn nodes(&self, status: &Status) -> Vec<Node> {
+        let running = |name| Node {
+            name,
+            is_running: true,
         };
-        let followers = replicas.iter().map(|it| &it.name);
-        followers.chain(leader).cloned().collect()
+        let Some(Replicas { leader, replicas }) = &status.cluster else {
+            return vec![running(self.cluster.client.server_info().server_name)];
+        };
+        let followers = replicas.iter().map(|it| Node {
+            name: it.name.clone(),
+            is_running: it.active > 0 && Duration::from_nanos(it.active) < HEARD_WITHIN,
+        });
+        followers.chain(leader.clone().map(running)).collect()
+    }
+
+    /// Returns the subjects that match and have a message. The leader lists those of damaged messages too.
+    pub(super) fn subjects(&self, filter: &str) -> Result<Vec<String>, Fault> {
+        let mut all = Vec::new();
+        loop {
+            let request = json!({"subjects_filter": self.subject(filter), "offset": all.len()});
+            let status = self.status_for(&request)?;
+            let found = status.state.subjects.into_keys();
+            let is_last = found.len() == 0 || all.len() + found.len() >= status.total;
+            all.extend(found.map(|subject| self.after_prefix(&subject)));
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Returns the only message of a subject. JetStream says that there is none if the leader's copy is damaged. Another
+    /// node is then made the leader.
+    pub(super) fn only(&self, subject: &str) -> Result<Option<Message>, Fault> {
+        let found = self.next(1, subject)?;
+        if found.is_some() || self.subjects(subject)?.is_empty() {
+            return Ok(found);
+        }
+        // It may have been published in between.
+        if let Some(found) = self.next(1, subject)? {
+            return Ok(Some(found));
+        }
+        let (subject, name) = (self.subject(subject), &self.name);
+        if self.status()?.is_single() {
+            let message = format!(
+                "the message {subject} in the NATS stream {name} is damaged; restore the node's store from a backup"
+            );
+            return Err(Error::new(ErrorKind::Corrupt, message).into());
+        }
+        self.api::<Value>("LEADER.STEPDOWN", &json!({}))?;
+        Err(Fault::Passing(format!(
+            "{subject} is damaged on the leader"
+        )))
     }
 
     /// Asks the leader for the first message from a sequence on whose subject matches.

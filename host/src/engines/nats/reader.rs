@@ -73,7 +73,8 @@ impl Reader {
                 Some(message) => Head::of(&message)?,
                 // A writer has removed a torn tail.
                 None if status.is_single() => None,
-                None => return Err(self.emptied().into()),
+                // The leader's copy may be damaged.
+                None => Some(self.head(sequence)?.ok_or_else(|| self.emptied())?),
             };
             if let Some(head) = head.filter(|head| head.following == 0) {
                 last = head;
@@ -81,18 +82,15 @@ impl Reader {
             }
         }
         if last.sequence > 0 && state.first_seq > first.sequence {
-            first = self
-                .of_leader(state.first_seq)?
-                .ok_or_else(|| self.emptied())?
-                .1;
+            first = self.head(state.first_seq)?.ok_or_else(|| self.emptied())?;
         }
         Ok(lock(&self.seen).advance(first, last, state.last_seq))
     }
 
     fn emptied(&self) -> Error {
         let message = format!(
-            "the last message of the NATS stream {} was removed, so the log's end is unknown; restore or delete the \
-             stream",
+            "the last message of the NATS stream {} is damaged or was removed, so the log's end is unknown; start the \
+             nodes that are down, or restore a backup",
             self.stream.name
         );
         Error::new(ErrorKind::Corrupt, message)

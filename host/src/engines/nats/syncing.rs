@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::{NatsOptions, lock};
+use super::{NatsOptions, jet_stream::Node, lock};
 use crate::{Error, ErrorKind, Result};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
@@ -28,8 +28,8 @@ struct Answers {
 }
 
 impl Monitors {
-    /// Fails unless the nodes of these names sync every write. A minority of them may be down.
-    pub(super) fn check(&self, options: &NatsOptions, nodes: &[String]) -> Result<()> {
+    /// Fails unless these nodes sync every write. A minority of them may be down.
+    pub(super) fn check(&self, options: &NatsOptions, nodes: &[Node]) -> Result<()> {
         if options.monitors.is_empty() {
             return match options.assume_synced {
                 true => Ok(()),
@@ -77,16 +77,20 @@ impl Answers {
         Ok(answers)
     }
 
-    fn cover(&self, nodes: &[String]) -> Result<()> {
-        let unknown = nodes.iter().filter(|node| !self.syncing.contains(node));
-        let unknown: Vec<&str> = unknown.map(String::as_str).collect();
+    fn cover(&self, nodes: &[Node]) -> Result<()> {
+        let unknown = nodes.iter().filter(|it| !self.syncing.contains(&it.name));
+        let is_one_running = unknown.clone().any(|node| node.is_running);
+        let unknown: Vec<&str> = unknown.map(|node| node.name.as_str()).collect();
         if unknown.len() > self.silent.len() {
             return Err(unsupported(&format!(
                 "--nats-monitor has no URL for {}, where the log is kept; give that of every node",
                 unknown.join(", ")
             )));
         }
-        if self.syncing.is_empty() || (!unknown.is_empty() && unknown.len() * 2 >= nodes.len()) {
+        if self.syncing.is_empty()
+            || is_one_running
+            || (!unknown.is_empty() && unknown.len() * 2 >= nodes.len())
+        {
             let message = format!(
                 "no NATS node answers at {}; check that it runs, and that this is its monitoring URL, such as \
                  http://HOST:8222",
