@@ -1,6 +1,7 @@
 //! `proglog append`
 
 mod appender;
+mod followed_file;
 mod following;
 mod parts;
 mod producer_history;

@@ -24,14 +24,16 @@ pub(crate) enum Coding {
 
 const UTF_32: &str = "iconv -f UTF-32 -t UTF-8";
 
-/// The bytes that each coding begins with. The first match counts.
-const BEGINNINGS: [(&[u8], Coding); 9] = [
+/// The bytes that each coding begins with. The first match counts, and `?` matches any byte.
+const BEGINNINGS: [(&[u8], Coding); 10] = [
     (b"\xff\xfe\0\0", Coding::Other(UTF_32)),
     (b"\0\0\xfe\xff", Coding::Other(UTF_32)),
-    (b"BZh91AY&SY", Coding::Other("bunzip2 -c")),
+    (b"BZh?1AY&SY", Coding::Other("bunzip2 -c")),
     (b"PK\x03\x04", Coding::Other("unzip -p")),
     (b"\x1f\x8b\x08", Coding::Gzip),
     (b"\x28\xb5\x2f\xfd", Coding::Zstd),
+    // pzstd begins with a frame that decoders skip.
+    (b"\x50\x2a\x4d\x18", Coding::Zstd),
     (b"\xfd7zXZ\0", Coding::Xz),
     (
         b"\xff\xfe",
@@ -50,7 +52,9 @@ const BEGINNINGS: [(&[u8], Coding); 9] = [
 impl Coding {
     fn of(beginning: &[u8]) -> Option<Self> {
         let mut known = BEGINNINGS.into_iter();
-        known.find_map(|(bytes, coding)| beginning.starts_with(bytes).then_some(coding))
+        let found =
+            known.find(|(bytes, _)| beginning.len() >= bytes.len() && agree(bytes, beginning));
+        found.map(|(_, coding)| coding)
     }
 
     /// Returns what the input is, for messages.
@@ -89,6 +93,12 @@ impl Coding {
     }
 }
 
+/// Returns whether an input matches one of the [`BEGINNINGS`], as far as both go.
+fn agree(pattern: &[u8], input: &[u8]) -> bool {
+    let mut pairs = pattern.iter().zip(input);
+    pairs.all(|(wanted, byte)| wanted == byte || *wanted == b'?')
+}
+
 /// An input whose first bytes were read before.
 type Whole<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
@@ -98,7 +108,7 @@ pub(crate) fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, W
     let may_be_coded = |read: &[u8]| {
         BEGINNINGS
             .iter()
-            .any(|(bytes, _)| bytes.len() > read.len() && bytes.starts_with(read))
+            .any(|(bytes, _)| bytes.len() > read.len() && agree(bytes, read))
     };
     while may_be_coded(&beginning) {
         if (&mut source).take(1).read_to_end(&mut beginning)? == 0 {

@@ -166,7 +166,9 @@ pub(crate) fn open_to_serve(
     let log = log.map_err(Failure::of_options)?;
     tell_limitations(&log.limitations());
     tell_recovery(directory, &log.recovery_report()?);
-    tell_if_new(&*log, directory);
+    if io::stderr().is_terminal() {
+        tell_if_new(&*log, directory);
+    }
     Ok((log, home))
 }
 
@@ -299,9 +301,9 @@ fn not_a_directory(directory: &Path) -> Failure {
     )
 }
 
-/// Tells a user at a terminal that a log is new, for commands that keep running. Its name may be mistyped.
+/// Tells that a log is new, for commands that keep running. Its name may be mistyped.
 pub(crate) fn tell_if_new(log: &dyn Engine, directory: &Path) {
-    if io::stderr().is_terminal() && log.next_offset() == Ok(Offset(0)) {
+    if log.next_offset() == Ok(Offset(0)) {
         note(&format!("{} is a new log", directory.display()));
     }
 }

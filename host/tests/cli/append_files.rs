@@ -121,6 +121,7 @@ fn a_lost_part_is_told(engine: &str) {
     let (exit, told) = failed(log.verb("append", &[&file, &"--resume"]), b"");
     assert_eq!(exit, 4);
     assert!(told.contains("there is no file"), "{told}");
+    assert!(!log.dir.exists());
     fs::write(&file, "1\n2\n").unwrap();
     assert!(resume().status.success());
     fs::write(&file, "3\n").unwrap();
@@ -210,6 +211,7 @@ fn a_follower_waits_for_whole_lines_and_files(engine: &str) {
     let (a, b) = (log.path().join("a.log"), log.path().join("b.log"));
     fs::write(&a, "half").unwrap();
     let mut follower = Running::start(log.verb("append", &[&a, &b, &"--follow", &"--acks"]));
+    assert!(follower.error_line().contains("is a new log"));
     assert!(follower.error_line().contains("waiting for"));
     add(&a, " a line\nhalf");
     assert_eq!(follower.line(), "0\n");
@@ -314,21 +316,23 @@ fn parts(folder: &Path) -> String {
     files.concat()
 }
 
+/// Serves a log, and returns the server and its URL.
+fn serve(log: &NewLog, address: &str) -> (Running, String) {
+    let mut server = Running::start(proglog(
+        "native",
+        "serve",
+        &[&"--dir", &log.dir, &"--listen", &address],
+    ));
+    let line = server.line();
+    let url = line.split_whitespace().find(|word| word.contains("://"));
+    (server, url.unwrap().to_owned())
+}
+
 #[test]
 fn a_follower_outlives_its_server() {
     let log = NewLog::new("native");
     let file = log.path().join("a.log");
-    let serve = |address: &str| {
-        let mut server = Running::start(proglog(
-            "native",
-            "serve",
-            &[&"--dir", &log.dir, &"--listen", &address],
-        ));
-        let line = server.line();
-        let url = line.split_whitespace().find(|word| word.contains("://"));
-        (server, url.unwrap().to_owned())
-    };
-    let (server, url) = serve("127.0.0.1:0");
+    let (server, url) = serve(&log, "127.0.0.1:0");
     fs::write(&file, "1\n").unwrap();
     let stream = format!("{url}/v1/stream/s");
     let mut follower = Running::start(proglog(
@@ -336,12 +340,13 @@ fn a_follower_outlives_its_server() {
         "append",
         &[&stream, &file, &"--follow", &"--acks"],
     ));
+    assert!(follower.error_line().contains("is a new log"));
     assert_eq!(follower.line(), "0\n");
     drop(server);
     add(&file, "2\n");
     let told = follower.error_line();
     assert!(told.contains("trying again until it works"), "{told}");
-    let (_server, _) = serve(url.trim_start_matches("http://"));
+    let (_server, _) = serve(&log, url.trim_start_matches("http://"));
     assert_eq!(follower.line(), "1\n");
     follower.signal(Signal::TERM);
     assert_eq!(follower.end().0, Some(0));
@@ -353,6 +358,13 @@ fn a_follower_outlives_its_server() {
 fn misleading_names_and_copies_double_no_line() {
     for parts in [
         ["f.log.1", "f.log.2", "f.log.3"],
+        ["f.log.1", "f.log-20261130", "f.log-20261201"],
+        [
+            "f.log.2026-11-29.1",
+            "f.log.2026-11-30.1",
+            "f.log.2026-12-01",
+        ],
+        ["f-26-11-29.log", "f-26-11-30.log", "f-26-12-01.log"],
         ["f.log-202610", "f.log-202611", "f.log-202612"],
         ["f.log-29-11-2026", "f.log-30-11-2026", "f.log-01-12-2026"],
     ] {
@@ -364,7 +376,8 @@ fn misleading_names_and_copies_double_no_line() {
         add(&path("f.log.old"), "old\n");
         tick();
         add(&file, "1\n");
-        resume();
+        let first = run(log.verb("append", &[&file, &"--resume"]), b"");
+        assert!(stderr(&first).contains("f.log.old are left out"));
         tick();
         fs::copy(&file, path("f.log.0")).unwrap();
         add(&file, "2\n");
@@ -400,4 +413,85 @@ fn compressed_utf_16_is_converted_and_utf_32_is_refused() {
     );
     assert!(told.contains("iconv"), "{told}");
     assert_eq!(log.all(&[]), b"a\n");
+}
+
+#[test]
+fn other_forms_of_zstd_and_bzip2_are_recognized() {
+    let log = NewLog::new("native");
+    // A frame to skip, as pzstd writes it, and one with the text "a\n" in a raw block.
+    let zstd = b"\x50\x2a\x4d\x18\x01\0\0\0x\x28\xb5\x2f\xfd\x20\x02\x11\0\0a\n";
+    log.append(&["--decompress"], zstd);
+    let (_, told) = failed(log.verb("append", &[&"--decompress"]), b"BZh11AY&SY");
+    assert!(told.contains("bunzip2"), "{told}");
+    assert_eq!(log.all(&[]), b"a\n");
+}
+
+#[test]
+fn a_file_goes_on_when_its_log_is_served_and_when_that_ends() {
+    let log = NewLog::new("native");
+    let file = log.path().join("a.log");
+    for lines in [["1\n", "2\n"], ["3\n", "4\n"]] {
+        add(&file, lines[0]);
+        printed(log.verb("append", &[&file, &"--resume"]), b"");
+        let (server, url) = serve(&log, "127.0.0.1:0");
+        add(&file, lines[1]);
+        printed(
+            proglog("native", "append", &[&url, &file, &"--resume"]),
+            b"",
+        );
+        server.signal(Signal::TERM);
+        server.end();
+    }
+    assert_eq!(log.all(&[]), b"1\n2\n3\n4\n");
+}
+
+#[test]
+fn a_file_that_is_rotated_before_its_server_starts_loses_no_line() {
+    let log = NewLog::new("native");
+    let (file, path) = (log.path().join("a.log"), |name: &str| log.path().join(name));
+    add(&path("a.log.3"), "before the follower\n");
+    add(&file, "0\n");
+    let (server, url) = serve(&log, "127.0.0.1:0");
+    drop(server);
+    let mut follower = Running::start(proglog(
+        "native",
+        "append",
+        &[&url, &file, &"--follow", &"--acks"],
+    ));
+    assert!(follower.error_line().contains("trying again"));
+    // The times of files are coarse.
+    thread::sleep(Duration::from_millis(30));
+    fs::rename(&file, path("a.log.2")).unwrap();
+    add(&path("a.log.1"), "1\n");
+    add(&file, "2\n");
+    let _server = serve(&log, url.trim_start_matches("http://"));
+    assert_eq!([(); 3].map(|()| follower.line()), ["0\n", "1\n", "2\n"]);
+    assert_eq!(log.all(&[]), b"0\n1\n2\n");
+}
+
+#[test]
+fn lines_that_are_left_out_or_may_come_again_are_told() {
+    let log = NewLog::new("native");
+    let (file, path) = (log.path().join("a.log"), |name: &str| log.path().join(name));
+    let resume = || stderr(&run(log.verb("append", &[&file, &"--resume"]), b"")).to_owned();
+    let tick = || thread::sleep(Duration::from_millis(30));
+    add(&path("a.log.3"), "old\n");
+    tick();
+    add(&file, "1\n");
+    assert!(resume().contains("a.log.3 are left out"));
+    tick();
+    fs::rename(&file, path("a.log.2")).unwrap();
+    add(&path("a.log.1.bz2"), "BZh91AY&SY");
+    tick();
+    add(&file, "2\n");
+    fs::copy(&file, path("a.log.20261225")).unwrap();
+    add(&path("a.7.log"), "of another program\n");
+    let told = resume();
+    for name in ["a.log.1.bz2", "a.log.20261225", "a.7.log"] {
+        assert!(told.contains(&format!("{name} was not appended")), "{told}");
+    }
+    assert_eq!(log.all(&[]), b"1\n2\n");
+    assert_eq!(resume(), "");
+    printed(log.verb("truncate", &[&"--before", &"2"]), b"");
+    assert!(resume().contains("they come again"));
 }

@@ -17,7 +17,7 @@ use super::{
         text::{count, note, preview},
     },
     Append,
-    following::position,
+    followed_file::position,
     not_acknowledged,
     producer_history::ProducerHistory,
 };

@@ -3,6 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom},
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -14,6 +15,9 @@ use super::super::{
 
 /// By how much the time of a file may be earlier once it is compressed.
 const SLACK: Duration = Duration::from_secs(2);
+/// The extensions of compressed parts that can be read, and of those that cannot.
+const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
+const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 
 /// A file that holds a part of what was written to a log file.
 #[derive(Clone, Debug)]
@@ -89,6 +93,22 @@ impl Part {
         without_compression(&name) != name
     }
 
+    fn is_readable(&self) -> bool {
+        let name = self.path.to_string_lossy();
+        self.is_current() || !UNREADABLE.iter().any(|end| name.ends_with(end))
+    }
+
+    /// Returns whether the names of two parts differ only in their numbers and their compression.
+    fn is_named_like(&self, other: &Self) -> bool {
+        let names = [self, other].map(|it| it.path.to_string_lossy());
+        // The sign tells a counter from a time.
+        self.rank.signum() == other.rank.signum()
+            && differ_in_numbers(
+                without_compression(&names[0]),
+                without_compression(&names[1]),
+            )
+    }
+
     /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed or
     /// removed meanwhile.
     pub(super) fn open(&self) -> io::Result<Option<File>> {
@@ -133,7 +153,8 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
         Ok(known.is_in(&mut opened)?.then(|| (part.clone(), opened)))
     };
     let is_new = |part: &&Part| part.created.is_some_and(|created| created > known.time);
-    let (new, old): (Vec<&Part>, Vec<&Part>) = parts.iter().partition(is_new);
+    let readable = parts.iter().filter(|part| part.is_readable());
+    let (new, old): (Vec<&Part>, Vec<&Part>) = readable.partition(is_new);
     let (copies, old) = match old.split_first() {
         Some((current, older)) if current.is_current() => {
             if let Some(mut found) = with_lines(current)? {
@@ -175,22 +196,33 @@ fn earliest(parts: impl Iterator<Item = Part>) -> Option<Part> {
     parts.reduce(|first, part| if first.follows(&part) { part } else { first })
 }
 
-/// Returns the first part that was written to after `time`. That may be the file itself.
-pub(super) fn first_after(file: &Path, time: SystemTime) -> io::Result<Option<Part>> {
-    let parts = all(file)?.into_iter();
-    Ok(earliest(
-        parts.filter(|part| part.is_current() || part.modified > time),
-    ))
+/// Returns the first part that was written to after `time`, or that has this identity. That may be the file itself.
+pub(super) fn first_after(
+    file: &Path,
+    time: SystemTime,
+    identity: Option<Identity>,
+) -> io::Result<Option<Part>> {
+    let parts = all(file)?.into_iter().filter(Part::is_readable);
+    let is_wanted =
+        |it: &Part| it.is_current() || it.modified > time || Some(it.identity) == identity;
+    Ok(earliest(parts.filter(is_wanted)))
 }
 
-/// Returns the part that follows another one, which has `end` bytes, the last of them `last`.
+/// Returns the latest part before another one that is not empty.
+pub(super) fn before(file: &Path, part: &Part) -> io::Result<Option<Part>> {
+    let mut parts = all(file)?.into_iter();
+    Ok(parts.find(|it| it.bytes > 0 && part.follows(it)))
+}
+
+/// Returns the part that follows another one, which has `end` bytes, the last of them `last`. Also returns the files
+/// between the two that cannot be read, or that are not parts although their names look so.
 pub(super) fn after(
     file: &Path,
     part: &Part,
     opened: &File,
     end: u64,
     last: &[u8],
-) -> io::Result<Option<Part>> {
+) -> io::Result<(Option<Part>, Vec<Part>)> {
     let parts = all(file)?;
     let modified = opened.metadata()?.modified()?;
     let mut same = parts.iter().find(|it| it.identity == part.identity);
@@ -209,7 +241,45 @@ pub(super) fn after(
         Some(same) => it.follows(same),
         None => it.is_current() || it.modified > modified,
     };
-    Ok(earliest(parts.iter().filter(is_next).cloned()))
+    let (mut later, mut skipped) = (Vec::new(), Vec::new());
+    for it in parts.iter().filter(is_next) {
+        let is_part = match same {
+            Some(same) if !it.is_current() && !it.is_named_like(same) => {
+                // The way of rotating may have changed, but hardly from access.log.1 to access.1.log.
+                let is_added = |part: &Part| {
+                    part.path
+                        .to_string_lossy()
+                        .starts_with(&*file.to_string_lossy())
+                };
+                is_added(it) == is_added(same) && !is_copy(it, &parts)?
+            }
+            _ => true,
+        };
+        match is_part && it.is_readable() {
+            true => later.push(it.clone()),
+            false => skipped.push(it.clone()),
+        }
+    }
+    let next = earliest(later.into_iter());
+    skipped.retain(|it| next.as_ref().is_some_and(|next| next.follows(it)));
+    Ok((next, skipped))
+}
+
+/// Returns whether a file that is named otherwise begins with the bytes of this one, as the original of a backup does.
+fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
+    let Some(mut copy) = part.open()?.filter(|_| part.bytes > 0) else {
+        return Ok(false);
+    };
+    let may_be_original =
+        |it: &&Part| !it.is_named_like(part) && it.modified + SLACK >= part.modified;
+    for other in parts.iter().filter(may_be_original) {
+        if let Some(mut other) = other.open()?
+            && begins_with(&mut other, &mut copy)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the file itself, if it exists, and its older parts, the latest first.
@@ -268,6 +338,12 @@ fn rank(part: &str, name: &str) -> Option<i128> {
         part.strip_prefix(stem)?
             .strip_suffix(extension)?
             .strip_suffix('.')
+            // access-10.0.0.12.log is a file of its own.
+            .filter(|it| {
+                it.trim_start_matches(['-', '_', '.'])
+                    .parse::<Ipv4Addr>()
+                    .is_err()
+            })
     };
     let added = part.strip_prefix(name).or_else(before_extension)?;
     if added == ".old" {
@@ -285,15 +361,18 @@ fn rank(part: &str, name: &str) -> Option<i128> {
 /// Returns the rank of a file whose name has a lower number or time than `name`, and is the same otherwise.
 fn rank_beside(part: &str, name: &str) -> Option<i128> {
     let part = without_compression(part);
-    let is_same = part
-        .split(is_digit)
-        .filter(|it| !it.is_empty())
-        .eq(name.split(is_digit).filter(|it| !it.is_empty()));
+    let is_same = differ_in_numbers(part, name);
     number(part).filter(|&rank| is_same && Some(rank) < number(name))
 }
 
+/// Returns whether two names are the same apart from their digits.
+fn differ_in_numbers(one: &str, other: &str) -> bool {
+    let words = |name| str::split(name, is_digit).filter(|it| !it.is_empty());
+    words(one).eq(words(other))
+}
+
 fn without_compression(name: &str) -> &str {
-    let mut ends = [".gz", ".zst", ".xz"].iter();
+    let mut ends = COMPRESSED.iter().chain(&UNREADABLE);
     ends.find_map(|end| name.strip_suffix(end)).unwrap_or(name)
 }
 
@@ -358,6 +437,7 @@ mod tests {
                 "access.log.2027-01-01T00:00:00Z",
             ),
             ("access-2026-12-30.log", "access-2026-12-31.log"),
+            ("access-26-12-30.log", "access-26-12-31.log"),
             ("access.2.log.xz", "access.1.log"),
         ] {
             let ranks = [earlier, later].map(|part| rank(part, "access.log").unwrap());
@@ -370,6 +450,7 @@ mod tests {
             "access-ssl.log",
             "access2.log",
             "access-2.log",
+            "access-10.0.0.12.log",
             "access.log.swp",
             "access.log.1.tmp",
             "error.log.1",
