@@ -151,9 +151,13 @@ impl Tokens {
     }
 
     pub(crate) fn find(&self, token: &str) -> Option<Arc<Token>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         // The time of this search depends on the token's hash only. Nobody can derive the token from that.
-        known.by_hash.get(&Token::hash(token)).cloned()
+        self.with_hash(&Token::hash(token))
+    }
+
+    pub(crate) fn with_hash(&self, sha256: &str) -> Option<Arc<Token>> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known.by_hash.get(sha256).cloned()
     }
 
     /// Adds a line to a tokens file, and creates the file if it is missing.

@@ -17,6 +17,7 @@ use proglog::{
     NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentReport,
     SegmentSummary,
 };
+use serde::{Deserialize, Serialize};
 
 pub use self::remote::{RemoteAccess, RemoteLog};
 use self::reopening::NativeLog;
@@ -61,6 +62,15 @@ pub trait Engine: Send + Sync {
             ErrorKind::InvalidArgument,
             "this engine cannot redact records",
         ))
+    }
+    /// Redacts a record like [`Engine::redact`], and lists the copies that still have it.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Engine::redact`].
+    fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
+        let (are_left, streams) = (self.redact(offset)?, Vec::new());
+        Ok(Copies { are_left, streams })
     }
     /// Returns the durability of an append that asks for none.
     fn durability(&self) -> Durability {
@@ -189,6 +199,18 @@ pub trait Subscription {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next>;
     fn offset(&self) -> Offset;
     fn seek(&mut self, to: Offset);
+}
+
+/// The copies that still have a redacted record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Copies {
+    /// Whether any copy is known. A snapshot is known only by a file that it shares with the log, so it has no name.
+    #[serde(rename = "copies_left")]
+    pub are_left: bool,
+    /// The streams of the same server that have the record.
+    #[serde(rename = "copies_in", default, skip_serializing_if = "Vec::is_empty")]
+    pub streams: Vec<String>,
 }
 
 /// An iterator over the records of a scan.

@@ -39,8 +39,8 @@ pub use access::{Token, Tokens};
 #[cfg(feature = "nats")]
 pub use engines::nats::{NatsCluster, NatsOptions};
 pub use engines::{
-    Engine, EngineKind, Limits, Mode, Records, RemoteAccess, RemoteLog, Subscription, WasmLog,
-    open, open_telling,
+    Copies, Engine, EngineKind, Limits, Mode, Records, RemoteAccess, RemoteLog, Subscription,
+    WasmLog, open, open_telling,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use home::Home;
@@ -53,6 +53,14 @@ pub use streams::{StreamLimits, Streams, snapshot_streams};
 /// Locks a mutex, even if a thread panicked while it held it.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns how many files this process may have open, if there is a limit.
+fn descriptors_max() -> Option<u64> {
+    #[cfg(unix)]
+    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    #[cfg(not(unix))]
+    None
 }
 
 /// Returns a random number for an id. It is not fit for secrets.

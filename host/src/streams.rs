@@ -1,8 +1,10 @@
 //! Logs with names, in homes of their own. The server offers them at `/v1/stream/{name}`.
 
 mod config;
+mod descriptors;
 mod limits;
 mod readers;
+mod redact;
 mod snapshot;
 mod state;
 mod stream;
@@ -10,6 +12,7 @@ mod stream;
 use std::{
     collections::HashMap,
     iter,
+    ops::Range,
     path::Path,
     sync::{Arc, Mutex, MutexGuard},
     thread,
@@ -19,13 +22,13 @@ use std::{
 use proglog::{Offset, Options};
 use tokio::sync::watch;
 
-use self::stream::Settings;
 pub(crate) use self::{
     config::{Config, Expiry, Fork, Kept, NAME_CHARS_MAX, home_of, media_type, time_of},
     readers::{Position, Readers},
     state::{Append, Appended, FILES, ProducerSeq, is_reserved},
     stream::{Chunk, Stream, Tail},
 };
+use self::{descriptors::Descriptors, stream::Settings};
 pub use self::{limits::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, engines::copy::copy_portion, lock,
@@ -47,7 +50,7 @@ const CLOSED_AT_ONCE: usize = 32;
 pub struct Streams {
     home: Home,
     settings: Arc<Settings>,
-    named: Mutex<HashMap<String, Arc<Stream>>>,
+    named: Arc<Named>,
     /// Held while streams are created or removed. Has the last outage that such a change met, and its time.
     changing: Mutex<Option<(Instant, Error)>>,
     /// The files of removed streams, and the time of their removal, or of the server's start.
@@ -58,6 +61,9 @@ pub struct Streams {
     /// The readers of the log at `/`.
     pub(crate) own_readers: Arc<Readers>,
 }
+
+/// The streams by their names.
+type Named = Mutex<HashMap<String, Arc<Stream>>>;
 
 /// The reason why a request was not carried out.
 #[derive(Debug)]
@@ -82,6 +88,11 @@ pub(crate) enum Refusal {
         received: u64,
     },
     StreamSeq,
+    /// A reader has given an offset outside of those that the stream has.
+    Outside {
+        offset: Offset,
+        offsets: Range<Offset>,
+    },
     /// The stream is as large as it may be.
     StreamFull {
         bytes_max: u64,
@@ -137,9 +148,14 @@ impl Streams {
     /// Finds the streams. Stops at an outage of the cluster, and returns it too.
     fn load(home: Home, options: Options, limits: StreamLimits) -> (Self, Option<Error>) {
         let options = options.initial_offset(Offset(0));
+        let named = Arc::default();
         let mut streams = Self {
-            settings: Arc::new(Settings { options, limits }),
-            named: Mutex::default(),
+            settings: Arc::new(Settings {
+                options,
+                limits,
+                descriptors: Descriptors::new(&home, &named),
+            }),
+            named,
             changing: Mutex::default(),
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
@@ -174,6 +190,13 @@ impl Streams {
             self.named().entry(name).or_insert(Arc::new(stream));
         }
         Ok(())
+    }
+
+    /// Returns whether a stream keeps its state in record headers of this name: its producers, and whether it is closed.
+    /// Leave them out of records that join another stream.
+    #[must_use]
+    pub fn is_state_header(name: &str) -> bool {
+        state::HEADERS.contains(&name)
     }
 
     /// Returns for each stream that could not be opened the reason. The others work all the same.
@@ -236,7 +259,7 @@ impl Streams {
     }
 
     /// Closes streams that are not used, removes those that are expired, and the files of those that were removed long
-    /// ago. Call this every few seconds.
+    /// ago, or whose space is needed. Call this every few seconds.
     pub fn tidy(&self) {
         let streams: Vec<_> = self.named().values().cloned().collect();
         let mut retained = lock(&self.retained);
@@ -255,7 +278,9 @@ impl Streams {
                 let _ = stream.close_if_unused();
             }
         }
-        let is_due = |(since, _): &mut (Instant, Home)| since.elapsed() >= REMOVED_KEPT;
+        let needs_space = self.settings.limits.is_disk_full(&self.home);
+        let is_due =
+            |(since, _): &mut (Instant, Home)| needs_space || since.elapsed() >= REMOVED_KEPT;
         let due: Vec<_> = lock(&self.removed).extract_if(.., is_due).collect();
         for (since, home) in due {
             // On NATS, a new stream of the same name is built in the same home.
@@ -493,90 +518,6 @@ impl Streams {
         let is_fork =
             |stream: &&Arc<Stream>| stream.config.fork.as_ref().is_some_and(|f| f.id == id);
         self.named().values().filter(is_fork).cloned().collect()
-    }
-
-    /// Removes one record for good, also from the forks that have it and from deleted streams. Returns whether there are
-    /// still copies: in a snapshot, or in the stream that this one was forked from.
-    pub(crate) fn redact(&self, stream: &Arc<Stream>, offset: Offset) -> Result<bool, Refusal> {
-        // No fork may begin meanwhile.
-        let _changing = self.changing();
-        let record = stream.with(|log| log.read(offset))?;
-        let mut family = vec![Arc::clone(stream)];
-        while let Some(source) = family.last().and_then(|it| self.source_of(it)) {
-            family.push(source);
-        }
-        let mut at = 0;
-        while let Some(member) = family.get(at) {
-            let forks = self.forks_of(member);
-            let is_new = |fork: &Arc<Stream>| !family.iter().any(|it| Arc::ptr_eq(it, fork));
-            let new: Vec<_> = forks.into_iter().filter(is_new).collect();
-            family.extend(new);
-            at += 1;
-        }
-        // A fork that begins within a request has appended the first part of it as records of its own.
-        let has_part = |member: &Arc<Stream>| {
-            let mut line = std::iter::successors(Some(Arc::clone(member)), |it| self.source_of(it));
-            line.any(|it| it.config.sub_offsets().contains(&offset))
-        };
-        // A stream that cannot be read may be a fork.
-        let mut has_copies = !self.unreadable.is_empty();
-        // Files that others share are counted as copies, so this stream comes last.
-        for member in &family[1..] {
-            // Another record may have this offset since one of them was truncated.
-            let same = member.with(|log| log.read(offset));
-            if !same.is_ok_and(|same| {
-                same.frame() == record.frame()
-                    || has_part(member) && record.value().starts_with(same.value())
-                    || has_part(stream) && same.value().starts_with(record.value())
-            }) {
-                continue;
-            }
-            if member.is_deleted() || self.is_fork_of(member, stream) {
-                member.remove_records(|log| log.redact(offset))?;
-            } else {
-                has_copies = true;
-            }
-        }
-        self.forget_removed(&family);
-        Ok(stream.remove_records(|log| log.redact(offset))? || has_copies)
-    }
-
-    fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
-        let fork = stream.config.fork.as_ref()?;
-        let source = self.named().get(&fork.from).cloned();
-        source.filter(|source| source.config.id == fork.id)
-    }
-
-    /// Returns whether `stream` was forked from `source`, directly or through others.
-    fn is_fork_of(&self, stream: &Arc<Stream>, source: &Arc<Stream>) -> bool {
-        let mut above = self.source_of(stream);
-        while let Some(stream) = above {
-            if Arc::ptr_eq(&stream, source) {
-                return true;
-            }
-            above = self.source_of(&stream);
-        }
-        false
-    }
-
-    /// Deletes the files of removed streams that belonged to this family: forks of its members, and their forks.
-    fn forget_removed(&self, family: &[Arc<Stream>]) {
-        let mut ids: Vec<u64> = family.iter().map(|it| it.config.id).collect();
-        let mut removed = lock(&self.removed);
-        let configs: Vec<_> = removed
-            .iter()
-            .filter_map(|(_, home)| Config::read(home).ok().flatten())
-            .collect();
-        let mut at = 0;
-        while let Some(&source) = ids.get(at) {
-            let is_fork = |it: &&Config| it.fork.as_ref().is_some_and(|fork| fork.id == source);
-            ids.extend(configs.iter().filter(is_fork).map(|it| it.id));
-            at += 1;
-        }
-        removed.retain(|(_, home)| {
-            let belongs = matches!(Config::read(home), Ok(Some(it)) if ids.contains(&it.id));
-            !belongs || home.keeper.delete().is_err()
-        });
     }
 
     fn named(&self) -> MutexGuard<'_, HashMap<String, Arc<Stream>>> {

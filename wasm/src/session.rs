@@ -396,9 +396,7 @@ impl<S: Storage> Session<S> {
     /// An argument is invalid, or the log returns an error.
     pub fn first_since(&self, handle: i32, timestamp_ms: i64) -> Result<i64, Box<Failure>> {
         let log = log(&self.logs, handle)?;
-        let mut records = log.scan_from_time(unsigned("timestamp_ms", timestamp_ms)?)?;
-        let first = records.next().transpose()?;
-        result(first.map_or_else(|| log.next_offset(), |record| record.offset()))
+        result(log.first_since(unsigned("timestamp_ms", timestamp_ms)?)?)
     }
 
     /// Calls [`Log::redact`]. Returns 1 if a copy still has the record, else 0.

@@ -312,6 +312,23 @@ impl<B: Backend> Log<B> {
     pub fn scan_from_time(&self, timestamp_ms: u64) -> Result<Scan<'_, B>> {
         Ok(self.scan(self.shared.first_since(timestamp_ms)?..))
     }
+
+    /// Returns the offset of the first record of [`Log::scan_from_time`], or the next offset if there is no such record.
+    /// The record may be damaged, because the time of a damaged record is unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        // Look first: a record that is appended during the search must not be skipped.
+        let next = self.next_offset();
+        match self.scan_from_time(timestamp_ms)?.next() {
+            Some(Ok(record)) => Ok(record.offset()),
+            Some(Err(Error::Corrupt { offset, .. })) => Ok(offset),
+            Some(Err(error)) => Err(error),
+            None => Ok(next),
+        }
+    }
 }
 
 impl<B: Backend> Shared<B> {

@@ -35,7 +35,7 @@ pub(crate) struct Redact {
     offset: Offset,
     /// Print the summary as JSON
     ///
-    /// The format is {"redacted":41,"copies_left":false}.
+    /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, copies_in lists them.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -48,9 +48,9 @@ impl Redact {
         let log = open_to_remove(&self.engine, &self.dir)?;
         let record = log.read(self.offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
-        let redacted = log.redact(self.offset);
+        let redacted = log.redact_and_list(self.offset);
         let closed = log.close();
-        let copies_left = redacted?;
+        let copies = redacted?;
         closed?;
         if last.is_some_and(|last| last.offset == self.offset) {
             note(
@@ -63,14 +63,21 @@ impl Redact {
                 "forks of this stream keep the record; redact it in each, or next time give the stream's URL",
             );
         }
-        if copies_left {
+        if !copies.streams.is_empty() {
+            let streams = copies.streams.join(", ");
+            note(&format!(
+                "other streams still have the record; redact it in {streams} too"
+            ));
+        } else if copies.are_left {
             note(
                 "a copy of the log shares the old file, such as a snapshot, and still has the record; redact it there \
                  too",
             );
         }
         if self.json {
-            print_json(&json!({ "redacted": self.offset, "copies_left": copies_left }))?;
+            let mut summary = json!(copies);
+            summary["redacted"] = json!(self.offset);
+            print_json(&summary)?;
         } else {
             print_report(&format!("redacted {}\n", self.offset))?;
         }

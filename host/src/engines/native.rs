@@ -87,10 +87,7 @@ where
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        let first = Log::scan_from_time(self, timestamp_ms)?
-            .next()
-            .transpose()?;
-        Ok(first.map_or_else(|| Log::next_offset(self), |record| record.offset()))
+        Ok(Log::first_since(self, timestamp_ms)?)
     }
 
     fn enforce_retention(&self) -> Result<()> {

@@ -27,7 +27,9 @@ use super::{
     gap_error,
     scan::{READ_BYTES, damaged, scan_batches},
 };
-use crate::{Engine, Error, ErrorKind, Mode, Records, Result, Subscription, http::kind_name};
+use crate::{
+    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription, http::kind_name,
+};
 
 /// How long a server may take to begin an answer. A large compaction takes long.
 const ANSWER_WAIT: Duration = Duration::from_secs(600);
@@ -82,6 +84,7 @@ struct Info {
     producer: Option<ProducerLast>,
     retained_from: Option<Offset>,
     location: Option<Location>,
+    first_since: Option<Offset>,
 }
 
 impl RemoteLog {
@@ -436,23 +439,16 @@ impl Engine for RemoteLog {
     }
 
     fn redact(&self, offset: Offset) -> Result<bool> {
-        #[derive(Deserialize)]
-        struct Redacted {
-            copies_left: bool,
-        }
-        let query = format!("?offset={offset}");
-        let told: Redacted = parsed(&self.records(Method::DELETE, &query, Vec::new())?)?;
-        Ok(told.copies_left)
+        Ok(self.redact_and_list(offset)?.are_left)
+    }
+
+    fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
+        parsed(&self.records(Method::DELETE, &format!("?offset={offset}"), Vec::new())?)
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        let query = format!("?since={timestamp_ms}&bytes_max=1");
-        let found = self.records(Method::GET, &query, Vec::new())?;
-        match Frames::new(found).next_frame() {
-            Some(Ok(Frame::Record(record))) => Ok(record.offset()),
-            Some(Ok(Frame::Gap(gap))) => Ok(gap.first),
-            _ => self.next_offset(),
-        }
+        let found = self.info(&format!("?since={timestamp_ms}"))?.first_since;
+        found.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not search for the time"))
     }
 
     fn durability(&self) -> Durability {
@@ -521,7 +517,11 @@ impl Engine for RemoteLog {
     fn close(self: Box<Self>) -> Result<()> {
         match self.durability {
             Durability::Synced => Ok(()),
-            _ => self.sync(),
+            // A server on NATS nodes that do not sync has kept its promise all the same.
+            _ => self.sync().or_else(|error| match error.kind() {
+                ErrorKind::Unsupported => Ok(()),
+                _ => Err(error),
+            }),
         }
     }
 }

@@ -13,7 +13,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use super::problem::Problem;
 use crate::access::{LogName, Right, Tokens};
 
-/// Lets a request through if its token has the right to it. The token is then an extension of the request.
+/// Lets a request through if its token has the right to it. The token and all tokens are then extensions of the
+/// request.
 pub(super) async fn guard(
     State(tokens): State<Arc<Tokens>>,
     route: MatchedPath,
@@ -43,6 +44,7 @@ pub(super) async fn guard(
         return Problem::forbidden(&token, rights[0], log).into_response();
     }
     request.extensions_mut().insert(token);
+    request.extensions_mut().insert(tokens);
     let mut response = next.run(request).await;
     // Caches that several people share must not keep what only some of them may read.
     if let Some(control) = response.headers_mut().get_mut(header::CACHE_CONTROL)

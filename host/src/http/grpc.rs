@@ -9,8 +9,9 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use axum::{
     Router,
     extract::{Request as HttpRequest, State},
-    http::{HeaderValue, header, uri::Authority},
-    response::Response as HttpResponse,
+    http::{HeaderValue, StatusCode, header, uri::Authority},
+    middleware::{Next, from_fn},
+    response::{IntoResponse, Response as HttpResponse},
     routing::post,
 };
 use proglog::{Frame, Offset};
@@ -34,7 +35,11 @@ use self::messages::{
     ProduceResponse, Record, Server as ServerMessage,
 };
 use super::{AnyLog, Problem, Server};
-use crate::{Result, posted::PostedRecord};
+use crate::{
+    Result, Token, Tokens,
+    access::{LogName, Right},
+    posted::PostedRecord,
+};
 
 /// `log.proto`, compiled. A test compares them.
 const DESCRIPTORS: &[u8] = include_bytes!("grpc/log.binpb");
@@ -56,6 +61,7 @@ pub(super) fn routes(server: Server) -> Router {
         .route("/log.v1.Log/ProduceStream", post(produce_stream))
         .route("/log.v1.Log/ConsumeStream", post(consume_stream))
         .route("/log.v1.Log/GetServers", post(get_servers))
+        .route_layer(from_fn(refuse_other_types))
         .with_state(server.clone());
     let mut others = Routes::new(HealthServer::new(OwnHealth(server)));
     let reflection = || {
@@ -71,6 +77,38 @@ pub(super) fn routes(server: Server) -> Router {
         others = others.add_service(service);
     }
     log.merge(others.into_axum_router().reset_fallback())
+}
+
+/// Refuses what is not gRPC. A browser sends other types for the page of any site, without asking the server first.
+async fn refuse_other_types(request: HttpRequest, next: Next) -> HttpResponse {
+    let given = request.headers().get(header::CONTENT_TYPE);
+    if given.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        return next.run(request).await;
+    }
+    let message = "this path takes gRPC; use a client of gRPC, or the REST API at /";
+    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "content_type", message).into_response()
+}
+
+/// The token of a stream of requests or answers, which may last longer than the token does.
+struct Permit(Option<(Arc<Tokens>, Arc<Token>)>);
+
+impl Permit {
+    fn of<T>(request: &Request<T>) -> Self {
+        let extensions = request.extensions();
+        Self(extensions.get().cloned().zip(extensions.get().cloned()))
+    }
+
+    /// Fails if the token no longer has a right to the log.
+    fn check(&self, right: Right) -> Result<(), Problem> {
+        let Some((tokens, token)) = &self.0 else {
+            return Ok(());
+        };
+        match tokens.with_hash(&token.sha256) {
+            None => Err(Problem::unauthorized()),
+            Some(token) if token.allows(right, LogName::Own) => Ok(()),
+            Some(token) => Err(Problem::forbidden(&token, right, LogName::Own)),
+        }
+    }
 }
 
 fn grpc<Answer, Asked>() -> Grpc<ProstCodec<Answer, Asked>>
@@ -121,11 +159,17 @@ async fn produce_stream(State(server): State<Server>, request: HttpRequest) -> H
         let server = server.clone();
         async move {
             let (begun, appends) = mpsc::channel(ANSWERS_MAX);
+            let permit = Permit::of(&request);
             let mut requests = request.into_inner();
             tokio::spawn(async move {
                 while let Some(request) = requests.next().await {
+                    let request = permit
+                        .check(Right::Append)
+                        .map_err(Status::from)
+                        .and(request);
                     let begins = request.map(|request| append(&server, request));
-                    if begun.send(begins).await.is_err() {
+                    let has_failed = begins.is_err();
+                    if begun.send(begins).await.is_err() || has_failed {
                         return;
                     }
                 }
@@ -169,11 +213,12 @@ fn response(record: &proglog::Record) -> ConsumeResponse {
 
 async fn consume_stream(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
+        let permit = Permit::of(&request);
         let (server, from) = (server.clone(), Offset(request.into_inner().offset));
         async move {
             let (sender, answers) = mpsc::channel(ANSWERS_MAX);
             tokio::spawn(async move {
-                if let Err(problem) = follow(&server, from, &sender).await {
+                if let Err(problem) = follow(&server, &permit, from, &sender).await {
                     // Ignore errors: the client has left.
                     let _ = sender.send(Err(problem.into())).await;
                 }
@@ -188,12 +233,14 @@ async fn consume_stream(State(server): State<Server>, request: HttpRequest) -> H
 /// Sends records, and waits for more, until the client leaves or the server stops.
 async fn follow(
     server: &Server,
+    permit: &Permit,
     mut from: Offset,
     sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
 ) -> Result<(), Problem> {
     let log = AnyLog::Own(Arc::clone(&server.own));
     while !sender.is_closed() && !*server.stopping.borrow() {
         let (end, mut frames) = log.frames(server, from, READ_BYTES).await?;
+        permit.check(Right::Read)?;
         if frames.as_bytes().is_empty() {
             // The log may end with removed records.
             from = from.max(end);
@@ -239,6 +286,7 @@ impl From<Problem> for Status {
         let message = problem.message;
         match problem.status.as_u16() {
             400 | 413 => Self::invalid_argument(message),
+            401 => Self::unauthenticated(message),
             403 => Self::permission_denied(message),
             404 => Self::out_of_range(message),
             409 | 410 => Self::failed_precondition(message),

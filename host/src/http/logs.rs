@@ -84,6 +84,15 @@ impl AnyLog {
         }
     }
 
+    /// Returns the offset after the last message. The record that closes a stream is none. Call this in [`AnyLog::with`].
+    fn end_of_messages(&self, engine: &dyn Engine) -> Result<Offset> {
+        let tail = match self {
+            Self::Own(_) => None,
+            Self::Stream(stream) => *stream.watch().borrow(),
+        };
+        tail.map_or_else(|| engine.next_offset(), |tail| Ok(tail.next))
+    }
+
     /// Returns the log's end, and frames from an offset on.
     pub(super) async fn frames(
         &self,
@@ -229,17 +238,9 @@ impl Start {
                 .await
             }
             Self::Last(records) => {
-                let stream = match log {
-                    AnyLog::Stream(stream) => Some(Arc::clone(stream)),
-                    AnyLog::Own(_) => None,
-                };
+                let of = log.clone();
                 log.with(&state.server, move |engine| {
-                    // The record that closes a stream is no message. Where the messages end is known once the log is open.
-                    let end = stream.and_then(|stream| *stream.watch().borrow());
-                    let next = match end {
-                        Some(tail) => tail.next,
-                        None => engine.next_offset()?,
-                    };
+                    let next = of.end_of_messages(engine)?;
                     Ok(Offset(next.0.saturating_sub(records)).max(engine.lowest_offset()?))
                 })
                 .await

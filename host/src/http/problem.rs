@@ -140,6 +140,23 @@ impl Problem {
         Error::new(ErrorKind::Corrupt, message).into()
     }
 
+    pub(super) fn removed() -> Self {
+        let message = "the messages at this offset were removed; read from offset=-1 on";
+        Self::new(StatusCode::GONE, "removed", message)
+    }
+
+    /// Returns the problem of an offset that is not in a stream. The protocol has 404 for a missing stream only.
+    fn outside(offset: Offset, bounds: Bounds) -> Self {
+        let message = "the stream does not have this offset yet, or was cut or created again; read from offset=-1 or \
+                       offset=now on";
+        let problem = match offset < bounds.lowest_offset {
+            true => Self::removed(),
+            false => Self::new(StatusCode::CONFLICT, "offset_out_of_range", message),
+        };
+        let bounds = Some(bounds);
+        Self { bounds, ..problem }
+    }
+
     pub(super) fn stopping() -> Self {
         let message = "the server is stopping; use another one, or try again in a second";
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "stopping", message)
@@ -194,6 +211,10 @@ impl From<Refusal> for Problem {
         let (status, kind, message) = match refusal {
             Refusal::Log(error) => return Self::from(error),
             Refusal::Invalid(message) => return Self::bad_request(message),
+            Refusal::Outside { offset, offsets } => {
+                let (lowest_offset, next_offset) = (offsets.start, offsets.end);
+                return Self::outside(offset, Bounds { lowest_offset, next_offset });
+            }
             Refusal::NoSuchStream => (
                 StatusCode::NOT_FOUND,
                 "not_found",

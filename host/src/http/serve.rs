@@ -27,6 +27,10 @@ const CONNECTIONS_MAX: RangeInclusive<usize> = 512..=16_384;
 /// How long a connection may take to send the head of a request, or stay idle between requests. Load balancers close
 /// idle connections after 60 seconds, and must do so first: otherwise they can send a request into a closed one.
 const HEAD_WAIT: Duration = Duration::from_secs(75);
+/// How long a client may send nothing before it has chosen HTTP/1 or HTTP/2. Later the shorter [`HEAD_WAIT`] counts, after
+/// which HTTP/2 sends a ping.
+#[cfg(feature = "grpc")]
+const READ_WAIT: Duration = Duration::from_secs(100);
 /// How long a client may take to agree on the encryption.
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
@@ -87,11 +91,7 @@ struct Security(#[cfg(feature = "tls")] Option<Arc<super::Tls>>);
 /// Leaves 2,048 of the process's file descriptors for the logs, or half of them if there are few.
 fn connections_max() -> usize {
     let (least, greatest) = CONNECTIONS_MAX.into_inner();
-    #[cfg(unix)]
-    let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(unix))]
-    let descriptors = None;
-    let left = descriptors.map(|count: u64| count - (count / 2).min(2048));
+    let left = crate::descriptors_max().map(|count| count - (count / 2).min(2048));
     let left = left.and_then(|count| usize::try_from(count).ok());
     left.unwrap_or(greatest).clamp(least, greatest)
 }
@@ -127,6 +127,8 @@ async fn serve_within(
         // A client that stays connected and reads nothing would otherwise keep its place, and its answer in memory,
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
+        #[cfg(feature = "grpc")]
+        stream.set_read_timeout(Some(READ_WAIT));
         let (watcher, app, security) = (graceful.watcher(), app.clone(), security.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
@@ -232,6 +234,22 @@ mod tests {
         let request = format!("GET {path} HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n");
         client.write_all(request.as_bytes()).await.unwrap();
         client
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_sends_nothing_loses_its_place() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let never = std::future::pending();
+        tokio::spawn(super::serve(listener, Router::new(), never, Duration::ZERO));
+        // The paused clock jumps to the next timer, even while a socket is about to be ready.
+        for _ in 0..1000 {
+            if let Ok(read) = timeout(Duration::from_secs(1), client.read(&mut [0])).await {
+                return assert_eq!(read.unwrap(), 0);
+            }
+        }
+        panic!("the connection is still open");
     }
 
     #[tokio::test]

@@ -171,7 +171,14 @@ async fn create(
 ) -> Result<Response, Response> {
     let (parts, body) = request.into_parts();
     let body = received(&state, &parts, body).await?;
-    let create = create_request(&parts.headers, &body).map_err(IntoResponse::into_response)?;
+    let is_json = |source: &str| {
+        state
+            .streams
+            .get(source)
+            .is_ok_and(|it| it.config.is_json())
+    };
+    let create = create_request(&parts.headers, &body, is_json);
+    let create = create.map_err(IntoResponse::into_response)?;
     if let (Some(token), Some(source)) = (parts.extensions.get::<Arc<Token>>(), &create.fork) {
         // The new stream begins with the messages of this one.
         let source = LogName::Stream(&source.name);
@@ -217,8 +224,9 @@ async fn append(
     request: Request,
 ) -> Result<Response, Response> {
     let (parts, body) = request.into_parts();
-    let stream = state.streams.get(&name).map_err(refused)?;
+    // Read the body first. Otherwise a refusal would end the connection.
     let body = received(&state, &parts, body).await?;
+    let stream = state.streams.get(&name).map_err(refused)?;
     let is_json = stream.config.is_json();
     let query = parts.uri.query().unwrap_or_default();
     let request = append_request(&parts.headers, query, &body, is_json);
@@ -332,7 +340,11 @@ async fn read(
     let query = query.unwrap_or_default();
     let stream = state.streams.get(&name).map_err(refused)?;
     let request = ReadRequest::parse(&query).map_err(IntoResponse::into_response)?;
-    let tail = StreamServer::call(&stream, Stream::tail).await?;
+    let given = match request.start {
+        Start::Of(logs::Start::At(offset)) => Some(offset),
+        _ => None,
+    };
+    let tail = StreamServer::call(&stream, move |stream| stream.tail_from(given)).await?;
     let is_now = matches!(request.start, Start::Now);
     let from = match request.start {
         Start::Now => tail.next,
@@ -552,8 +564,8 @@ fn refused(refusal: Refusal) -> Response {
                 return ([(NEXT_OFFSET, offset_value(next_offset))], problem).into_response();
             }
             if error.kind() == ErrorKind::OffsetOutOfRange {
-                let message = "the messages at this offset were removed; read from offset=-1 on";
-                return Problem::new(StatusCode::GONE, "removed", message).into_response();
+                // The messages were removed during the request.
+                return Problem::removed().into_response();
             }
         }
         _ => {}

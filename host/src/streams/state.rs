@@ -19,6 +19,13 @@ const PRODUCER_EPOCH: &str = ":epoch";
 const PRODUCER_SEQ: &str = ":seq";
 const STREAM_SEQ: &str = ":stream-seq";
 const STREAM_CLOSED: &str = ":closed";
+pub(super) const HEADERS: [&str; 5] = [
+    PRODUCER_ID,
+    PRODUCER_EPOCH,
+    PRODUCER_SEQ,
+    STREAM_SEQ,
+    STREAM_CLOSED,
+];
 
 const FILE: &str = "state.json";
 /// Files of a stream beside its records and `stream.json`. Without them, a copy only knows less of the past.
@@ -226,17 +233,13 @@ impl State {
         }
     }
 
-    /// Appends the messages of a request, unless the stream has them already.
+    /// Appends the messages of a request that has passed [`State::check`].
     pub(crate) fn append(
         &mut self,
         engine: &dyn Engine,
         request: &Append,
-        content_type: &str,
         options: AppendOptions,
     ) -> Result<Appended, Refusal> {
-        if let Some(known) = self.check(request, content_type)? {
-            return Ok(known);
-        }
         let mut headers = headers(request);
         let mut records: Vec<_> = request
             .messages
@@ -300,7 +303,11 @@ impl State {
     }
 
     /// Returns the answer if the request was carried out before, and `None` if it has to be carried out now.
-    fn check(&self, request: &Append, content_type: &str) -> Result<Option<Appended>, Refusal> {
+    pub(crate) fn check(
+        &self,
+        request: &Append,
+        content_type: &str,
+    ) -> Result<Option<Appended>, Refusal> {
         let producer = request.producer.as_ref();
         if let Some(closed) = &self.memory.closed {
             let is_only_close = request.messages.is_empty() && producer.is_none();

@@ -1,4 +1,6 @@
-//! One stream: its log while it is open, the appends that wait for it, and its end.
+//! One stream: its log while it is open, and its end.
+
+mod appending;
 
 use std::{
     mem,
@@ -9,31 +11,24 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Durability, Frame, Offset, Options, Record};
-use tokio::sync::{Semaphore, oneshot, watch};
+use proglog::{Frame, Offset, Options, Record, Retention};
+use tokio::sync::{Semaphore, watch};
 
+use self::appending::Job;
 use super::{
     Create, Refusal, StreamLimits,
     config::{Config, Fork, media_type},
+    descriptors::Descriptors,
     readers::Readers,
-    state::{Append, Appended, State, is_marker},
+    state::{State, is_marker},
 };
 use crate::{
-    Engine, Error, ErrorKind, Home, Mode, Result,
-    engines::read_on,
-    lock,
-    metrics::METRICS,
-    queue::{Queue, Worker, submit},
-    random,
-    shared_sync::{SharedSync, Unsynced, reopened},
+    Engine, Error, ErrorKind, Home, Mode, Result, engines::read_on, lock, metrics::METRICS,
+    queue::Queue, random, shared_sync::Unsynced,
 };
 
-/// After this many bytes, what a stream remembers is written again, so that opening it after a crash is fast.
-const KEEP_EVERY_BYTES: u64 = 64 << 20;
 /// The smallest segment of a stream that keeps only a part of its messages. Whole segments are removed.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// About how many bytes a record takes beside its value and key.
-const RECORD_BYTES: u64 = 40;
 /// How many calls may use the log at the same time. So a slow disk under one stream cannot take all threads.
 const CALLS_MAX: usize = 16;
 
@@ -41,6 +36,7 @@ const CALLS_MAX: usize = 16;
 pub(super) struct Settings {
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
+    pub(super) descriptors: Descriptors,
 }
 
 impl Settings {
@@ -70,7 +66,7 @@ pub(crate) struct Stream {
     is_deleted: AtomicBool,
     pub(crate) readers: Arc<Readers>,
     pub(crate) calls: Arc<Semaphore>,
-    /// A number that changes when messages are removed, and with each start of the server.
+    /// A number that changes when messages are removed, and whenever the log is opened.
     pub(crate) revision: AtomicU64,
 }
 
@@ -113,11 +109,6 @@ struct Held {
     unretained_bytes: u64,
 }
 
-pub(crate) struct Job {
-    request: Append,
-    answer: oneshot::Sender<Result<Appended, Refusal>>,
-}
-
 /// Consecutive messages of a stream.
 pub(crate) struct Chunk {
     pub(crate) messages: Vec<Record>,
@@ -150,6 +141,12 @@ impl Stream {
 
     pub(super) fn is_gone(&self) -> bool {
         matches!(*self.log(), LogState::Gone)
+    }
+
+    /// Returns whether the log is open, and not being opened or closed.
+    pub(super) fn is_open(&self) -> bool {
+        let log = self.log.try_lock();
+        log.is_ok_and(|log| matches!(*log, LogState::Open(_)))
     }
 
     pub(super) fn is_expired(&self) -> bool {
@@ -191,138 +188,23 @@ impl Stream {
             && create.is_closed == self.tail()?.is_closed)
     }
 
-    /// Appends a request's messages. Requests that arrive while another is being synced share the next sync.
-    pub(crate) async fn append(self: &Arc<Self>, request: Append) -> Result<Appended, Refusal> {
-        self.touch();
-        let (answer, answered) = oneshot::channel();
-        submit(self, Job { request, answer });
-        let answer = answered.await;
-        // A slow sync must not use up the stream's time to live.
-        self.touch();
-        answer.unwrap_or_else(|_| {
-            let what = "the append failed because of a bug in proglog, and may or may not have been carried out";
-            Err(Error::new(ErrorKind::Trapped, what).into())
-        })
-    }
-
-    /// Appends a request's messages on this thread.
-    pub(super) fn append_now(&self, request: Append) -> Result<Appended, Refusal> {
-        let (answer, mut answered) = oneshot::channel();
-        self.commit(vec![Job { request, answer }]);
-        answered.try_recv().unwrap_or(Err(Refusal::NoSuchStream))
-    }
-
-    /// Carries out requests, one after the other, and syncs them together before they are answered.
-    fn commit(&self, jobs: Vec<Job>) {
-        let open = match self.open() {
-            Ok(open) => open,
-            Err(refusal) => {
-                let mut refusal = Some(refusal);
-                for job in jobs {
-                    let told = refusal.take().unwrap_or(Refusal::NoSuchStream);
-                    refusal = Some(again(&told));
-                    let _ = job.answer.send(Err(told));
-                }
-                return;
-            }
-        };
-        let is_disk_full = self.settings.limits.is_disk_full(&self.home);
-        let mut held = lock(&open.held);
-        let mut sync = SharedSync::begin(&*open.engine, &self.unsynced, jobs.len());
-        let mut done = Vec::with_capacity(jobs.len());
-        for Job { request, answer } in jobs {
-            let bytes = bytes_of(&request);
-            let mut options = request.options;
-            options.durability.get_or_insert(Durability::Synced);
-            let appended = sync.append(options, |options| {
-                self.make_room(&open, &mut held, bytes, is_disk_full)?;
-                let state = self.state(&open, &mut held.state)?;
-                state.append(&*open.engine, &request, &self.config.content_type, options)
-            });
-            match &appended {
-                Ok(appended) if appended.is_new => {
-                    held.appended(bytes);
-                    METRICS.appended(request.messages.len(), bytes);
-                }
-                Err(Refusal::Log(error)) if is_unknown(error) => held.state = None,
-                _ => {}
-            }
-            done.push((answer, appended));
-        }
-        let mut synced = sync.finish();
-        let is_outdated = |state: &State| state.is_outdated(&*open.engine);
-        if held.state.as_ref().is_some_and(is_outdated) {
-            synced = synced.and(Err(reopened()));
-        }
-        if synced.is_err() {
-            held.state = None;
-        } else if (held.state.is_some() || done.iter().any(|(_, appended)| appended.is_ok()))
-            && let Ok(state) = self.state(&open, &mut held.state)
-        {
-            self.publish(state);
-        }
-        for (answer, appended) in done {
-            let told = match (&synced, appended) {
-                (Err(error), Ok(_)) => Err(error.clone().into()),
-                (_, appended) => appended,
-            };
-            // Ignore errors: the client has left.
-            let _ = answer.send(told);
-        }
-        self.look_after(&open, &mut held);
-    }
-
-    /// Refuses an append if the stream or the disk is full. Removes old segments first.
-    fn make_room(
-        &self,
-        open: &Open,
-        held: &mut Held,
-        bytes: u64,
-        is_disk_full: bool,
-    ) -> Result<(), Refusal> {
-        if bytes == 0 {
-            return Ok(());
-        }
-        if is_disk_full {
-            return Err(Refusal::DiskFull);
-        }
-        let Some(bytes_max) = self.settings.limits.bytes_max else {
-            return Ok(());
-        };
-        if held.bytes.saturating_add(bytes) > bytes_max {
-            self.retain(open, held)?;
-        }
-        if held.bytes.saturating_add(bytes) > bytes_max {
-            return Err(Refusal::StreamFull { bytes_max });
-        }
-        Ok(())
-    }
-
-    /// Writes what the stream remembers and removes old segments, if enough was appended since the last time. Failures
-    /// are only reported: the appends are done, and the next ones try again.
-    fn look_after(&self, open: &Open, held: &mut Held) {
-        let segment = self.settings.options.segment_bytes_max;
-        let mut done = Ok(());
-        if held.unretained_bytes >= segment.min(self.config.kept.retain_bytes.unwrap_or(u64::MAX)) {
-            done = self.retain(open, held);
-        }
-        if held.unkept_bytes >= KEEP_EVERY_BYTES {
-            done = done.and_then(|()| self.keep(open, held));
-        }
-        if let Err(Refusal::Log(error)) = done {
-            tracing::warn!("stream {}: {error}", self.config.name);
-        }
-    }
-
     /// Removes the segments that the stream need not keep.
     fn retain(&self, open: &Open, held: &mut Held) -> Result<(), Refusal> {
-        let retention = self.config.kept.retention();
+        self.retain_as(&self.config.kept.retention(), open, held)
+    }
+
+    fn retain_as(
+        &self,
+        retention: &Retention,
+        open: &Open,
+        held: &mut Held,
+    ) -> Result<(), Refusal> {
         let engine = &*open.engine;
-        if retention != proglog::Retention::new()
-            && engine.retained_from(&retention, None)? > engine.lowest_offset()?
+        if *retention != Retention::new()
+            && engine.retained_from(retention, None)? > engine.lowest_offset()?
         {
             self.keep(open, held)?;
-            engine.enforce_retention_with(&retention, None)?;
+            engine.enforce_retention_with(retention, None)?;
         }
         held.bytes = store_bytes(engine)?;
         held.unretained_bytes = 0;
@@ -430,6 +312,11 @@ impl Stream {
     /// Opens the log unless it is open.
     fn open(&self) -> Result<Arc<Open>, Refusal> {
         let mut log = self.log();
+        if matches!(*log, LogState::Closed) {
+            drop(log);
+            self.settings.descriptors.make_room();
+            log = self.log();
+        }
         match &*log {
             LogState::Open(open) => return Ok(Arc::clone(open)),
             LogState::Gone => return Err(Refusal::NoSuchStream),
@@ -437,6 +324,8 @@ impl Stream {
         }
         let engine = self.settings.open(&self.home, &self.config)?;
         METRICS.streams_open.inc();
+        // Another program may have redacted a record while the log was closed.
+        self.changed();
         let open = Open {
             engine,
             held: Mutex::default(),
@@ -476,6 +365,18 @@ impl Stream {
         }
         self.open()?;
         self.tail.borrow().ok_or(Refusal::NoSuchStream)
+    }
+
+    /// Returns the end of the stream like [`Stream::tail`]. Fails if a reader cannot begin at this offset.
+    pub(crate) fn tail_from(&self, offset: Option<Offset>) -> Result<Tail, Refusal> {
+        let tail = self.tail()?;
+        if let Some(offset) = offset.filter(|&offset| offset != tail.next) {
+            let offsets = self.with(|log| log.lowest_offset())?..tail.next;
+            if !offsets.contains(&offset) {
+                return Err(Refusal::Outside { offset, offsets });
+            }
+        }
+        Ok(tail)
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<Tail>> {
@@ -636,59 +537,7 @@ impl Stream {
     }
 }
 
-impl Worker for Stream {
-    type Job = Job;
-
-    fn queue(&self) -> &Queue<Job> {
-        &self.appends
-    }
-
-    fn carry_out(&self, jobs: Vec<Job>) {
-        self.commit(jobs);
-    }
-}
-
-impl Held {
-    fn appended(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        self.unkept_bytes += bytes.max(1);
-        self.unretained_bytes += bytes;
-    }
-}
-
-/// Returns about how many bytes the messages of a request take in the log.
-fn bytes_of(request: &Append) -> u64 {
-    let bytes = request.messages.iter().map(|message| {
-        let headers = message
-            .headers
-            .iter()
-            .map(|it| it.name.len() + it.value.len());
-        message.value.len() + message.key.len() + headers.sum::<usize>()
-    });
-    let messages: u64 = bytes.map(|bytes| bytes as u64 + RECORD_BYTES).sum();
-    let producer = request.producer.as_ref().map_or(0, |it| it.id.len());
-    let seq = request.stream_seq.as_ref().map_or(0, String::len);
-    // A full stream can still be closed.
-    match messages {
-        0 => 0,
-        _ => messages + (producer + seq) as u64,
-    }
-}
-
 fn store_bytes(engine: &dyn Engine) -> Result<u64> {
     let segments = engine.segments()?;
     Ok(segments.iter().map(|segment| segment.store_bytes).sum())
-}
-
-/// Returns whether it is unknown after this error what the log holds.
-fn is_unknown(error: &Error) -> bool {
-    error.kind().leaves_outcome_unknown() || error.kind() == ErrorKind::Closed
-}
-
-/// Returns the same refusal for another request.
-fn again(refusal: &Refusal) -> Refusal {
-    match refusal {
-        Refusal::Log(error) => Refusal::Log(error.clone()),
-        _ => Refusal::NoSuchStream,
-    }
 }

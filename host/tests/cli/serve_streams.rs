@@ -1,7 +1,11 @@
 //! Streams through sockets: what was acknowledged survives a killed server, and is there once. The protocol's own suite
 //! runs in `www/test/streams.test.js`.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use rustix::process::Signal;
 use tempfile::tempdir;
@@ -23,7 +27,11 @@ impl Served {
     fn start(engine: &str, directory: &Path) -> Self {
         let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
             [&"--dir", &directory, &"--listen", &"127.0.0.1:0"];
-        let mut served = Running::start(proglog(engine, "serve", &args));
+        Self::of(proglog(engine, "serve", &args))
+    }
+
+    fn of(command: Command) -> Self {
+        let mut served = Running::start(command);
         let line = served.line();
         let url = line
             .split_whitespace()
@@ -173,4 +181,36 @@ fn a_page_that_a_user_appended_runs_no_script(engine: &str) {
             .starts_with("sandbox;")
     );
     assert_eq!(read.header("x-content-type-options"), "nosniff");
+}
+
+#[test]
+fn more_streams_are_used_than_the_process_can_have_open() {
+    let directory = tempdir().unwrap();
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        r#"ulimit -n 200 && exec "$0" serve --listen 127.0.0.1:0 --dir "$1""#,
+    ]);
+    command
+        .arg(env!("CARGO_BIN_EXE_proglog"))
+        .arg(directory.path());
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let served = Served::of(command);
+    for name in 0..60 {
+        assert_eq!(
+            served
+                .ask(Method::PUT, &name.to_string(), &[JSON], "1")
+                .status(),
+            201
+        );
+    }
+    for name in 0..60 {
+        assert_eq!(
+            served.ask(Method::GET, &name.to_string(), &[], "").0.body(),
+            "[1]"
+        );
+    }
 }

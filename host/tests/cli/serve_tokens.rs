@@ -192,7 +192,8 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
         ("GET", "/v1/streams"),
         ("POST", "/log.v1.Log/GetServers"),
     ] {
-        let status = |token| server.ask(method, path, token, &[], "");
+        let grpc = [("content-type", "application/grpc")];
+        let status = |token| server.ask(method, path, token, &grpc, "");
         assert_eq!(status(""), StatusCode::UNAUTHORIZED, "{path}");
         assert_eq!(status("stranger"), StatusCode::OK, "{path}");
     }

@@ -392,7 +392,10 @@ fn only_copies_of_the_same_record_are_redacted(engine: &str) {
     assert_eq!(get(&logs, "a"), "a0;a1;");
     logs.json("DELETE", "/v1/stream/a", "");
     let left = logs.json("DELETE", "/v1/records/f?offset=1", "");
-    assert_eq!(left["copies_left"], json!(true), "g has it too");
+    assert_eq!(
+        (&left["copies_left"], &left["copies_in"]),
+        (&json!(true), &json!(["g"]))
+    );
     let store = logs.directory.path().join("streams/a");
     let stores = files(&store).into_iter();
     let mut stores = stores.filter(|(name, _)| name.ends_with(".store"));
@@ -451,7 +454,9 @@ fn the_last_message_of_a_closed_stream_is_found_after_a_restart(engine: &str) {
     // The record that closes the stream comes behind its last message.
     let last = logs.values("/v1/records/s?last=1");
     assert_eq!(last.len(), 2);
+    logs.json("PUT", "/v1/readers/r/s", "{\"offset\": 1}");
     logs.restart();
+    assert_eq!(logs.json("GET", "/v1/readers/r/s", "")["lag"], json!(0));
     assert_eq!(logs.values("/v1/records/s?last=1"), last);
 }
 
@@ -570,7 +575,7 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
 
 fn metrics_count_and_time_the_appends_of_all_logs(engine: &str) {
     let logs = Logs::new(engine, StreamLimits::default());
-    let text = [("content-type", "text/plain")];
+    let text = [TEXT];
     assert_eq!(logs.ask("PUT", "/v1/stream/a", &text, "").0, 201);
     let value = |name: &str| -> u64 {
         let (_, metrics) = logs.ask("GET", "/metrics", &[], "");
@@ -596,4 +601,103 @@ fn metrics_count_and_time_the_appends_of_all_logs(engine: &str) {
         assert!(value(name) >= before + 4, "{name}");
     }
     assert!(value("open_streams") >= 1);
+}
+
+#[test]
+fn offsets_outside_of_a_stream_are_told_apart_however_it_is_read() {
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.ask("PUT", "/v1/stream/s", &[TEXT], "zero");
+    logs.json("DELETE", "/v1/records/s?before=1", "");
+    logs.ask("POST", "/v1/stream/s", &[TEXT], "one");
+    for live in ["", "&live=long-poll", "&live=sse"] {
+        for (offset, status, kind) in [("0_0", 410, "removed"), ("0_3", 409, "offset_out_of_range")]
+        {
+            let told = logs
+                .server
+                .get(&format!("/v1/stream/s?offset={offset}{live}"), "");
+            assert_eq!(
+                (told.0.as_u16(), &told.1["kind"]),
+                (status, &json!(kind)),
+                "{live}"
+            );
+            assert_eq!([&told.1["lowest_offset"], &told.1["next_offset"]], [1, 2]);
+        }
+    }
+    assert_eq!(
+        logs.ask("GET", "/v1/stream/s?offset=0_2&live=longpoll", &[], "")
+            .0,
+        400
+    );
+}
+
+#[test]
+fn a_fork_of_json_begins_with_json() {
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.ask(
+        "PUT",
+        "/v1/stream/s",
+        &[("content-type", "application/json")],
+        "[1]",
+    );
+    let from = [("stream-forked-from", "s")];
+    assert_eq!(logs.ask("PUT", "/v1/stream/f", &from, "not json").0, 400);
+    assert_eq!(logs.ask("PUT", "/v1/stream/f", &from, "[2,3]").0, 201);
+    assert_eq!(logs.ask("GET", "/v1/stream/f", &[], "").1, "[1,2,3]");
+}
+
+#[test]
+fn redaction_names_the_forks_that_have_a_removed_record() {
+    let logs = Logs::new("native", StreamLimits::default());
+    logs.ask("PUT", "/v1/stream/s", &[TEXT], "secret");
+    logs.ask("PUT", "/v1/stream/f", &[("stream-forked-from", "s")], "");
+    logs.json("DELETE", "/v1/records/s?before=1", "");
+    let (status, told) = logs.ask("DELETE", "/v1/records/s?offset=0", &[], "");
+    assert!(status == 404 && told.contains("redact it in f"), "{told}");
+}
+
+#[test]
+fn a_stream_that_drops_old_messages_is_never_full() {
+    let limits = StreamLimits {
+        bytes_max: Some(200_000),
+        disk_reserve_bytes: 0,
+    };
+    let logs = Logs::new("native", limits);
+    logs.ask(
+        "PUT",
+        "/v1/stream/s",
+        &[TEXT, ("stream-retain-bytes", "190000")],
+        "",
+    );
+    for _ in 0..6 {
+        assert_eq!(
+            logs.ask("POST", "/v1/stream/s", &[TEXT], &"x".repeat(60_000))
+                .0,
+            204
+        );
+    }
+    let large = "1".repeat(90_000);
+    for (headers, status) in [
+        ([("content-type", "application/json"); 2], 409),
+        ([TEXT, ("if-match", "0_1")], 412),
+    ] {
+        assert_eq!(logs.ask("POST", "/v1/stream/s", &headers, &large).0, status);
+    }
+    assert_eq!(
+        logs.json("GET", "/v1/info/s", "")["lowest_offset"],
+        json!(3)
+    );
+}
+
+#[test]
+fn the_files_of_deleted_streams_are_kept_until_the_disk_is_full() {
+    let mut logs = Logs::new("native", StreamLimits::default());
+    logs.ask("PUT", "/v1/stream/s", &[TEXT], "kept");
+    logs.json("DELETE", "/v1/stream/s", "");
+    for (disk_reserve_bytes, left) in [(0, 1), (u64::MAX, 0)] {
+        logs.limits.disk_reserve_bytes = disk_reserve_bytes;
+        logs.restart();
+        logs.streams.tidy();
+        let directories = std::fs::read_dir(logs.directory.path().join("streams"));
+        assert_eq!(directories.unwrap().count(), left);
+    }
 }

@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use axum::{Router, body::Body};
+use axum::{Router, body::Body, middleware::from_fn_with_state};
 use proglog::Options;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
-use tokio_stream::StreamExt;
+use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Request, Status, Streaming, client::Grpc, codegen::http::uri::PathAndQuery};
 use tonic_prost::ProstCodec;
 
 use super::{DESCRIPTORS, messages::*};
 use crate::{
-    EngineKind, Mode,
+    EngineKind, Mode, Token, Tokens,
     http::{HttpOptions, app},
 };
 
@@ -20,7 +20,7 @@ use crate::{
 struct Client {
     grpc: Grpc<Router>,
     app: Router,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Client {
@@ -36,7 +36,7 @@ impl Client {
         Self {
             grpc: Grpc::new(app.clone()),
             app,
-            _directory: directory,
+            directory,
         }
     }
 
@@ -143,6 +143,74 @@ async fn a_large_record_is_refused_and_the_server_is_named() {
         .await
         .unwrap();
     assert!(servers.servers.len() == 1 && servers.servers[0].is_leader);
+}
+
+#[tokio::test]
+async fn the_page_of_another_site_cannot_append() {
+    let mut client = Client::new();
+    let request = axum::http::Request::post("/log.v1.Log/Produce")
+        .header("content-type", "text/plain")
+        .body(Body::from(&b"\0\0\0\0\x05\n\x03\n\x01x"[..]))
+        .unwrap();
+    let response = tower::ServiceExt::oneshot(client.app.clone(), request);
+    assert_eq!(response.await.unwrap().status(), 415);
+    assert_eq!(client.produce(b"first").await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn streams_end_when_their_token_is_taken_back() {
+    let mut client = Client::new();
+    let file = client.directory.path().join("tokens");
+    let token = Token {
+        name: "ops".to_owned(),
+        admin: vec!["*".to_owned()],
+        sha256: Token::hash("secret"),
+        ..Token::default()
+    };
+    Tokens::add(&file, &token).unwrap();
+    let tokens = Arc::new(Tokens::open(file.clone()).unwrap());
+    let guard = from_fn_with_state(Arc::clone(&tokens), crate::http::access::guard);
+    let mut guarded = Grpc::new(client.app.clone().route_layer(guard));
+    fn with_token<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let bearer = "Bearer secret".parse().unwrap();
+        request.metadata_mut().insert("authorization", bearer);
+        request
+    }
+    let (send, sent) = tokio::sync::mpsc::channel(1);
+    let codec = ProstCodec::<ProduceRequest, ProduceResponse>::default();
+    let produced = guarded.streaming(
+        with_token(ReceiverStream::new(sent)),
+        path("ProduceStream"),
+        codec,
+    );
+    let mut produced = produced.await.unwrap().into_inner();
+    let codec = ProstCodec::<ConsumeRequest, ConsumeResponse>::default();
+    let consumed = guarded.server_streaming(
+        with_token(ConsumeRequest { offset: 0 }),
+        path("ConsumeStream"),
+        codec,
+    );
+    let mut consumed = consumed.await.unwrap().into_inner();
+    send.send(request(b"allowed")).await.unwrap();
+    assert_eq!(produced.next().await.unwrap().unwrap().offset, 0);
+    assert_eq!(
+        consumed.next().await.unwrap().unwrap(),
+        record(b"allowed", 0)
+    );
+
+    std::fs::write(&file, "").unwrap();
+    tokens.reload().unwrap();
+    send.send(request(b"refused")).await.unwrap();
+    assert_eq!(
+        produced.next().await.unwrap().unwrap_err().code(),
+        Code::Unauthenticated
+    );
+    assert_eq!(client.produce(b"unseen").await.unwrap(), 1);
+    assert_eq!(
+        consumed.next().await.unwrap().unwrap_err().code(),
+        Code::Unauthenticated
+    );
 }
 
 #[test]

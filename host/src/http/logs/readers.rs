@@ -15,7 +15,7 @@ use crate::{
     http::{
         GET_BODY, json,
         problem::Problem,
-        query::Query,
+        query::{Query, since_ms},
         read_body,
         request::parse_producer_id,
         streams::{StreamServer, parse_offset},
@@ -38,6 +38,8 @@ struct InfoJson {
     retained_from: Option<Offset>,
     #[serde(skip_serializing_if = "Option::is_none")]
     location: Option<Location>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_since: Option<Offset>,
 }
 
 /// A reader's position in a log.
@@ -74,13 +76,15 @@ pub(super) async fn info(
         .take("producer")
         .map(|id| parse_producer_id(&id))
         .transpose()?;
+    let since = query.take("since").map(|it| since_ms(&it)).transpose()?;
     let mut retention = Retention::new();
     retention.bytes_max = query.number("retain_bytes")?;
     retention.age_max = query.number("retain_seconds")?.map(Duration::from_secs);
     query.end()?;
     let readers = Arc::clone(log.readers(&state));
+    let of = log.clone();
     let told = log.with(&state.server, move |engine| {
-        let next = engine.next_offset()?;
+        let (next, end) = (engine.next_offset()?, of.end_of_messages(engine)?);
         let readers = readers.all()?.into_iter();
         Ok(InfoJson {
             lowest_offset: engine.lowest_offset()?,
@@ -88,7 +92,7 @@ pub(super) async fn info(
             durable_offset: engine.durable_offset()?,
             segments: engine.segments()?,
             readers: readers
-                .map(|(name, at)| ReaderJson::new(name, at, next))
+                .map(|(name, at)| ReaderJson::new(name, at, end))
                 .collect(),
             producer: match producer {
                 Some(id) => engine.producer_last(&id)?,
@@ -101,6 +105,7 @@ pub(super) async fn info(
                 }
                 None => None,
             },
+            first_since: since.map(|ms| engine.first_since(ms)).transpose()?,
             retained_from: match retention == Retention::new() {
                 true => None,
                 false => Some(engine.retained_from(&retention, None)?),
@@ -119,10 +124,10 @@ pub(super) async fn reader(
     let Some(position) = position_of(log.readers(&state), name.clone()).await? else {
         return Err(no_such_reader());
     };
-    let next = log
-        .with(&state.server, |engine| Ok(engine.next_offset()?))
-        .await?;
-    Ok(json(StatusCode::OK, &ReaderJson::new(name, position, next)))
+    let of = log.clone();
+    let end = log.with(&state.server, move |engine| Ok(of.end_of_messages(engine)?));
+    let told = ReaderJson::new(name, position, end.await?);
+    Ok(json(StatusCode::OK, &told))
 }
 
 pub(super) async fn keep_reader(

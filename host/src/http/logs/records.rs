@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
+    Extension,
     extract::{RawPathParams, RawQuery, Request, State},
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
@@ -12,7 +13,7 @@ use serde::Serialize;
 
 use super::{AnyLog, LINES, Start};
 use crate::{
-    Engine, Token,
+    Copies, Engine, Token,
     access::Right,
     http::{
         GET_BODY, RecordJson, Server, ServerState, json,
@@ -253,15 +254,15 @@ pub(super) async fn remove(
     State(state): State<StreamServer>,
     params: RawPathParams,
     RawQuery(query): RawQuery,
+    token: Option<Extension<Arc<Token>>>,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     #[derive(Serialize)]
     struct RemovedJson {
         lowest_offset: Offset,
         next_offset: Offset,
-        /// Whether a snapshot still has the removed record.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        copies_left: Option<bool>,
+        #[serde(flatten)]
+        copies: Option<Copies>,
     }
     state.server.refuse_other_origins(&headers)?;
     let log = AnyLog::find(&state, &params)?;
@@ -269,7 +270,7 @@ pub(super) async fn remove(
     let (before, after) = (query.number("before")?, query.number("after")?);
     let offset = query.number("offset")?;
     query.end()?;
-    let copies_left = match (before, after, offset) {
+    let mut copies = match (before, after, offset) {
         (Some(before), None, None) => {
             let cut = move |engine: &dyn Engine| engine.truncate_before(Offset(before));
             log.remove(&state.server, cut).await.map(|()| None)?
@@ -285,12 +286,15 @@ pub(super) async fn remove(
             ));
         }
     };
+    if let (Some(copies), Some(Extension(token))) = (&mut copies, token) {
+        copies.streams.retain(|name| token.knows(name));
+    }
     let bounds = |engine: &dyn Engine| Ok((engine.lowest_offset()?, engine.next_offset()?));
     let (lowest_offset, next_offset) = log.with(&state.server, bounds).await?;
     let removed = RemovedJson {
         lowest_offset,
         next_offset,
-        copies_left,
+        copies,
     };
     Ok(json(StatusCode::OK, &removed))
 }
@@ -315,10 +319,10 @@ async fn truncate_after(state: &StreamServer, log: &AnyLog, offset: Offset) -> R
 }
 
 /// Removes one record for good, also from the forks of a stream.
-async fn redact(state: &StreamServer, log: &AnyLog, offset: Offset) -> Result<bool, Problem> {
+async fn redact(state: &StreamServer, log: &AnyLog, offset: Offset) -> Result<Copies, Problem> {
     match log {
         AnyLog::Own(_) => {
-            log.remove(&state.server, move |engine| engine.redact(offset))
+            log.remove(&state.server, move |engine| engine.redact_and_list(offset))
                 .await
         }
         AnyLog::Stream(stream) => {

@@ -77,6 +77,11 @@ impl ReadRequest {
                 }
                 ("live", "long-poll") => live = Live::LongPoll,
                 ("live", "sse") => live = Live::Sse,
+                ("live", _) => {
+                    return Err(Problem::bad_request(
+                        "live is invalid; give long-poll or sse",
+                    ));
+                }
                 ("cursor", text) => cursor = text.parse().ok(),
                 _ => {}
             }
@@ -117,7 +122,12 @@ pub(in crate::http) fn parse_offset(text: &str) -> Result<Offset, Problem> {
         })
 }
 
-pub(super) fn create_request(headers: &HeaderMap, body: &[u8]) -> Result<Create, Problem> {
+/// Reads a request to create a stream. `is_json` says whether the stream of a name has JSON; a fork inherits that.
+pub(super) fn create_request(
+    headers: &HeaderMap,
+    body: &[u8],
+    is_json: impl Fn(&str) -> bool,
+) -> Result<Create, Problem> {
     let fork = match text(headers, &FORKED_FROM)? {
         None if headers.contains_key(FORK_SUB_OFFSET) => {
             return Err(Problem::bad_request(
@@ -156,7 +166,10 @@ pub(super) fn create_request(headers: &HeaderMap, body: &[u8]) -> Result<Create,
             "Stream-Expires-At is invalid; give a time such as 2026-12-31T23:59:59Z",
         ));
     }
-    let is_json = content_type.as_deref().map(media_type).as_deref() == Some("application/json");
+    let is_json = match &content_type {
+        Some(given) => media_type(given) == "application/json",
+        None => fork.as_ref().is_some_and(|source| is_json(&source.name)),
+    };
     Ok(Create {
         messages: match body {
             [] => Vec::new(),
@@ -333,7 +346,9 @@ fn producer(headers: &HeaderMap) -> Result<Option<ProducerSeq>, Problem> {
 }
 
 fn is_true(headers: &HeaderMap, name: &HeaderName) -> bool {
-    headers.get(name).is_some_and(|value| value == "true")
+    headers
+        .get(name)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
 /// Returns a header that says how much to keep.
