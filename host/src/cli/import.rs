@@ -4,11 +4,11 @@ mod opening;
 mod overlap;
 mod summary;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{collections::HashMap, path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset, Options};
-use proglog_host::Engine;
+use proglog_host::{Engine, Streams};
 
 use self::{
     overlap::{Mismatch, Overlap},
@@ -77,7 +77,8 @@ pub(crate) struct Import {
     append: bool,
     /// Give the records new offsets, after those of an existing log
     ///
-    /// Gaps of the input are left out.
+    /// Gaps of the input are left out, and so are the headers in which a stream keeps its producers and its closure. A
+    /// record loses its producer if the log already has that sequence or a later one.
     #[arg(long, conflicts_with_all = ["append", "resume", "keep_gaps"])]
     renumber: bool,
     /// Skip records that the log already has, and append the rest
@@ -120,6 +121,8 @@ impl Import {
         let place = Place::before(&self.dir);
         let mut importer = Importer {
             import: self,
+            input: &input,
+            sequences: HashMap::new(),
             decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
             log: None,
             is_begun: false,
@@ -138,7 +141,7 @@ impl Import {
             synced: Default::default(),
             progress: Progress::of_input(&input),
         };
-        let done = importer.import_all(&input, &stopped);
+        let done = importer.import_all(&stopped);
         importer.progress.clear();
         // Closing the log makes all imported records durable.
         let closed = importer.close();
@@ -166,6 +169,7 @@ impl Import {
 /// The state of a running import.
 struct Importer<'a> {
     import: &'a Import,
+    input: &'a Input,
     decoder: Decoder,
     /// An existing log is opened when the first offset of the input is known. A new log is created just before
     /// something is written to it.
@@ -180,6 +184,8 @@ struct Importer<'a> {
     read_to: Offset,
     /// With `--resume`, compares the input with what the log already had.
     overlap: Option<Overlap>,
+    /// With `--renumber`, the last sequence that the log had of each producer of the input.
+    sequences: HashMap<Vec<u8>, Option<u64>>,
     /// The records of the current batch, which is not complete yet.
     batch: Vec<Carried>,
     batch_bytes: u64,
@@ -201,12 +207,12 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    fn import_all(&mut self, input: &Input, stopped: &Stopped) -> Done {
+    fn import_all(&mut self, stopped: &Stopped) -> Done {
         loop {
             if let Some(exit) = stopped.exit() {
                 return Ok(exit);
             }
-            match input.next(self.unsynced_bytes > 0) {
+            match self.input.next(self.unsynced_bytes > 0) {
                 Piece::Bytes(bytes) => {
                     self.progress.advance(bytes.len() as u64);
                     self.decoder.push(&bytes);
@@ -303,13 +309,37 @@ impl Importer<'_> {
             self.is_after_gap = true;
             return Ok(());
         };
+        // They would close the stream that gets the record, or make it drop the appends of its own producers.
+        record
+            .headers
+            .retain(|it| !Streams::is_state_header(&it.name));
         record.offset = match self.expected {
             Some(next) => next,
             None => self.next_of_log()?,
         };
         self.begin(record.offset)?;
         self.expected = Some(record.offset.next());
+        if let Some((id, sequence)) = &record.producer
+            && self.sequence_before(id)? >= Some(*sequence)
+        {
+            // The producer would go back to this record, and send the later ones again.
+            record.producer = None;
+        }
         self.take_record(record)
+    }
+
+    /// Returns the last sequence that the log remembered of a producer before this import.
+    fn sequence_before(&mut self, id: &[u8]) -> Result<Option<u64>, Failure> {
+        let Some(log) = self.log.as_ref().filter(|_| !self.is_new) else {
+            return Ok(None);
+        };
+        if let Some(&known) = self.sequences.get(id) {
+            return Ok(known);
+        }
+        let last = log.producer_last(id).map_err(|it| self.not_appended(it))?;
+        let last = last.map(|last| last.sequence);
+        self.sequences.insert(id.to_owned(), last);
+        Ok(last)
     }
 
     /// With `--resume`, compares a part of the input with the log. Returns `None` if there is nothing to compare it
@@ -593,7 +623,7 @@ impl Importer<'_> {
             last: Offset(buffered_next.0 - 1),
         };
         let lost = lost.describe();
-        note(&format!("{lost}: not written; --resume imports them"));
+        note(&format!("{lost}: not written; {}", self.how_to_continue()));
         Ok(())
     }
 

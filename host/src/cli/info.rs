@@ -146,9 +146,8 @@ fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
         None if summary.is_remote => {}
         None => writeln!(
             out,
-            "records    at most {}; `proglog verify {}` counts and checks them",
-            summary.next_offset.since(summary.lowest_offset),
-            summary.directory
+            "records    up to {}",
+            summary.next_offset.since(summary.lowest_offset)
         )?,
     }
     writeln!(out, "segments   {}", summary.segments.len())?;

@@ -5,6 +5,7 @@ use std::{
     io::{self, IsTerminal, Read},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel},
+    sync::{Arc, OnceLock},
     thread,
     time::Duration,
 };
@@ -31,7 +32,11 @@ pub(crate) struct Input {
     stop: SyncSender<Piece>,
     bytes: Option<u64>,
     is_terminal: bool,
+    decoded: Decoded,
 }
+
+/// The coding of the first file that was decoded.
+type Decoded = Arc<OnceLock<Coding>>;
 
 /// A piece of the input, or the reason why there is none.
 pub(crate) enum Piece {
@@ -67,18 +72,26 @@ impl Input {
         let is_terminal = paths.contains(&stdin[0]) && io::stdin().is_terminal();
         let (sender, pieces) = sync_channel(BLOCKS_WAITING);
         let stop = sender.clone();
-        thread::spawn(move || send_files(sources, coded, &sender));
+        let decoded = Decoded::default();
+        let of_thread = Arc::clone(&decoded);
+        thread::spawn(move || send_files(sources, coded, &of_thread, &sender));
         Ok(Self {
             pieces,
             stop,
             bytes,
             is_terminal,
+            decoded,
         })
     }
 
     /// Returns how many bytes there were to read at the start, if the input is a regular file.
     pub(crate) fn bytes(&self) -> Option<u64> {
         self.bytes
+    }
+
+    /// Returns how the input was coded, if its bytes were decoded.
+    pub(crate) fn coding(&self) -> Option<Coding> {
+        self.decoded.get().copied()
     }
 
     /// Returns whether the input is a terminal.
@@ -159,7 +172,7 @@ impl Source {
     }
 
     /// Returns a reader of the plain bytes, or of the bytes as they are.
-    fn decoded(&mut self, coded: Coded) -> io::Result<Box<dyn Read + Send>> {
+    fn decoded(&mut self, coded: Coded, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => Box::new(File::open(&self.path)?),
@@ -167,11 +180,14 @@ impl Source {
         let (coding, reader) = recognize(reader)?;
         Ok(match (coding, coded) {
             (None, _) => Box::new(reader),
-            (Some(coding), Coded::Decode) => match recognize(coding.decode(reader))? {
-                // Compressed text may be UTF-16.
-                (Some(inner), reader) => inner.decode(reader),
-                (None, reader) => Box::new(reader),
-            },
+            (Some(coding), Coded::Decode) => {
+                decoded.get_or_init(|| coding);
+                match recognize(coding.decode(reader))? {
+                    // Compressed text may be UTF-16.
+                    (Some(inner), reader) => inner.decode(reader),
+                    (None, reader) => Box::new(reader),
+                }
+            }
             (Some(coding), Coded::Keep) => {
                 let other = match coding {
                     Coding::Other(program) => format!("`{program}` gives its text"),
@@ -188,11 +204,11 @@ impl Source {
     }
 }
 
-fn send_files(sources: Vec<Source>, coded: Coded, sender: &SyncSender<Piece>) {
+fn send_files(sources: Vec<Source>, coded: Coded, decoded: &Decoded, sender: &SyncSender<Piece>) {
     let files = sources.len();
     for (n, mut source) in sources.into_iter().enumerate() {
         let sent = source
-            .decoded(coded)
+            .decoded(coded, decoded)
             .and_then(|reader| send_blocks(reader, sender));
         let piece = match sent {
             Ok(()) if n + 1 == files => Piece::End,

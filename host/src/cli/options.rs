@@ -222,6 +222,15 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let advice = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
+    // Smaller numbers would be milliseconds before 1973. They are meant as seconds, minutes or a date.
+    if text
+        .parse()
+        .is_ok_and(|ms: u64| (1..100_000_000_000).contains(&ms))
+    {
+        return Err(format!(
+            "a number alone is milliseconds since 1970, and this one is too small; {advice}"
+        ));
+    }
     parse_since(text).ok_or_else(|| advice.to_owned())
 }
 

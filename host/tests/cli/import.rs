@@ -500,3 +500,38 @@ fn it_can_give_new_offsets(engine: &str) {
     let told = run(log.verb("import", &[&"--renumber", &"--cut-batch"]), cut);
     assert!(stderr(&told).contains("goes on to 8"), "{}", stderr(&told));
 }
+
+#[test]
+fn renumbered_records_move_no_producer_back_and_close_no_stream() {
+    let log = NewLog::new("native");
+    let send = |lines: &str| {
+        run(
+            log.verb("append", &[&"--producer-id", &"p"]),
+            lines.as_bytes(),
+        )
+    };
+    send("a\n");
+    let exported = run(log.verb("export", &[]), b"").stdout;
+    send("a\nb\n");
+    let closed = r#"{"offset":1,"value":"Yw==","headers":[{"name":":closed","value":""},{"name":":path","value":""}]}"#;
+    let input = [&exported, closed.as_bytes(), b"\nnot a record\n"].concat();
+    let told = run(log.verb("import", &[&"--renumber"]), &input);
+    assert!(
+        stderr(&told).contains("without its first 2 records"),
+        "{told:?}"
+    );
+    assert!(send("a\nb\nd\n").status.success());
+    assert_eq!(log.all(&[]), b"a\nb\na\nc\nd\n");
+    let all = String::from_utf8(log.all(&["--json"])).unwrap();
+    assert!(all.contains(":path") && !all.contains(":closed"), "{all}");
+}
+
+#[test]
+fn an_error_says_how_the_input_was_coded() {
+    let log = NewLog::new("native");
+    let told = run(log.verb("import", &[]), b"\xff\xfea\0\n\0");
+    assert!(
+        stderr(&told).contains("line 1 of the input (UTF-16 text) is invalid"),
+        "{told:?}"
+    );
+}

@@ -73,11 +73,7 @@ fn damage_in_a_sealed_segment_is_not_counted_as_records(engine: &str) {
     flip_a_bit(&log.dir.join("1.store"), b"one");
     assert_eq!(run(log.verb("verify", &[]), b"").status.code(), Some(1));
     let text = text(&log);
-    let records = format!(
-        "records    at most 3; `proglog verify {}` counts and checks them\n",
-        log.dir.display()
-    );
-    assert!(text.contains(&records), "{text}");
+    assert!(text.contains("records    up to 3\n"), "{text}");
     assert!(!text.contains("clean"), "{text}");
     assert_eq!(log.info()["records"], json!(null));
 }

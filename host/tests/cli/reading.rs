@@ -34,6 +34,7 @@ fn reading_goes_on_after_damage(engine: &str) {
         ("tail", &["-n", "3"], "zero\ntres\nfour\n"),
         ("tail", &["-n", "2"], "tres\nfour\n"),
         ("read", &["0", "-n", "2"], "zero\ntres\n"),
+        ("tail", &["--since", "1h"], "zero\ntres\nfour\n"),
     ] {
         let mut command = log.verb(verb, &[&"--skip-damaged"]);
         command.args(args);
@@ -48,6 +49,9 @@ fn reading_goes_on_after_damage(engine: &str) {
         }
     }
     assert_eq!(run(log.verb("tail", &[]), b"").status.code(), Some(1));
+    flip_a_bit(&store, b"zero");
+    let since = log.verb("tail", &[&"--since", &"1h", &"--skip-damaged"]);
+    assert_eq!(run(since, b"").stdout, b"tres\nfour\n");
 }
 
 fn reading_begins_at_a_time(engine: &str) {
@@ -59,4 +63,9 @@ fn reading_begins_at_a_time(engine: &str) {
     };
     assert_eq!(since("1h", "1"), b"new\n");
     assert_eq!(since("2023-01-01", "9"), b"old\nnew\nnewer\n");
+    assert_eq!(since("1700000000001", "1"), b"new\n");
+    for number in ["1700000001", "20231115", "60"] {
+        let refused = run(log.verb("tail", &[&"--since", &number]), b"");
+        assert_eq!(refused.status.code(), Some(2), "{number}");
+    }
 }

@@ -29,6 +29,9 @@ impl Importer<'_> {
                 let kind = kind_name(error.kind());
                 self.refuse(kind, &format!("cannot be imported: {}", in_flags(&error)))
             }
+            _ if self.import.renumber => Failure::from(error).context(
+                "the summary says how many records are in the log; import only the rest of the input",
+            ),
             _ => Failure::from(error).context(&format!(
                 "some of the {} imported so far may not be in the log; --resume continues after those that are",
                 count(self.summary.imported.records, "record")
@@ -46,7 +49,12 @@ impl Importer<'_> {
         let (noun, number) = (self.import.format.noun(), self.decoder.number());
         let after = self.expected.and_then(|next| next.0.checked_sub(1));
         let after = after.map_or(String::new(), |last| format!(", after record {last},"));
-        let message = format!("{noun} {number} of the input{after} {what}");
+        let coding = self
+            .input
+            .coding()
+            .map(|it| format!(" ({})", it.describe()));
+        let coding = coding.unwrap_or_default();
+        let message = format!("{noun} {number} of the input{coding}{after} {what}");
         self.with_advice(Failure::new(kind, message))
     }
 
@@ -55,10 +63,18 @@ impl Importer<'_> {
         match self.summary.imported.offsets {
             None => failure.context("nothing was imported"),
             Some(Stretch { first, last }) => failure.context(&format!(
-                "records {first}..={last} were imported; --resume continues at {}",
-                self.next
+                "records {first}..={last} were imported; {}",
+                self.how_to_continue()
             )),
         }
+    }
+
+    pub(super) fn how_to_continue(&self) -> String {
+        if !self.import.renumber {
+            return format!("--resume continues at {}", self.next);
+        }
+        let done = count(self.summary.imported.records, "record");
+        format!("to continue, import the input without its first {done}")
     }
 
     pub(super) fn tell_summary(&self) -> Result<(), Failure> {
