@@ -498,7 +498,7 @@ async fn readiness(State(server): State<Server>) -> Result<Response, Problem> {
 }
 
 async fn health_of(server: &Server) -> Result<HealthJson, Problem> {
-    let last = server.own.health.failure();
+    let (last, own) = (server.own.health.failure(), Arc::clone(&server.own));
     server
         .call(move |engine| {
             let failure = match engine.check() {
@@ -509,7 +509,7 @@ async fn health_of(server: &Server) -> Result<HealthJson, Problem> {
                 status: if failure.is_none() { "ok" } else { "failed" },
                 error: failure,
                 lowest_offset: engine.lowest_offset()?,
-                next_offset: engine.next_offset()?,
+                next_offset: own.unsynced.end(engine)?,
                 durable_offset: engine.durable_offset()?,
             })
         })

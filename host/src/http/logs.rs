@@ -24,6 +24,7 @@ use crate::{
     Engine, Result,
     access::LogName,
     posted::PostedRecord,
+    shared_sync::Unsynced,
     streams::{Append, Readers, Stream},
 };
 
@@ -68,6 +69,13 @@ impl AnyLog {
         }
     }
 
+    fn unsynced(&self) -> &Unsynced {
+        match self {
+            Self::Own(own) => &own.unsynced,
+            Self::Stream(stream) => &stream.unsynced,
+        }
+    }
+
     /// Makes a call that changes nothing.
     pub(super) async fn with<T: Send + 'static>(
         &self,
@@ -90,7 +98,7 @@ impl AnyLog {
             Self::Own(_) => None,
             Self::Stream(stream) => *stream.watch().borrow(),
         };
-        tail.map_or_else(|| engine.next_offset(), |tail| Ok(tail.next))
+        tail.map_or_else(|| self.unsynced().end(engine), |tail| Ok(tail.next))
     }
 
     /// Returns the log's end, and frames from an offset on.
@@ -102,13 +110,13 @@ impl AnyLog {
     ) -> Result<(Offset, Frames), Problem> {
         let log = self.clone();
         let read = move |engine: &dyn Engine| {
-            let unsynced = match &log {
-                Self::Own(own) => &own.unsynced,
-                Self::Stream(stream) => &stream.unsynced,
-            };
+            let unsynced = log.unsynced();
             let end = unsynced.end(engine)?;
             let frames = unsynced.read_on(engine, from, bytes_max);
-            Ok((end, frames.map_err(|error| Problem::of(error, engine))?))
+            Ok((
+                end,
+                frames.map_err(|error| Problem::of(error, engine).ending_at(end))?,
+            ))
         };
         self.with(server, read).await
     }

@@ -124,8 +124,10 @@ impl OwnLog {
     /// Reads a record. This may block.
     pub(super) fn read(&self, offset: Offset) -> Result<Record, Problem> {
         let engine = &**self.engine;
-        let read = self.unsynced.read(engine, offset);
-        read.map_err(|error| Problem::of(error, engine))
+        self.unsynced.read(engine, offset).or_else(|error| {
+            let end = self.unsynced.end(engine)?;
+            Err(Problem::of(error, engine).ending_at(end))
+        })
     }
 
     /// Wakes those who wait if the log ends elsewhere than before.

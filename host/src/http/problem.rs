@@ -58,6 +58,14 @@ impl Problem {
         problem
     }
 
+    /// Leaves the records that readers cannot get yet out of the bounds.
+    pub(super) fn ending_at(mut self, end: Offset) -> Self {
+        if let Some(bounds) = &mut self.bounds {
+            bounds.next_offset = end;
+        }
+        self
+    }
+
     pub(super) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "bad_request", message)
     }

@@ -65,6 +65,9 @@ impl Gated {
         let status = |offset| self.server.get(&format!("/?offset={offset}"), "").0;
         assert_eq!(status(end - 1), StatusCode::OK);
         assert_eq!(status(end), StatusCode::NOT_FOUND);
+        for path in ["/healthz", "/?offset=99", "/records?from=99"] {
+            assert_eq!(self.server.get(path, "").1["next_offset"], end, "{path}");
+        }
         let (_, _, frames) = self.server.call(request("GET", "/records?from=0", &[], ""));
         assert_eq!(Frames::new(frames).count() as u64, end);
         let path = format!("/records?from={end}");

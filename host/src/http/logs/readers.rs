@@ -84,7 +84,7 @@ pub(super) async fn info(
     let readers = Arc::clone(log.readers(&state));
     let of = log.clone();
     let told = log.with(&state.server, move |engine| {
-        let (next, end) = (engine.next_offset()?, of.end_of_messages(engine)?);
+        let (next, end) = (of.unsynced().end(engine)?, of.end_of_messages(engine)?);
         let readers = readers.all()?.into_iter();
         Ok(InfoJson {
             lowest_offset: engine.lowest_offset()?,
