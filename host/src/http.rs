@@ -118,7 +118,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use proglog::{Clock, Offset};
+use proglog::{Clock, Durability, Offset};
 use serde::Serialize;
 use tokio::{
     sync::{Semaphore, watch},
@@ -469,10 +469,14 @@ async fn ship(
     let shipped = server.call(move |engine| {
         let now_ms = Clock::default().now_ms().unwrap_or_default();
         let frames = Bytes::from_owner(body.bytes);
-        let (generation, hold) = (engine.generation(), own.unsynced.hold(engine));
+        let generation = engine.generation();
+        // In a log that promises less, this would also hide appends that were already answered.
+        let hold = (engine.durability() == Durability::Synced).then(|| own.unsynced.hold(engine));
         let shipped = ship::ship(engine, &own.health, &id, &frames, now_ms)?;
         check_generation(engine, generation)?;
-        hold.release();
+        if let Some(hold) = hold {
+            hold.release();
+        }
         own.look();
         Ok(shipped)
     });

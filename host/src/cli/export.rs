@@ -2,7 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, BufWriter, IsTerminal, Write},
+    io::{self, BufWriter, Write},
     path::{Path, PathBuf},
     process::ExitCode,
 };
@@ -91,15 +91,6 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        let is_printed = self
-            .file
-            .as_ref()
-            .is_none_or(|file| file.as_os_str() == "-");
-        if matches!(self.format, Format::Binary) && is_printed && io::stdout().is_terminal() {
-            return Err(Failure::usage(
-                "a terminal would obey control characters in a binary export; give a file, or use a pipe",
-            ));
-        }
         let log = open_to_read(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);

@@ -22,8 +22,9 @@ use crate::{
 
 /// A server whose log has one record. Each later sync of its store waits to be let through.
 struct Gated {
-    server: Server,
+    /// Dropped first, so that closing the log does not wait.
     syncs: Receiver<Sender<()>>,
+    server: Server,
 }
 
 impl Gated {
@@ -43,7 +44,7 @@ impl Gated {
         log.append("first").unwrap();
         *gate.lock().unwrap() = Some(arrived);
         let server = Server::over(Box::new(log), None);
-        Self { server, syncs }
+        Self { syncs, server }
     }
 
     /// Waits until a sync has begun. It ends when the result is dropped.
@@ -108,7 +109,6 @@ fn appends_that_share_a_sync_are_read_after_it() {
         assert_eq!(answer.status(), StatusCode::OK);
     }
     gated.ends_at(4);
-    drop(gated.syncs);
 }
 
 #[test]
@@ -123,5 +123,4 @@ fn shipped_records_are_read_after_their_sync() {
     drop(sync);
     assert_eq!(shipped(), StatusCode::OK);
     gated.ends_at(2);
-    drop(gated.syncs);
 }

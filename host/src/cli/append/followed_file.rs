@@ -32,14 +32,14 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const RETRY_FILE_AFTER: Duration = Duration::from_secs(10);
 /// How long a part must be unchanged after its rotation. Programs go on writing to it until they notice.
 const QUIET: Duration = Duration::from_secs(1);
-/// How many bytes before the position are read again, to see whether the file was emptied and written anew.
+/// How many bytes before the position are read again, to see whether the file was emptied and written again.
 const CHECKED_BYTES: u16 = 256;
 /// How many bits of a sequence are the position.
 const POSITION_BITS: u32 = 44;
 /// How many offsets before a producer's last record are searched for more of its lines.
 const SEARCHED: u64 = 1000;
 
-/// What a file was when the command started. It may be rotated before the log gets its first line.
+/// A file at the start of the command. It may be rotated before the log gets its first line.
 #[derive(Clone, Copy)]
 pub(super) struct Start {
     time: SystemTime,
@@ -55,7 +55,7 @@ impl Start {
     }
 }
 
-/// What happened to a file.
+/// The outcome of one step of reading a file.
 #[derive(PartialEq, Eq)]
 pub(super) enum Step {
     Read,
@@ -75,7 +75,7 @@ pub(super) struct FollowedFile<'a> {
     other_id: Option<String>,
     /// `None` once a line of the file was found in the log.
     start: Option<Start>,
-    /// The part that is read. `None` if it is to be found, or there is none yet.
+    /// The part that is read. `None` until one is found.
     part: Option<Reading>,
     is_missing: bool,
     /// After a failure of the file, when to try again, and what was told.

@@ -200,7 +200,7 @@ impl JetStream {
         }
     }
 
-    /// Returns the only message of a subject. JetStream says that there is none if the leader's copy is damaged. Another
+    /// Returns the only message of a subject. JetStream reports it as missing if the leader's copy is damaged. Another
     /// node is then made the leader.
     pub(super) fn only(&self, subject: &str) -> Result<Option<Message>, Fault> {
         let found = self.next(1, subject)?;
