@@ -171,6 +171,8 @@ impl<B: Backend> Shared<B> {
         // How often to search for expired segments, and the time of the next search.
         let look_every = self.options.retention.age_max.map(look_every);
         let mut look_at = Duration::ZERO;
+        // When to seal the full segments that are still unsealed by then.
+        let mut seal_at: Option<Duration> = None;
         let mut wanted = worker.wanted();
         while !wanted.stop {
             let now = self.now().unwrap_or_default();
@@ -178,8 +180,12 @@ impl<B: Backend> Shared<B> {
             if sync {
                 wanted.sync_at = None;
             }
-            let seal = std::mem::take(&mut wanted.seal);
+            let has_waited = seal_at.take_if(|at| *at <= now).is_some();
+            let seal = std::mem::take(&mut wanted.seal) || has_waited;
             let new_files = std::mem::take(&mut wanted.sync_new_files);
+            if new_files {
+                seal_at.get_or_insert(now + UNSEALED_TIME_MAX);
+            }
             let looks = look_every.filter(|_| look_at <= now);
             look_at = looks.map_or(look_at, |every| now + every);
             let retain = std::mem::take(&mut wanted.retain) || looks.is_some();
@@ -213,14 +219,9 @@ impl<B: Backend> Shared<B> {
                 wanted = worker.wanted();
                 continue;
             }
-            let until_sync = wanted.sync_at.map(|at| at.saturating_sub(now));
-            let until_rest = watched.map(|_| AT_REST);
-            let until_look = look_every.map(|_| look_at.saturating_sub(now));
-            let wait = until_rest
-                .into_iter()
-                .chain(until_sync)
-                .chain(until_look)
-                .min();
+            let due = [wanted.sync_at, seal_at, look_every.map(|_| look_at)];
+            let until_due = due.into_iter().flatten().map(|at| at.saturating_sub(now));
+            let wait = until_due.chain(watched.map(|_| AT_REST)).min();
             let timed_out = match wait {
                 Some(wait) => {
                     let waited = worker.changed.wait_timeout(wanted, wait);
@@ -277,6 +278,11 @@ impl<B: Backend> Drop for PoisonIfPanicking<'_, B> {
 fn look_every(age_max: Duration) -> Duration {
     (age_max / 8).clamp(Duration::from_secs(1), Duration::from_secs(60))
 }
+
+/// A full segment is sealed after this time, even if no sync is requested. Opening a log after a crash has to write
+/// all unsealed segments again.
+#[cfg(not(target_family = "wasm"))]
+const UNSEALED_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// After this time without an append, the log counts as idle.
 #[cfg(not(target_family = "wasm"))]

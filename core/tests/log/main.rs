@@ -25,6 +25,7 @@ mod repairing;
 mod replaced_directory;
 mod reserve;
 mod retention;
+mod sealing;
 mod skipping;
 mod snapshots;
 mod stale;
