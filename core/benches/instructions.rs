@@ -26,7 +26,7 @@ struct Scenario {
     run: fn(&Path, u64) -> Result<()>,
 }
 
-const SCENARIOS: [Scenario; 12] = [
+const SCENARIOS: [Scenario; 14] = [
     scenario("append_buffered_100", 10_000, |path, count| {
         append(path, count, 100, Durability::Buffered)
     }),
@@ -35,6 +35,9 @@ const SCENARIOS: [Scenario; 12] = [
     }),
     scenario("append_written_1024", 10_000, |path, count| {
         append(path, count, 1024, Durability::Written)
+    }),
+    scenario("append_synced_1024", 10_000, |path, count| {
+        append(path, count, 1024, Durability::Synced)
     }),
     scenario("append_mapped_1024", 10_000, append_mapped),
     scenario("append_batch_1024", 20 * BATCH_RECORDS, append_batch),
@@ -48,6 +51,7 @@ const SCENARIOS: [Scenario; 12] = [
     scenario("scan_borrowed", SEALED_RECORDS, scan_borrowed),
     scenario("open_clean", 1, open_clean),
     scenario("open_unclean", 2_000, open_unclean),
+    scenario("open_killed_synced", 1, open_killed_synced),
     scenario("close", 1, close),
 ];
 
@@ -229,15 +233,26 @@ fn open_clean(path: &Path, _: u64) -> Result<()> {
     Ok(())
 }
 
-/// Opens a log that was not closed, so it is scanned.
+/// Opens a log that was neither closed nor synced, so it is scanned.
 fn open_unclean(path: &Path, count: u64) -> Result<()> {
+    let log = open_killed(path, count, Durability::Written)?;
+    assert_eq!(log.recovery_report().segments.len(), 1);
+    Ok(())
+}
+
+/// Opens a log that was synced but not closed. The work must not grow with the number of records.
+fn open_killed_synced(path: &Path, _: u64) -> Result<()> {
+    open_killed(path, SEALED_RECORDS, Durability::Synced).map(drop)
+}
+
+/// Appends `count` records, and opens the files as a killed process leaves them.
+fn open_killed(path: &Path, count: u64, durability: Durability) -> Result<Log> {
     let log = open(path, FileAccess::Calls, options())?;
     for n in 0..count {
         let value = value(1024, usize::try_from(n).unwrap_or(0));
-        log.append_with(&value, Durability::Written)?;
+        log.append_with(&value, durability)?;
     }
-    // Copy the files as a killed process leaves them. The copy is not locked, because the lock is on the original
-    // directory.
+    // The copy is not locked, because the lock is on the original directory.
     let left = path.join("left");
     std::fs::create_dir(&left).expect("an empty directory");
     for file in ["0.store", "0.index"] {
@@ -245,8 +260,7 @@ fn open_unclean(path: &Path, count: u64) -> Result<()> {
     }
     let log = counted(|| open(&left, FileAccess::Mapped, options()))?;
     assert_eq!(log.next_offset(), Offset(count));
-    assert_eq!(log.recovery_report().segments.len(), 1);
-    Ok(())
+    Ok(log)
 }
 
 fn close(path: &Path, _: u64) -> Result<()> {
