@@ -29,6 +29,7 @@ import { scope } from "./scope.js";
  * @property {number} id
  * @property {string} call
  * @property {any[]} args
+ * @property {ArrayBuffer} [handed] the buffer of a large batch, to hand back with the answer
  */
 
 /**
@@ -234,10 +235,10 @@ export class Leader {
     try {
       const results = await log.append(asked.flatMap(({ args }) => args[0]));
       let at = 0;
-      for (const { post, id, args } of asked) {
+      for (const { post, id, args, handed } of asked) {
         const result = results.slice(at, (at += args[0].length));
         result.forEach(({ error }) => this.#note(error));
-        post({ id, result, offsets: log.offsets });
+        post({ id, result, offsets: log.offsets, handed }, handed && [handed]);
       }
     } catch (error) {
       const sent = sendError(error);

@@ -44,6 +44,9 @@ const WORKERS_MAX = 5;
 const WORKERS_MAX_MS = 10_000;
 /** How long after the end of a page another one appends what it kept. */
 const KEPT_AFTER_MS = 100;
+/** A batch whose size is between these two goes to the tab's own worker in a buffer that the worker hands back. */
+const HANDED_BYTES_MIN = 32 << 10;
+const HANDED_BYTES_MAX = 4 << 20;
 /** Calls that must not be repeated, because other tabs may have appended in between. */
 const ONCE = ["truncateAfter", "redact", "reset"];
 
@@ -84,6 +87,8 @@ export class Tab {
   #isWatching = false;
   #isLeaving = false;
   #keptId = newId();
+  /** The last buffer that the worker handed back. Its length is 0 while the worker has it again. */
+  #handed = new ArrayBuffer(0);
 
   /** The appends that have no answer yet. @type {Set<import("./appended.js").AppendCall>} */
   unanswered = new Set();
@@ -386,6 +391,7 @@ export class Tab {
       this.#note(said.offsets);
       this.#follow(said.leads);
     } else {
+      this.#handed = said.handed ?? this.#handed;
       this.#note(said.offsets);
       this.#answered(said);
     }
@@ -489,12 +495,30 @@ export class Tab {
     if (waiting.sentTo === undefined) waiting.nextOffset = this.offsets.nextOffset;
     waiting.sentTo = this.#leader;
     try {
-      if (this.#isOwn) this.#worker?.postMessage({ id, call, args });
+      if (this.#isOwn) this.#sendToWorker(id, call, args);
       else this.#channel?.postMessage({ to: this.#leader, id, call, args });
     } catch (error) {
       this.#waiting.delete(id);
       waiting.reject(/** @type {Error} */ (error));
     }
+  }
+
+  /**
+   * Sends a call to this tab's worker. The browser would copy a batch twice, into new memory each time. So a large one
+   * is copied here, into a buffer that is used again. The original stays, in case it has to be sent again.
+   *
+   * @param {number} id
+   * @param {string} call
+   * @param {any[]} args
+   */
+  #sendToWorker(id, call, args) {
+    const append = call === "append" && args[0].length === 1 ? args[0][0] : undefined;
+    const bytes = append?.entries.length ?? 0;
+    if (bytes < HANDED_BYTES_MIN || bytes > HANDED_BYTES_MAX) return this.#worker?.postMessage({ id, call, args });
+    const handed = this.#handed.byteLength >= bytes ? this.#handed : new ArrayBuffer(bytes + (bytes >> 3));
+    const entries = new Uint8Array(handed, 0, bytes);
+    entries.set(append.entries);
+    this.#worker?.postMessage({ id, call, args: [[{ ...append, entries }]], handed }, [handed]);
   }
 
   /**

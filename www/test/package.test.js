@@ -48,6 +48,26 @@ test("the shared vectors hold, and leave the files that they tell of", async () 
   }
 });
 
+test("large batches of changing sizes keep their bytes, also after one was refused", async () => {
+  const { refused, appended, read } = await page.evaluate(async () => {
+    const log = await proglog.Log.open("large");
+    const batch = (/** @type {number} */ records) => Array.from({ length: records }, (_, n) => `${records} ${n} `.repeat(20));
+    const appended = [];
+    const refused = [];
+    for (const records of [400, 1000, 300, 1, 1000, 2500, 400]) {
+      refused.push(await log.appendBatch(batch(records + 1), { expectedNextOffset: 1n << 40n }).catch(({ kind }) => kind));
+      await log.appendBatch(batch(records));
+      appended.push(...batch(records));
+    }
+    const read = [];
+    for await (const { value } of log.scan()) read.push(new TextDecoder().decode(value));
+    await log.close();
+    return { refused, appended, read };
+  });
+  assert.deepEqual(refused, Array(7).fill("Conflict"));
+  assert.deepEqual(read, appended);
+});
+
 test("a directory is the native one's, byte for byte, and goes both ways", async () => {
   const records = Array.from({ length: 60 }, (_, n) => ({ value: `${n} `.repeat((n * 7) % 40), timestampMs: 1000 + n }));
   const files = await page.evaluate(async (records) => {
