@@ -20,6 +20,16 @@ import { measureAll, measureFirst } from "./rounds.js";
 
 /** @typedef {import("./rounds.js").Row} Row */
 
+/** The row, the other subject, and how many times as many proglog should do. */
+const GOALS = /** @type {const} */ ([
+  ["append, 100 B", "floor", 0.9],
+  ["append, 1 KiB", "floor", 0.9],
+  ["append, 100 B, 100 at once", "indexeddb", 10],
+  ["batch of 100, 100 B", "sqlite", 4],
+  ["batch of 1,000, 100 B", "sqlite", 6],
+  ["batch of 10,000, 100 B", "sqlite", 5],
+]);
+
 const { values } = parseArgs({
   options: {
     rounds: { type: "string", default: "7" },
@@ -60,6 +70,7 @@ try {
     starts: values.starts,
   };
   console.log(Object.entries(machine).map(([name, value]) => `${name}: ${value}`).join("\n"));
+  printGoals(rows);
   for (const unit of /** @type {const} */ (["a second", "ms"])) print(rows.filter((row) => row.unit === unit));
   printGrowth(rows.filter((row) => row.unit === "ms"));
   if (first) {
@@ -73,6 +84,29 @@ try {
 }
 
 /** @param {Row[]} rows */
+function printGoals(rows) {
+  const lines = GOALS.flatMap(([title, other, factor]) => {
+    const subjects = rows.find((row) => row.title === title)?.subjects;
+    if (!subjects) return [];
+    const ratios = ratiosTo(subjects, other);
+    const met = median(ratios) >= factor ? "yes" : "**no**";
+    return `| ${title} | ≥ ${factor} × ${other} | ${whole(median(subjects["proglog"] ?? []))} | ${ratio(ratios)} | ${met} |`;
+  });
+  if (lines.length === 0) return;
+  console.log(["\n| workload | goal | a second | ratio, median (min–max) | met |", "|-|-|-:|-|-|", ...lines].join("\n"));
+}
+
+/**
+ * Returns proglog's number divided by that of another subject, for each round.
+ *
+ * @param {Row["subjects"]} subjects
+ * @param {string} other
+ */
+function ratiosTo(subjects, other) {
+  return (subjects["proglog"] ?? []).map((ours, round) => ours / (subjects[other]?.[round] ?? NaN));
+}
+
+/** @param {Row[]} rows */
 function print(rows) {
   const [first] = rows;
   if (!first) return;
@@ -80,7 +114,7 @@ function print(rows) {
   console.log(`\n| ${first.unit} | ${subjects.join(" | ")} |\n|-|${subjects.map(() => "-:|").join("")}`);
   for (const { title, subjects: measured } of rows) {
     const cells = subjects.map((subject) => {
-      const ratios = (measured["proglog"] ?? []).map((ours, round) => ours / (measured[subject]?.[round] ?? NaN));
+      const ratios = ratiosTo(measured, subject);
       const beside = subject === "proglog" ? "" : `; ${ratio(first.unit === "ms" ? ratios.map((r) => 1 / r) : ratios)}`;
       return `${whole(median(measured[subject] ?? []))}${beside}`;
     });

@@ -1,5 +1,5 @@
 // The engines that are measured in a worker: the package's wasm module, SQLite, and the floor. The floor is a single
-// file that is written and flushed.
+// file that is written and flushed. The indexed floor is the least that a log with an index has to do.
 
 import { encodeBatch } from "../frame.js";
 import { ExportedLog } from "../src/exported.js";
@@ -22,7 +22,8 @@ import { ROWS_LAST, SQLITE_PRAGMAS } from "./sqlite.js";
 export const ENGINES = {
   proglog: { open: openProglog, delete: deleteFiles },
   sqlite: { open: openSqlite, delete: async (name) => (await pool(name)).removeVfs() },
-  floor: { open: openFloor, delete: async (name) => (await navigator.storage.getDirectory()).removeEntry(floorName(name)) },
+  floor: { open: (name) => openFloor(name, false), delete: deleteFloor },
+  "indexed floor": { open: (name) => openFloor(name, true), delete: deleteFloor },
 };
 
 const SYNCED = 1;
@@ -94,11 +95,29 @@ function floorName(name) {
 }
 
 /** @param {string} name */
-async function openFloor(name) {
+async function deleteFloor(name) {
+  await (await navigator.storage.getDirectory()).removeEntry(floorName(name));
+}
+
+const ENTRY_BYTES = 12;
+/** The indexed floor keeps its entries in the first part of its file, and begins there again when that is full. */
+const INDEX_BYTES = 1 << 20;
+const ZEROS_AHEAD_BYTES = 1 << 20;
+
+/**
+ * @param {string} name
+ * @param {boolean} isIndexed whether to write zeros beforehand, and an index entry for each value after its flush
+ */
+async function openFloor(name, isIndexed) {
   const root = await navigator.storage.getDirectory();
   const file = await root.getFileHandle(floorName(name), { create: true });
   const handle = await file.createSyncAccessHandle();
-  let end = handle.getSize();
+  if (isIndexed) {
+    const zeros = new Uint8Array(64 << 10);
+    for (let at = 0; at < INDEX_BYTES + ZEROS_AHEAD_BYTES; at += zeros.length) handle.write(zeros, { at });
+    handle.flush();
+  }
+  let end = isIndexed ? INDEX_BYTES : handle.getSize();
   let count = 0;
   let bytes = 0;
   /** @param {Uint8Array[]} values */
@@ -111,6 +130,10 @@ async function openFloor(name) {
     }
     handle.write(all, { at: end });
     handle.flush();
+    if (isIndexed) {
+      const entries = all.subarray(0, values.length * ENTRY_BYTES);
+      handle.write(entries, { at: (count * ENTRY_BYTES) % (INDEX_BYTES - entries.length) });
+    }
     end += at;
     count += values.length;
   };

@@ -12,8 +12,9 @@ import { fill, measure } from "./measure.js";
 const CLIENTS = {
   proglog: { open: openProglog, delete: (name) => Log.delete(name) },
   indexeddb: { open: openIndexedDb, delete: (name) => done(indexedDB.deleteDatabase(name)) },
-  sqlite: { open: (name) => Remote.open("sqlite", name), delete: (name) => Remote.delete("sqlite", name) },
-  floor: { open: (name) => Remote.open("floor", name), delete: (name) => Remote.delete("floor", name) },
+  sqlite: remoteClient("sqlite"),
+  floor: remoteClient("floor"),
+  "indexed floor": remoteClient("indexed floor"),
 };
 
 const STORE = "records";
@@ -26,8 +27,8 @@ const STORE = "records";
  * @returns {Promise<Measured>}
  */
 export async function append(subject, work) {
-  const [engine = "", ...where] = subject.split(" ");
-  if (where.length > 0) {
+  const engine = subject.replace(" in the worker", "");
+  if (engine !== subject) {
     const remote = await Remote.open(engine, "appended");
     const measured = await remote.measure(work);
     await remote.close();
@@ -82,6 +83,14 @@ export async function start(subject, records) {
  */
 export async function remove(subject, records) {
   await clientOf(subject).delete(`of-${records}`);
+}
+
+/** @param {string} engine */
+function remoteClient(engine) {
+  return {
+    open: (/** @type {string} */ name) => Remote.open(engine, name),
+    delete: (/** @type {string} */ name) => Remote.delete(engine, name),
+  };
 }
 
 /** @param {string} subject */

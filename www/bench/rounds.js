@@ -46,6 +46,7 @@ export const APPENDERS = [
   "indexeddb",
   "sqlite",
   "floor",
+  "indexed floor",
   "proglog in the worker",
   "sqlite in the worker",
   "floor in the worker",
