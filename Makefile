@@ -116,6 +116,6 @@ bench-server bench-nats: setup-rust
 
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'
-	@cargo run --release --manifest-path tests/bench/Cargo.toml --features wasm -- --output . \
+	@PROGLOG_THIS_PROCESSOR=1 cargo run --release --manifest-path tests/bench/Cargo.toml --features wasm -- --output . \
 		$(if $(ROWS),--only '$(ROWS)') $(if $(ROUNDS),--rounds $(ROUNDS)) \
 		$(if $(QUICK),--quick,$(if $(LONG),--long))

@@ -5,7 +5,7 @@ use crate::{
     peers,
     proglog::{KEPT, NO_CLOCK, PROGLOG, RESERVED},
     subject::{Kind, Promise},
-    workload::Workload,
+    workload::{Kill, Workload},
 };
 
 /// A comparison of several contenders. It becomes a table and a plot in BENCHMARKS.md.
@@ -362,7 +362,7 @@ fn syncs() -> Vec<Row> {
             ),
             RESERVED,
         ),
-        beside(
+        with_eights(beside(
             row(
                 "synced_8",
                 "Append, synced, 1 KiB, 8 threads",
@@ -378,8 +378,19 @@ fn syncs() -> Vec<Row> {
                 ],
             ),
             RESERVED,
-        ),
+        )),
     ]
+}
+
+/// Adds the floors that show how many records syncs of eight records allow, if no thread has to wake another.
+fn with_eights(mut row: Row) -> Row {
+    let eights = [SYNC_EIGHTS_GROWING, SYNC_EIGHTS].map(|kind| Contender {
+        name: kind.name,
+        kind,
+        workload: Workload::Synced { threads: 1 },
+    });
+    row.contenders.splice(..0, eights);
+    row
 }
 
 fn reads() -> Vec<Row> {
@@ -471,23 +482,31 @@ fn opens() -> Vec<Row> {
             vec![at_most("≤ 100 ms", 100.0)],
         ),
         Row {
-            note: "The floor checks every frame in the newest store of proglog's log. Of the 64 MiB that a \
-                   segment can have, this one has 60.",
+            note: "The floors work on proglog's log. Of the 64 MiB that a segment can have, its active one has 60.",
             ..row(
                 "open_killed",
                 "Open about 490 MiB after kill -9, never synced",
                 Unit::Milliseconds,
-                Workload::OpenKilled { synced: false },
-                &[CHECK_NEWEST],
+                Workload::OpenKilled(Kill::AtOnce),
+                &[CHECK_NEWEST, COPY_UNSYNCED],
                 peers::READERS,
                 vec![at_most("≤ 25 ms", 25.0)],
             )
         },
         row(
+            "open_killed_later",
+            "Open about 490 MiB after kill -9, never synced, killed 10 s after the last append",
+            Unit::Milliseconds,
+            Workload::OpenKilled(Kill::AfterPause),
+            &[COPY_UNSYNCED],
+            &[],
+            vec![],
+        ),
+        row(
             "open_killed_synced",
             "Open about 490 MiB after kill -9, synced before",
             Unit::Milliseconds,
-            Workload::OpenKilled { synced: true },
+            Workload::OpenKilled(Kill::AfterSync),
             &[],
             &[],
             vec![at_most("≤ 25 ms", 25.0)],

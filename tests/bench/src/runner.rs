@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use crate::{
     rows::{Contender, Row},
+    subject::Group,
     workload::Data,
 };
 
@@ -93,7 +94,7 @@ impl Runner {
             Data::Closed { .. } | Data::Grown { .. } | Data::Segments { .. } => {
                 self.made(row, contender, data)?
             }
-            Data::Killed { .. } => {
+            Data::Killed(_) => {
                 let made = self.made(row, contender, data)?;
                 let fresh = self.fresh()?;
                 copy(&made, &fresh)?;
@@ -125,8 +126,8 @@ impl Runner {
 
     /// Returns the directory of the log that a measurement needs. Makes the log if it does not exist yet.
     fn made(&mut self, row: &Row, contender: &Contender, data: Data) -> Result<PathBuf> {
-        // The floor for opening a log after a kill reads the log of proglog.
-        let of = if contender.kind.name == crate::floors::CHECK_NEWEST.name {
+        // The floors for opening a log after a kill read the log of proglog.
+        let of = if matches!(data, Data::Killed(_)) && contender.kind.group == Group::Floor {
             "proglog"
         } else {
             contender.kind.name
@@ -197,7 +198,7 @@ impl Runner {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let killed = matches!(contender.workload.data(), Data::Killed { .. }) && what == "fill";
+        let killed = matches!(contender.workload.data(), Data::Killed(_)) && what == "fill";
         wait(child, killed)
     }
 }

@@ -49,9 +49,7 @@ pub enum Workload {
     OpenSegments {
         segments: u64,
     },
-    OpenKilled {
-        synced: bool,
-    },
+    OpenKilled(Kill),
     Disk {
         value_bytes: usize,
         closed: bool,
@@ -80,9 +78,20 @@ pub enum Data {
     Grown { bytes: u64 },
     /// A closed log with this number of segments.
     Segments { segments: u64 },
-    /// A copy of a log whose process was killed, with or without a sync after its last append.
-    Killed { synced: bool },
+    /// A copy of a log whose process was killed.
+    Killed(Kill),
 }
+
+/// When a process is killed after its last append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kill {
+    AtOnce,
+    AfterPause,
+    AfterSync,
+}
+
+/// How long [`Kill::AfterPause`] waits.
+const PAUSE: Duration = Duration::from_secs(10);
 
 impl Workload {
     pub fn data(self) -> Data {
@@ -92,7 +101,7 @@ impl Workload {
             }
             Self::LongAppend { bytes } | Self::LongRandom { bytes } => Data::Grown { bytes },
             Self::OpenSegments { segments } => Data::Segments { segments },
-            Self::OpenKilled { synced } => Data::Killed { synced },
+            Self::OpenKilled(kill) => Data::Killed(kill),
             _ => Data::Fresh,
         }
     }
@@ -101,7 +110,7 @@ impl Workload {
         match self {
             Self::Append { promise, .. } => promise,
             Self::Synced { .. } | Self::BatchSync => Promise::Synced,
-            Self::OpenKilled { .. } => Promise::Written,
+            Self::OpenKilled(_) => Promise::Written,
             _ => Promise::Buffered,
         }
     }
@@ -144,8 +153,8 @@ impl Given<'_> {
             Data::Closed { bytes } | Data::Grown { bytes } => (bytes, None),
             // A segment of 4 KiB has room for three frames with values of 1 KiB.
             Data::Segments { segments } => (segments * 3 * 1024, Some(4 << 10)),
-            Data::Killed { .. } if self.quick => (60_000 << 10, None),
-            Data::Killed { .. } => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
+            Data::Killed(_) if self.quick => (60_000 << 10, None),
+            Data::Killed(_) => ((7 * SEGMENT_RECORDS + 60_000) << 10, None),
             Data::Fresh => (0, None),
         };
         let bytes = match self.data {
@@ -185,9 +194,11 @@ pub fn fill(kind: &Kind, given: &Given<'_>) -> Result<()> {
             subject.sync()?;
         }
     }
-    if let Data::Killed { synced } = given.data {
-        if synced {
-            subject.sync()?;
+    if let Data::Killed(kill) = given.data {
+        match kill {
+            Kill::AtOnce => {}
+            Kill::AfterPause => thread::sleep(PAUSE),
+            Kill::AfterSync => subject.sync()?,
         }
         // SAFETY: this only sends a signal, and to this process itself.
         unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
@@ -210,7 +221,7 @@ pub fn measure(workload: Workload, kind: &Kind, given: &Given<'_>) -> Result<f64
         Workload::Scan { verify_once } => scan(kind, given, verify_once),
         Workload::Random { threads } => random(kind, given, threads),
         Workload::Open | Workload::OpenSegments { .. } => opened(kind, given),
-        Workload::OpenKilled { .. } => open_killed(kind, given),
+        Workload::OpenKilled(_) => open_killed(kind, given),
         Workload::Disk {
             value_bytes,
             closed,
@@ -428,7 +439,11 @@ fn open_killed(kind: &Kind, given: &Given<'_>) -> Result<f64> {
     if kind.group == Group::Floor {
         warm(given.directory)?;
         let start = Instant::now();
-        floors::check_newest_store(given.directory)?;
+        if kind.name == floors::COPY_UNSYNCED.name {
+            floors::copy_unsynced_stores(given.directory)?;
+        } else {
+            floors::check_newest_store(given.directory)?;
+        }
         return Ok(start.elapsed().as_secs_f64() * 1e3);
     }
     let setup = given.existing();

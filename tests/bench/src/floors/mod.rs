@@ -1,15 +1,16 @@
 //! Floors: programs of a few lines that do only what any log has to do. They show how fast the machine can be.
 
 mod read;
+mod recover;
 mod space;
 mod write;
 
-pub use self::read::check_newest_store;
+pub use self::recover::{check_newest_store, copy_unsynced_stores};
 
 use self::{
     read::{Reader, Way},
     space::Space,
-    write::{Buffered, Call, Each, Mapped, Meanwhile, Memcpy, Populate},
+    write::{Buffered, Call, Each, InEights, Mapped, Meanwhile, Memcpy, Populate},
 };
 use crate::subject::{Group, Kind, Promise};
 
@@ -292,6 +293,19 @@ floor!(
     }
 );
 
+floor!(
+    SYNC_EIGHTS,
+    "one thread, eight records a sync, zero-filled",
+    "power cut",
+    |s| InEights::open(s, ZEROED)
+);
+floor!(
+    SYNC_EIGHTS_GROWING,
+    "one thread, eight records a sync, growing",
+    "power cut",
+    |s| InEights::open(s, Space::Growing)
+);
+
 floor!(READ_MEMCPY, "memcpy", "", |s| Reader::open(s, Way::Memcpy));
 floor!(READ_MMAP, "mmap read", "", |s| Reader::open(
     s,
@@ -310,3 +324,9 @@ floor!(READ_PREAD_RAW, "pread, no checksum", "", |s| {
 floor!(CHECK_NEWEST, "checksums of the active segment", "", |_s| {
     anyhow::bail!("timed without opening")
 });
+floor!(
+    COPY_UNSYNCED,
+    "copy and sync of the unsynced stores",
+    "",
+    |_s| { anyhow::bail!("timed without opening") }
+);

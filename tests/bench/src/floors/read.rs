@@ -1,8 +1,8 @@
 //! Floors that read. They have a file of frames, and an array with the position of each frame.
 
-use std::{fs::File, os::unix::fs::FileExt, path::Path};
+use std::{fs::File, os::unix::fs::FileExt};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use memmap2::Mmap;
 
 use super::{
@@ -126,24 +126,4 @@ impl Subject for Reader {
     fn close(self: Box<Self>) -> Result<()> {
         Ok(())
     }
-}
-
-/// Checks every frame in the newest store of proglog's log. A recovery of the active segment has to do at least this.
-pub fn check_newest_store(directory: &Path) -> Result<()> {
-    let base = |path: &Path| path.file_stem()?.to_str()?.parse::<u64>().ok();
-    let newest = std::fs::read_dir(directory)?
-        .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-        .filter(|path| path.extension().is_some_and(|e| e == "store"))
-        .filter(|path| path.metadata().is_ok_and(|metadata| metadata.len() > 0))
-        .max_by_key(|path| base(path))
-        .context("no store")?;
-    let file = File::open(newest)?;
-    // SAFETY: the process that wrote to the file has ended.
-    let map = unsafe { Mmap::map(&file)? };
-    let mut at = 0;
-    while let Some(value) = frame::decode(&map, at, true) {
-        at += frame_bytes(value.len());
-    }
-    ensure!(at > 0, "no frame");
-    Ok(())
 }

@@ -143,6 +143,41 @@ impl Subject for Buffered {
     }
 }
 
+/// Writes and syncs eight records at a time. Eight threads that share each sync do the same, and also have to wake each
+/// other.
+pub struct InEights {
+    buffered: Box<dyn Subject>,
+    appended: u64,
+}
+
+impl InEights {
+    pub fn open(setup: &Setup, space: Space) -> Result<Box<dyn Subject>> {
+        Ok(Box::new(Self {
+            buffered: Buffered::open(setup, space, true, Meanwhile::Nothing)?,
+            appended: 0,
+        }))
+    }
+}
+
+impl Subject for InEights {
+    fn append(&mut self, value: &[u8]) -> Result<()> {
+        self.buffered.append(value)?;
+        self.appended += 1;
+        if self.appended.is_multiple_of(8) {
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<()> {
+        self.buffered.sync()
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        self.buffered.close()
+    }
+}
+
 /// The system call that writes a frame to the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Call {

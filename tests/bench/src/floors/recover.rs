@@ -1,0 +1,58 @@
+//! Floors for opening proglog's log after its process was killed.
+
+use std::{
+    fs::{self, File},
+    io::{Read as _, Write as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use memmap2::Mmap;
+
+use crate::frame::{self, frame_bytes};
+
+/// Checks every frame in the newest store. A recovery of the active segment has to do at least this.
+pub fn check_newest_store(directory: &Path) -> Result<()> {
+    let base = |path: &Path| path.file_stem()?.to_str()?.parse::<u64>().ok();
+    let newest = stores(directory)?
+        .max_by_key(|path| base(path))
+        .context("no store")?;
+    let file = File::open(newest)?;
+    // SAFETY: the process that wrote to the file has ended.
+    let map = unsafe { Mmap::map(&file)? };
+    let mut at = 0;
+    while let Some(value) = frame::decode(&map, at, true) {
+        at += frame_bytes(value.len());
+    }
+    ensure!(at > 0, "no frame");
+    Ok(())
+}
+
+/// Copies and syncs the stores whose index is empty, because no record in them was synced. A log has to do this if it
+/// must not continue on bytes that only the page cache has.
+pub fn copy_unsynced_stores(directory: &Path) -> Result<()> {
+    let mut chunk = vec![0; 256 << 10];
+    for store in stores(directory)? {
+        if store.with_extension("index").metadata()?.len() > 0 {
+            continue;
+        }
+        let copy = store.with_extension("copy");
+        let (mut from, mut to) = (File::open(&store)?, File::create(&copy)?);
+        while let bytes @ 1.. = from.read(&mut chunk)? {
+            to.write_all(&chunk[..bytes])?;
+        }
+        to.sync_data()?;
+        fs::rename(copy, store)?;
+    }
+    Ok(())
+}
+
+/// Returns the paths of the stores that are not empty.
+fn stores(directory: &Path) -> Result<impl Iterator<Item = PathBuf>> {
+    let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
+    Ok(paths
+        .collect::<Result<Vec<_>>>()?
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|e| e == "store"))
+        .filter(|path| path.metadata().is_ok_and(|metadata| metadata.len() > 0)))
+}
