@@ -3,9 +3,7 @@
 
 use std::{
     env, fs,
-    panic::resume_unwind,
     path::{Path, PathBuf},
-    thread,
 };
 
 use anyhow::{Context, Result};
@@ -38,12 +36,8 @@ fn main() -> Result<()> {
         "x86_64" => [Some(&[]), Some(&X86_64_V2), Some(&X86_64_V3)],
         _ => [Some(&[]), None, None],
     };
-    let compile = |level: Option<&[&str]>| level.map(|flags| precompile(&wasi, flags));
-    let compiled = thread::scope(|scope| {
-        let threads = levels.map(|level| scope.spawn(move || compile(level)));
-        threads.map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    });
-    for (name, compiled) in ["proglog", "proglog-v2", "proglog-v3"].iter().zip(compiled) {
+    for (name, level) in ["proglog", "proglog-v2", "proglog-v3"].iter().zip(levels) {
+        let compiled = level.map(|features| precompile(&wasi, features));
         let compiled = compiled.transpose()?.unwrap_or_default();
         fs::write(out.join(name).with_extension("cwasm"), compiled)?;
     }
