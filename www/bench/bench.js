@@ -9,6 +9,7 @@
 //   --only REGEXP                   measures only the rows whose title matches
 //   --directory DIR                 directory for the browser's profile; it has to be on a disk
 //   --json FILE                     also writes the results to this file
+//   --plot FILE                     also draws them in this SVG file
 
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { cpus, loadavg, release, tmpdir, totalmem } from "node:os";
@@ -16,7 +17,8 @@ import { join } from "node:path";
 import { execFileSync } from "node:child_process";
 import { parseArgs } from "node:util";
 
-import { measureAll, measureFirst } from "./rounds.js";
+import { plot } from "./plot.js";
+import { measureAll, measureFirst, median } from "./rounds.js";
 
 /** @typedef {import("./rounds.js").Row} Row */
 
@@ -40,6 +42,7 @@ const { values } = parseArgs({
     only: { type: "string" },
     directory: { type: "string", default: tmpdir() },
     json: { type: "string" },
+    plot: { type: "string" },
   },
 });
 
@@ -79,6 +82,7 @@ try {
     console.log(`\nKB loaded for it, minified and gzipped: ${sizes.join(", ")}`);
   }
   if (values.json) writeFileSync(values.json, JSON.stringify({ machine, rows, first }, null, 1) + "\n");
+  if (values.plot) writeFileSync(values.plot, plot(first ? [...rows, first.row] : rows));
 } finally {
   rmSync(profile, { recursive: true, force: true, maxRetries: 20, retryDelay: 100 });
 }
@@ -133,12 +137,6 @@ function printGrowth(rows) {
     return `${subject} ${ratio(ratios)}`;
   });
   console.log(`\n${last.title}, beside ${first.title}, of a round: ${grown.join(", ")}`);
-}
-
-/** @param {number[]} numbers */
-function median(numbers) {
-  const sorted = [...numbers].sort((a, b) => a - b);
-  return sorted[sorted.length >> 1] ?? NaN;
 }
 
 /** @param {number[]} ratios */

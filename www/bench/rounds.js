@@ -205,6 +205,12 @@ async function newPage(site) {
   return page;
 }
 
+/** @param {number[]} numbers */
+export function median(numbers) {
+  const sorted = [...numbers].sort((a, b) => a - b);
+  return sorted[sorted.length >> 1] ?? NaN;
+}
+
 /**
  * @param {string} title
  * @param {Row["unit"]} unit
