@@ -50,7 +50,7 @@ test("the shared vectors hold, and leave the files that they tell of", async () 
 
 test("large batches of changing sizes keep their bytes, also after one was refused", async () => {
   const { refused, appended, read } = await page.evaluate(async () => {
-    const log = await proglog.Log.open("large");
+    const log = await proglog.Log.open("changing sizes");
     const batch = (/** @type {number} */ records) => Array.from({ length: records }, (_, n) => `${records} ${n} `.repeat(20));
     const appended = [];
     const refused = [];
