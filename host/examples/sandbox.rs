@@ -1,4 +1,4 @@
-//! The same log in a sandbox: the second program of README.md.
+//! Appends to a log in a sandbox, and reads the record.
 
 use proglog::{NewRecord, Options};
 use proglog_host::{Engine, Mode, WasmLog};
