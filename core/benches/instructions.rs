@@ -240,7 +240,7 @@ fn open_unclean(path: &Path, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// Opens a log that was synced but not closed. The work must not grow with the number of records.
+/// Opens a log that was synced but not closed, so it needs no scan.
 fn open_killed_synced(path: &Path, _: u64) -> Result<()> {
     open_killed(path, SEALED_RECORDS, Durability::Synced).map(drop)
 }
