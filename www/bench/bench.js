@@ -1,10 +1,10 @@
 // Compares the log with IndexedDB and SQLite in the same browser, and prints tables. Run it with `npm run bench`.
 //
 // Options, with their defaults:
-//   --rounds 7                      number of rounds
-//   --ms 500                        duration of each measurement
+//   --rounds 3                      number of rounds
+//   --ms 2000                       duration of each measurement; in a short one no subject has reached its speed
 //   --records 1000,100000,1000000   sizes of the logs that are opened
-//   --starts 21                     how often each log is opened
+//   --starts 7                      how often each log is opened
 //   --firsts 7                      how often each database is created in a new profile of the browser
 //   --only REGEXP                   measures only the rows whose title matches
 //   --directory DIR                 directory for the browser's profile; it has to be on a disk
@@ -34,10 +34,10 @@ const GOALS = /** @type {const} */ ([
 
 const { values } = parseArgs({
   options: {
-    rounds: { type: "string", default: "7" },
-    ms: { type: "string", default: "500" },
+    rounds: { type: "string", default: "3" },
+    ms: { type: "string", default: "2000" },
     records: { type: "string", default: "1000,100000,1000000" },
-    starts: { type: "string", default: "21" },
+    starts: { type: "string", default: "7" },
     firsts: { type: "string", default: "7" },
     only: { type: "string" },
     directory: { type: "string", default: tmpdir() },

@@ -68,8 +68,9 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
   const site = await Site.startPlain(profile);
   try {
     const version = site.version;
-    /** @type {Row[]} */
-    const rows = [];
+    // Measure the starts first, because the browser is still busy with the databases of the appends after their removal.
+    const sizes = records.filter((size) => !only || only.test(startTitle(size)));
+    const started = await measureStarts(site, sizes, starts, tell);
     const wanted = WORK.filter(({ title }) => !only || only.test(title));
     const appended = wanted.map(({ title }) => newRow(title, "a second", APPENDERS));
     const page = await newPage(site);
@@ -85,11 +86,8 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
         }
       }
     }
-    rows.push(...appended);
     await page.close();
-    const sizes = records.filter((size) => !only || only.test(startTitle(size)));
-    rows.push(...(await measureStarts(site, sizes, starts, tell)));
-    return { version, rows };
+    return { version, rows: [...appended, ...started] };
   } finally {
     await site.stop();
   }
