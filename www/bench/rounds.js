@@ -68,7 +68,7 @@ export async function measureAll(profile, { rounds, warmUps, ms, records, starts
   const site = await Site.startPlain(profile);
   try {
     const version = site.version;
-    // Measure the starts first, because the browser is still busy with the databases of the appends after their removal.
+    // Measure the starts first, in a profile that the appends have not yet written gigabytes to.
     const sizes = records.filter((size) => !only || only.test(startTitle(size)));
     const started = await measureStarts(site, sizes, starts, tell);
     const wanted = WORK.filter(({ title }) => !only || only.test(title));
