@@ -2,7 +2,7 @@
 //
 // Options, with their defaults:
 //   --rounds 3                      number of rounds
-//   --ms 2000                       duration of each measurement; in a short one no subject has reached its speed
+//   --ms 2000                       duration of each measurement; in a short one SQLite does not reach its speed
 //   --records 1000,100000,1000000   sizes of the logs that are opened
 //   --starts 7                      how often each log is opened
 //   --firsts 7                      how often each database is created in a new profile of the browser
