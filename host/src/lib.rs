@@ -16,54 +16,20 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod access;
-mod engines;
-mod error;
-mod home;
-pub mod http;
-mod metrics;
-mod mirror;
-mod page;
-mod posted;
-mod queue;
-mod shared_sync;
-mod streams;
-
-use std::{
-    hash::{BuildHasher, RandomState},
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
+#[doc(inline)]
+pub use proglog_engine::{
+    Copies, Engine, Error, ErrorKind, Mode, Records, RemoteAccess, RemoteLog, Result, Subscription,
 };
-
-pub use access::{Token, Tokens};
-#[cfg(feature = "nats")]
-pub use engines::nats::{NatsCluster, NatsOptions};
-pub use engines::{
-    Copies, Engine, EngineKind, Limits, Mode, Records, RemoteAccess, RemoteLog, Subscription,
-    WasmLog, open, open_telling,
-};
-pub use error::{Error, ErrorKind, Result};
-pub use home::Home;
-pub use mirror::{Mirror, Mirrored};
 #[doc(inline)]
 pub use proglog_modules::{browser_js, browser_wasm, guest_wasm};
+#[cfg(feature = "nats")]
+#[doc(inline)]
+pub use proglog_nats::{NatsCluster, NatsOptions};
+#[doc(inline)]
+pub use proglog_sandbox::{Limits, WasmLog};
+#[doc(inline)]
+pub use proglog_server::{
+    EngineKind, Home, Mirror, Mirrored, StreamLimits, Streams, Token, Tokens, http, open,
+    open_telling, snapshot_streams,
+};
 pub use proglog_wasm::abi::Conflict;
-pub use streams::{StreamLimits, Streams, snapshot_streams};
-
-/// Locks a mutex, even if a thread panicked while it held it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns how many files this process may have open, if there is a limit.
-fn descriptors_max() -> Option<u64> {
-    #[cfg(unix)]
-    return rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(unix))]
-    None
-}
-
-/// Returns a random number for an id. It is not fit for secrets.
-fn random() -> u64 {
-    RandomState::new().hash_one(SystemTime::now())
-}

@@ -50,7 +50,7 @@ fn all_that_the_page_asks_for_is_there() {
         assert_eq!(
             status,
             StatusCode::OK,
-            "the page loads {path}, which the table in host/src/page.rs does not have"
+            "the page loads {path}, which the table in host/server/src/http/page.rs does not have"
         );
         if headers["content-type"]
             .to_str()

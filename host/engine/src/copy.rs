@@ -1,0 +1,63 @@
+//! Copies frames from one engine to another, byte for byte.
+
+use std::ops::Range;
+
+use proglog::{Frame, Frames, Gap, Offset};
+
+use super::scan::{READ_BYTES, damaged};
+use crate::{Engine, Error, ErrorKind, Result};
+
+/// Returns the first frames of a range of offsets: about a megabyte, and then up to the end of a batch.
+pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Frame>> {
+    let Range {
+        start: mut next,
+        end,
+    } = offsets;
+    let (mut portion, mut bytes, mut batch_end) = (Vec::new(), 0, next);
+    let mut frames = Frames::default();
+    while next < end && (bytes < READ_BYTES || next < batch_end) {
+        if frames.is_empty() {
+            // A read would skip a gap at its beginning.
+            frames = match log.locate(next)?.gap {
+                Some(gap) => Frames::new(gap.to_frame()),
+                None => log.read_batch(next, READ_BYTES)?,
+            };
+        }
+        let frame = frames
+            .next_frame()
+            .transpose()
+            .map_err(|reason| damaged(next, reason))?;
+        let frame = match frame.filter(|frame| frame.offsets().contains(&next)) {
+            Some(Frame::Gap(gap)) => {
+                Gap::of(next..=gap.last.min(Offset(end.0 - 1)), gap.cause).map(Frame::Gap)
+            }
+            other => other,
+        };
+        let frame = frame.ok_or_else(|| {
+            let message = format!("record {next} was removed while it was copied; try again");
+            Error::new(ErrorKind::OffsetOutOfRange, message)
+        })?;
+        if let Frame::Record(record) = &frame {
+            batch_end = record.batch_last().next();
+        }
+        next = frame.offsets().end;
+        bytes += frame.bytes().len();
+        portion.push(frame);
+    }
+    Ok(portion)
+}
+
+/// Appends the next portion of the frames below `end` that `target` lacks. Returns how many records it has.
+pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Result<u64> {
+    let portion = read_portion(source, target.next_offset()?..end)?;
+    target.append_frames(Frames::new(joined(&portion)))?;
+    Ok(portion
+        .iter()
+        .filter(|it| matches!(it, Frame::Record(_)))
+        .count() as u64)
+}
+
+/// Returns the bytes of frames, one after the other.
+pub fn joined(frames: &[Frame]) -> Vec<u8> {
+    frames.iter().map(Frame::bytes).collect::<Vec<_>>().concat()
+}

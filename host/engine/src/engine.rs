@@ -1,0 +1,221 @@
+//! The interface of all engines.
+
+use std::{num::NonZero, ops::Range, time::Duration};
+
+use proglog::{
+    AppendOptions, Compacted, Compaction, Durability, Frames, Gap, GapCause, Limitation, Location,
+    NewRecord, Next, Offset, ProducerLast, Record, Report, Retention, SegmentReport,
+    SegmentSummary,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{ErrorKind, Result};
+
+/// A log in a directory, whichever engine runs it. A method without documentation here has the same meaning, durability
+/// and errors as the method of [`proglog::Log`] with that name.
+#[expect(missing_docs, reason = "documented on proglog::Log")]
+pub trait Engine: Send + Sync {
+    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>>;
+    fn append_batch_with(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>>;
+    /// Appends the frames of another log, like [`proglog::Log::append_frames`]. The default fails, for engines that
+    /// cannot do this.
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        let _ = frames;
+        let message = "this engine cannot append frames; use the native one";
+        Err(crate::Error::new(ErrorKind::Unsupported, message))
+    }
+    fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
+    fn read(&self, offset: Offset) -> Result<Record>;
+    fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
+    /// Iterates over the records from `from` up to the end that the log has when the scan reaches it. Unlike
+    /// [`proglog::Log::scan`], it refuses a `from` below the lowest offset, and ends after the first error.
+    fn scan(&self, from: Offset) -> Records<'_>;
+    /// Returns the records from `from` on, and waits for new ones. The wasm engine looks for new records at intervals,
+    /// like a [`proglog::Subscription`] on a log opened read-only; appends do not wake it.
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
+    fn truncate_before(&self, offset: Offset) -> Result<()>;
+    fn truncate_after(&self, offset: Offset) -> Result<()>;
+    fn reset(&self) -> Result<()>;
+    fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()>;
+    fn compact(&self, compaction: &Compaction) -> Result<Compacted>;
+    /// Removes one record for good, like [`proglog::Log::redact`]. The default fails, for engines that cannot do this.
+    fn redact(&self, offset: Offset) -> Result<bool> {
+        let _ = offset;
+        Err(crate::Error::new(
+            ErrorKind::InvalidArgument,
+            "this engine cannot redact records",
+        ))
+    }
+    /// Redacts a record like [`Engine::redact`], and lists the copies that still have it.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Engine::redact`].
+    fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
+        let (are_left, streams) = (self.redact(offset)?, Vec::new());
+        Ok(Copies { are_left, streams })
+    }
+    /// Returns the durability of an append that asks for none.
+    fn durability(&self) -> Durability {
+        Durability::Synced
+    }
+    /// Returns the offset of the first record with this timestamp or a later one; see
+    /// [`proglog::Log::scan_from_time`]. Returns the next offset if there is none.
+    fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        for record in self.scan(self.lowest_offset()?) {
+            let record = record?;
+            if record.timestamp_ms() >= Some(timestamp_ms) {
+                return Ok(record.offset());
+            }
+        }
+        self.next_offset()
+    }
+    fn enforce_retention(&self) -> Result<()>;
+    fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()>;
+    /// Returns the offset at which the log would begin after retention. The default returns the lowest offset, for
+    /// engines that cannot compute it.
+    fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
+        let _ = (retention, now_ms);
+        self.lowest_offset()
+    }
+    fn clock_ahead(&self) -> Option<Duration> {
+        None
+    }
+    fn lowest_offset(&self) -> Result<Offset>;
+    fn next_offset(&self) -> Result<Offset>;
+    fn durable_offset(&self) -> Result<Offset>;
+    fn sync(&self) -> Result<()>;
+    fn recovery_report(&self) -> Result<Report>;
+    fn verify(&self) -> Result<Report>;
+    /// Verifies the log like [`proglog::Log::verify_with`]. An engine without threads calls `seen` for all segments at
+    /// the end.
+    fn verify_with(
+        &self,
+        threads_max: NonZero<usize>,
+        seen: &mut dyn FnMut(&SegmentReport),
+    ) -> Result<Report> {
+        let _ = threads_max;
+        let report = self.verify()?;
+        report.segments.iter().for_each(seen);
+        Ok(report)
+    }
+    /// Returns how many bytes of the log's files the engine has read so far, including those of a call that still runs
+    /// on another thread. `None` if the engine does not count them.
+    fn bytes_read(&self) -> Option<u64> {
+        None
+    }
+    fn limitations(&self) -> Vec<Limitation> {
+        Vec::new()
+    }
+    fn segments(&self) -> Result<Vec<SegmentSummary>>;
+    fn locate(&self, offset: Offset) -> Result<Location>;
+    fn refresh(&self) -> Result<()>;
+    fn close(self: Box<Self>) -> Result<()>;
+    /// Closes the log while others still use it: running calls finish first, and later ones fail. The default only
+    /// syncs the log, for engines that cannot do this.
+    fn close_anyway(&self) -> Result<()> {
+        self.sync()
+    }
+    /// Syncs the log, and makes every later append wait for a sync too, whatever durability it asks for. The default
+    /// only syncs the log once, for engines that cannot do this.
+    fn sync_from_now_on(&self) -> Result<()> {
+        self.sync()
+    }
+    /// Checks without appending, as far as possible, whether an append would succeed. A log that has failed is opened
+    /// again, as the next append would do. Returns `None` if only an append can tell.
+    fn check(&self) -> Option<Result<()>> {
+        None
+    }
+    /// Returns a number that changes when the log is opened again after a failure. Records that were appended before
+    /// the change, and not synced by then, may be lost.
+    fn generation(&self) -> u64 {
+        0
+    }
+}
+
+/// Reads records like [`Engine::read_batch`], but does not stop at the end of a segment.
+pub fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Result<Frames> {
+    let mut frames = engine.read_batch(from, bytes_max)?;
+    // A batch that is nearly full has stopped because of its size.
+    while frames.as_bytes().len() < bytes_max - bytes_max / 8 {
+        let next = end_of(&frames).filter(|&next| next > from);
+        let Some(next) = next.filter(|&next| engine.next_offset().is_ok_and(|end| next < end))
+        else {
+            break;
+        };
+        let left = bytes_max - frames.as_bytes().len();
+        // If the next record is damaged, the next request tells it.
+        match engine.read_batch(next, left) {
+            Ok(more) if (1..=left).contains(&more.as_bytes().len()) => {
+                let both: Vec<u8> = [frames.as_bytes(), more.as_bytes()].concat();
+                frames = Frames::new(both);
+            }
+            _ => break,
+        }
+    }
+    Ok(frames)
+}
+
+/// Returns the offset after the last frame, or `None` if there is none or one is damaged.
+fn end_of(frames: &Frames) -> Option<Offset> {
+    let (mut frames, mut end) = (frames.clone(), None);
+    while let Some(frame) = frames.next_frame() {
+        end = Some(frame.ok()?.offsets().end);
+    }
+    end
+}
+
+/// Returns the error of a read of an offset in a gap.
+pub fn gap_error(gap: Gap, offset: Offset) -> crate::Error {
+    crate::Error::from(proglog::Error::Gap {
+        offset,
+        cause: gap.cause,
+        first: gap.first,
+        next: gap.next(),
+    })
+}
+
+/// Reads the records of a log from some offset on, and waits for new ones. The methods behave like those of
+/// [`proglog::Subscription`]; see there.
+#[expect(missing_docs, reason = "documented on proglog::Subscription")]
+pub trait Subscription {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next>;
+    fn offset(&self) -> Offset;
+    fn seek(&mut self, to: Offset);
+}
+
+/// The copies that still have a redacted record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Copies {
+    /// Whether any copy is known. A snapshot is known only by a file that it shares with the log, so it has no name.
+    #[serde(rename = "copies_left")]
+    pub are_left: bool,
+    /// The streams of the same server that have the record.
+    #[serde(rename = "copies_in", default, skip_serializing_if = "Vec::is_empty")]
+    pub streams: Vec<String>,
+}
+
+impl Copies {
+    #[doc(hidden)]
+    pub fn new(are_left: bool, streams: Vec<String>) -> Self {
+        Self { are_left, streams }
+    }
+}
+
+/// An iterator over the records of a scan.
+pub type Records<'a> = Box<dyn Iterator<Item = Result<Record>> + 'a>;
+
+/// The way to open a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Opens the log for reading and appending. Creates the directory if it is missing. Only one writer can have the
+    /// log open.
+    Write,
+    /// Opens the log for reading only, even while a writer has it open. Never writes anything.
+    Read,
+}

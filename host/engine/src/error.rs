@@ -1,0 +1,127 @@
+//! Errors, which are the same for every engine.
+
+use proglog_wasm::abi::{Conflict, Status};
+
+/// A result with this crate's [`Error`].
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// An error of an operation on a log. Decide by [`Error::kind`]; the text is for people.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    kind: ErrorKind,
+    message: String,
+    conflict: Option<Conflict>,
+}
+
+/// The kind of an [`Error`]. Each kind calls for a different reaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An argument or option is invalid. Nothing was changed.
+    InvalidArgument,
+    /// No record has this offset.
+    OffsetOutOfRange,
+    /// The bytes of this record are damaged.
+    Corrupt,
+    /// The offset was removed on purpose: compacted, given up or skipped.
+    Gap,
+    /// An earlier write or sync failed. The log takes no appends until it is opened again.
+    Poisoned,
+    /// Another writer has the directory open.
+    Locked,
+    /// The log was opened read-only.
+    ReadOnly,
+    /// The log is closed.
+    Closed,
+    /// A record or batch is larger than the log accepts. Nothing was appended.
+    TooLarge,
+    /// The next record would not get the expected offset. Nothing was appended. [`Error::conflict`] returns both
+    /// offsets.
+    Conflict,
+    /// The producer's sequence is not higher than its last one. Nothing was appended. [`Error::conflict`] returns the
+    /// producer's last record.
+    SequenceConflict,
+    /// There is no log of this name on the server.
+    NotFound,
+    /// The server refused the request. The message says why.
+    Refused,
+    /// The file system returned an error, or the server cannot be reached.
+    Io,
+    /// The wasm module stopped working and was discarded, or could not be started. The operation may or may not have
+    /// been carried out.
+    Trapped,
+    /// The cluster cannot be reached or has no majority. The operation may still be carried out when it is back.
+    Unavailable,
+    /// The cluster has no room for more records. Buffered records may be missing.
+    Full,
+    /// The engine cannot do this, or cannot keep a promise with its present settings. Nothing was changed.
+    Unsupported,
+}
+
+impl ErrorKind {
+    /// Returns whether the log itself failed, so that the records of an append may or may not be in it.
+    #[must_use]
+    pub fn leaves_outcome_unknown(self) -> bool {
+        matches!(
+            self,
+            Self::Io | Self::Poisoned | Self::Trapped | Self::Unavailable | Self::Full
+        )
+    }
+}
+
+impl Error {
+    #[doc(hidden)]
+    pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+            conflict: None,
+        }
+    }
+
+    /// Adds the numbers of a conflict, if there is one.
+    #[doc(hidden)]
+    pub fn with_conflict(self, conflict: Option<Conflict>) -> Self {
+        Self { conflict, ..self }
+    }
+
+    /// Returns the kind of the error, which tells a caller how to react.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns the numbers of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].
+    #[must_use]
+    pub fn conflict(&self) -> Option<Conflict> {
+        self.conflict
+    }
+}
+
+impl From<proglog::Error> for Error {
+    fn from(error: proglog::Error) -> Self {
+        Self::new(Status::of(&error).into(), error.to_string()).with_conflict(Conflict::of(&error))
+    }
+}
+
+impl From<Status> for ErrorKind {
+    fn from(status: Status) -> Self {
+        match status {
+            Status::InvalidArgument => Self::InvalidArgument,
+            Status::OffsetOutOfRange => Self::OffsetOutOfRange,
+            Status::Corrupt => Self::Corrupt,
+            Status::Gap => Self::Gap,
+            Status::Poisoned => Self::Poisoned,
+            Status::Locked => Self::Locked,
+            Status::ReadOnly => Self::ReadOnly,
+            Status::Closed => Self::Closed,
+            Status::Conflict => Self::Conflict,
+            Status::SequenceConflict => Self::SequenceConflict,
+            // Memory runs out only when a record or batch is too large.
+            Status::TooLarge | Status::OutOfMemory => Self::TooLarge,
+            // An `IndexFull` error is not expected: the log starts a new segment before an index is full.
+            Status::IndexFull | Status::Io | Status::StorageFull => Self::Io,
+        }
+    }
+}

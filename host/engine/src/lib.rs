@@ -1,0 +1,43 @@
+//! The lowest layer of `proglog-host`: the trait [`Engine`], its errors, the native engine and the client of a server.
+//! Use these through `proglog-host`. The modules are for its other layers, and may change.
+
+#[doc(hidden)]
+pub mod copy;
+mod engine;
+mod error;
+#[doc(hidden)]
+pub mod home;
+mod native;
+#[doc(hidden)]
+pub mod outage;
+#[doc(hidden)]
+pub mod remote;
+#[doc(hidden)]
+pub mod reopening;
+#[doc(hidden)]
+pub mod scan;
+pub mod wire;
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+
+pub use engine::{Copies, Engine, Mode, Records, Subscription};
+#[doc(hidden)]
+pub use engine::{gap_error, read_on};
+pub use error::{Error, ErrorKind, Result};
+pub use remote::{RemoteAccess, RemoteLog};
+
+/// Locks a mutex, even if a thread panicked while it held it.
+#[doc(hidden)]
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns a random number for an id. It is not fit for secrets.
+#[doc(hidden)]
+pub fn random() -> u64 {
+    RandomState::new().hash_one(SystemTime::now())
+}

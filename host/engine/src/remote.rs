@@ -1,0 +1,606 @@
+//! A log on a server, as an engine: the command line takes a URL where it takes a directory.
+
+#[cfg(feature = "tls")]
+use std::{fs, path::Path};
+use std::{
+    ops::Range,
+    path::PathBuf,
+    sync::mpsc::{Receiver, RecvTimeoutError, sync_channel},
+    thread,
+    time::{Duration, Instant},
+};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD, prelude::BASE64_URL_SAFE_NO_PAD};
+use proglog::{
+    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
+    Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+};
+use proglog_wasm::abi::Conflict;
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::json;
+use ureq::{
+    Agent,
+    http::{Method, Request, Response, StatusCode},
+};
+
+use super::{
+    gap_error,
+    scan::{READ_BYTES, damaged, scan_batches},
+};
+use crate::{
+    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription, wire::kind_name,
+};
+
+/// How long a server may take to begin an answer. A large compaction takes long.
+const ANSWER_WAIT: Duration = Duration::from_secs(600);
+const CONNECT_WAIT: Duration = Duration::from_secs(10);
+/// How long a request waits for new records.
+const WAIT_MS: u64 = 5000;
+/// How often, and after what time, a subscription tries again to reach a server that does not answer.
+const RETRIES: u32 = 60;
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+const STREAMS: &str = "/v1/stream/";
+
+/// How a [`RemoteLog`] connects to its server.
+#[derive(Clone, Debug, Default)]
+pub struct RemoteAccess {
+    /// The token to send.
+    pub token: Option<String>,
+    /// A PEM file with the certificates of authorities to trust, instead of the usual ones.
+    pub authorities: Option<PathBuf>,
+    /// PEM files with the certificate and the key to show to the server.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+}
+
+/// A log on a server that `proglog serve` runs.
+///
+/// ```no_run
+/// use proglog::{NewRecord, Options};
+/// # mod proglog_host { pub use proglog_engine::*; }
+/// use proglog_host::{Engine, Mode, RemoteAccess, RemoteLog};
+///
+/// let url = "http://127.0.0.1:8080/v1/stream/orders";
+/// let log = RemoteLog::open(url, Mode::Write, Options::new(), &RemoteAccess::default())?;
+/// log.append_batch(&[NewRecord::new("hello")])?;
+/// # Ok::<(), proglog_host::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct RemoteLog {
+    agent: Agent,
+    token: Option<String>,
+    /// The server's URL without a path.
+    server: String,
+    /// The log's name in paths, such as `/orders`. Empty for the log at `/`.
+    name: String,
+    durability: Durability,
+}
+
+/// What the server tells about a log.
+#[derive(Deserialize)]
+struct Info {
+    lowest_offset: Offset,
+    next_offset: Offset,
+    durable_offset: Offset,
+    segments: Vec<SegmentSummary>,
+    producer: Option<ProducerLast>,
+    retained_from: Option<Offset>,
+    location: Option<Location>,
+    first_since: Option<Offset>,
+}
+
+impl RemoteLog {
+    /// Connects to a log: to the one at `/` with a URL such as `http://127.0.0.1:8080`, or to a stream with
+    /// `http://127.0.0.1:8080/v1/stream/orders`. In [`Mode::Write`] a missing stream is created.
+    ///
+    /// Of the options, only the durability and the initial offset of a new stream are used; the server has the others.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidArgument`] if the URL or a file is invalid; [`ErrorKind::NotFound`] if there is no such
+    /// stream; [`ErrorKind::Refused`] if the server refuses the request; [`ErrorKind::Io`] if it cannot be reached.
+    pub fn open(url: &str, mode: Mode, options: Options, access: &RemoteAccess) -> Result<Self> {
+        let invalid = || {
+            invalid(format!(
+                "{url} is not the URL of a log; give http://HOST:PORT for the server's own log, or \
+                 http://HOST:PORT/v1/stream/NAME"
+            ))
+        };
+        let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
+        let (authority, path) = match rest.find('/') {
+            Some(at) => rest.split_at(at),
+            None => (rest, ""),
+        };
+        let name = match path.strip_prefix(STREAMS) {
+            Some(name) if !name.is_empty() => format!("/{name}"),
+            None if matches!(path, "" | "/") => String::new(),
+            _ => return Err(invalid()),
+        };
+        if authority.is_empty() || path.contains(['?', '#']) {
+            return Err(invalid());
+        }
+        let log = Self {
+            agent: agent(access)?,
+            token: access.token.clone(),
+            server: format!("{scheme}://{authority}"),
+            name,
+            durability: options.durability,
+        };
+        match log.info("") {
+            Err(error) if mode == Mode::Write && error.kind() == ErrorKind::NotFound => {
+                let path = format!("{STREAMS}{}", &log.name[1..]);
+                log.ask(Method::PUT, &path, "application/octet-stream", Vec::new())?;
+                if options.initial_offset > Offset(0) {
+                    log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
+                }
+            }
+            told => drop(told?),
+        }
+        Ok(log)
+    }
+
+    fn ask(&self, method: Method, path: &str, sent: &str, body: Vec<u8>) -> Result<Vec<u8>> {
+        Ok(self.answer(method, path, sent, body)?.into_body())
+    }
+
+    fn answer(
+        &self,
+        method: Method,
+        path: &str,
+        sent: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Vec<u8>>> {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.server))
+            .header("content-type", sent);
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let request = request
+            .body(body)
+            .map_err(|error| invalid(error.to_string()))?;
+        let unreachable = |error: ureq::Error| {
+            let server = &self.server;
+            Error::new(
+                ErrorKind::Io,
+                format!("the server at {server} does not answer: {error}"),
+            )
+        };
+        let mut response = self.agent.run(request).map_err(unreachable)?;
+        let body = response.body_mut().with_config().limit(u64::MAX);
+        let body = body.read_to_vec().map_err(unreachable)?;
+        match response.status() {
+            status if status.is_success() => Ok(response.map(|_| body)),
+            status => Err(problem(status, &body)),
+        }
+    }
+
+    fn records(&self, method: Method, query: &str, body: Vec<u8>) -> Result<Vec<u8>> {
+        let path = format!("/v1/records{}{query}", self.name);
+        self.ask(method, &path, "application/x-ndjson", body)
+    }
+
+    fn info(&self, query: &str) -> Result<Info> {
+        let path = format!("/v1/info{}{query}", self.name);
+        parsed(&self.ask(Method::GET, &path, "application/json", Vec::new())?)
+    }
+
+    /// Returns records, and where to go on if there are none.
+    fn frames(&self, from: Offset, bytes_max: usize, wait_ms: u64) -> Result<(Frames, Offset)> {
+        let name = &self.name;
+        let path = format!("/v1/records{name}?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
+        let answer = self.answer(Method::GET, &path, "", Vec::new())?;
+        let next = answer.headers().get("next-offset");
+        let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
+        Ok((Frames::new(answer.into_body()), next.map_or(from, Offset)))
+    }
+}
+
+pub fn agent(access: &RemoteAccess) -> Result<Agent> {
+    let config = Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .max_redirects_will_error(false)
+        .timeout_connect(Some(CONNECT_WAIT))
+        .timeout_recv_response(Some(ANSWER_WAIT));
+    #[cfg(feature = "tls")]
+    let config = config.tls_config(tls(access)?);
+    #[cfg(not(feature = "tls"))]
+    let _ = access;
+    Ok(config.build().into())
+}
+
+#[cfg(feature = "tls")]
+fn tls(access: &RemoteAccess) -> Result<ureq::tls::TlsConfig> {
+    use ureq::tls::{ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
+
+    let certificates = |file: &Path| {
+        let found = parse_pem(&read(file)?).collect::<Vec<_>>().into_iter();
+        let found = found.filter_map(|item| match item {
+            Ok(PemItem::Certificate(certificate)) => Some(certificate),
+            _ => None,
+        });
+        match found.collect::<Vec<_>>() {
+            found if found.is_empty() => {
+                Err(invalid(format!("{} has no certificate", file.display())))
+            }
+            found => Ok(found),
+        }
+    };
+    let mut config = TlsConfig::builder().unversioned_rustls_crypto_provider(crate::wire::crypto());
+    if let Some(file) = &access.authorities {
+        config = config.root_certs(RootCerts::new_with_certs(&certificates(file)?));
+    }
+    if let Some((certificate, key)) = &access.certificate {
+        let key = PrivateKey::from_pem(&read(key)?)
+            .map_err(|error| invalid(format!("{} is not a key: {error}", key.display())))?;
+        let shown = ClientCert::new_with_certs(&certificates(certificate)?, key);
+        config = config.client_cert(Some(shown));
+    }
+    Ok(config.build())
+}
+
+#[cfg(feature = "tls")]
+fn read(file: &Path) -> Result<Vec<u8>> {
+    fs::read(file).map_err(|error| invalid(format!("could not read {}: {error}", file.display())))
+}
+
+fn invalid(message: String) -> Error {
+    Error::new(ErrorKind::InvalidArgument, message)
+}
+
+fn parsed<T: DeserializeOwned>(answer: &[u8]) -> Result<T> {
+    serde_json::from_slice(answer).map_err(|error| {
+        let message = format!("the server's answer is not that of a proglog server: {error}");
+        Error::new(ErrorKind::Io, message)
+    })
+}
+
+/// Converts a problem that the server has told.
+fn problem(status: StatusCode, answer: &[u8]) -> Error {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct Told {
+        error: Option<String>,
+        kind: String,
+        expected_next_offset: Option<Offset>,
+        next_offset: Offset,
+        last_sequence: Option<u64>,
+        last_offset: Offset,
+    }
+    const KINDS: [ErrorKind; 15] = [
+        ErrorKind::InvalidArgument,
+        ErrorKind::OffsetOutOfRange,
+        ErrorKind::Corrupt,
+        ErrorKind::Gap,
+        ErrorKind::Poisoned,
+        ErrorKind::Locked,
+        ErrorKind::Closed,
+        ErrorKind::TooLarge,
+        ErrorKind::Conflict,
+        ErrorKind::SequenceConflict,
+        ErrorKind::Io,
+        ErrorKind::Trapped,
+        ErrorKind::Unavailable,
+        ErrorKind::Full,
+        ErrorKind::Unsupported,
+    ];
+    let told: Told = serde_json::from_slice(answer).unwrap_or_default();
+    let known = KINDS.into_iter().find(|&kind| kind_name(kind) == told.kind);
+    let kind = known.unwrap_or(match status {
+        StatusCode::NOT_FOUND => ErrorKind::NotFound,
+        status if status.is_server_error() => ErrorKind::Io,
+        _ => ErrorKind::Refused,
+    });
+    let told_error = match status {
+        StatusCode::UNAUTHORIZED => Some(
+            "the server needs a token that it knows; the command line takes it from PROGLOG_TOKEN"
+                .to_owned(),
+        ),
+        _ => told.error,
+    };
+    let message = told_error.unwrap_or_else(|| {
+        format!("the server answered {status}; give the URL of a proglog server")
+    });
+    let conflict = match (told.expected_next_offset, told.last_sequence) {
+        (Some(expected), _) => Some(Conflict::Offset {
+            expected,
+            next_offset: told.next_offset,
+        }),
+        (_, Some(last_sequence)) => Some(Conflict::Sequence {
+            last_sequence,
+            last_offset: told.last_offset,
+        }),
+        _ => None,
+    };
+    Error::new(kind, message).with_conflict(conflict)
+}
+
+/// Writes a record as a line of JSON.
+fn line(record: &NewRecord<'_>, line: &mut Vec<u8>) {
+    let headers = record.headers.iter();
+    let headers =
+        headers.map(|it| json!({"name": it.name, "value": BASE64_STANDARD.encode(&it.value)}));
+    let mut told = json!({ "value": BASE64_STANDARD.encode(record.value) });
+    if !record.key.is_empty() {
+        told["key"] = BASE64_STANDARD.encode(record.key).into();
+    }
+    if !record.headers.is_empty() {
+        told["headers"] = headers.collect();
+    }
+    if let Some(ms) = record.timestamp_ms {
+        told["timestamp_ms"] = ms.into();
+    }
+    if let Some(ms) = record.appended_ms {
+        told["appended_ms"] = ms.into();
+    }
+    if let Some(producer) = record.producer {
+        let id = BASE64_STANDARD.encode(producer.id);
+        told["producer"] = json!({ "id": id, "sequence": producer.sequence });
+    }
+    line.extend_from_slice(told.to_string().as_bytes());
+    line.push(b'\n');
+}
+
+impl Engine for RemoteLog {
+    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
+        self.append_batch_with(records, AppendOptions::new())
+    }
+
+    fn append_batch_with(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        #[derive(Deserialize)]
+        struct Appended {
+            offset: Offset,
+            next_offset: Offset,
+        }
+        let durability = match options.durability.unwrap_or(self.durability) {
+            Durability::Synced => "synced",
+            Durability::Written => "written",
+            Durability::Buffered => "buffered",
+        };
+        let mut query = format!("?durability={durability}");
+        if let Some(Offset(expected)) = options.expected_next_offset {
+            query += &format!("&expected_next_offset={expected}");
+        }
+        if options.copied {
+            query += "&copied=true";
+        }
+        let mut lines = Vec::new();
+        records.iter().for_each(|record| line(record, &mut lines));
+        let appended: Appended = parsed(&self.records(Method::POST, &query, lines)?)?;
+        Ok(appended.offset..appended.next_offset)
+    }
+
+    fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
+        let id = BASE64_URL_SAFE_NO_PAD.encode(id);
+        Ok(self.info(&format!("?producer={id}"))?.producer)
+    }
+
+    fn read(&self, offset: Offset) -> Result<Record> {
+        if let Some(Ok(Frame::Record(record))) = self.frames(offset, 1, 0)?.0.next_frame()
+            && record.offset() == offset
+        {
+            return Ok(record);
+        }
+        // The server knows why there is none.
+        match self.locate(offset)?.gap {
+            Some(gap) => Err(gap_error(gap, offset)),
+            None => Err(Error::new(
+                ErrorKind::OffsetOutOfRange,
+                format!("record {offset} was removed while it was read"),
+            )),
+        }
+    }
+
+    fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
+        Ok(self.frames(from, bytes_max, 0)?.0)
+    }
+
+    fn scan(&self, from: Offset) -> Records<'_> {
+        scan_batches(self, from)
+    }
+
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        Box::new(RemoteSubscription {
+            log: self.clone(),
+            next: from,
+            frames: None,
+            asked: None,
+            ended: false,
+        })
+    }
+
+    fn truncate_before(&self, offset: Offset) -> Result<()> {
+        self.records(Method::DELETE, &format!("?before={offset}"), Vec::new())
+            .map(drop)
+    }
+
+    fn truncate_after(&self, offset: Offset) -> Result<()> {
+        self.records(Method::DELETE, &format!("?after={offset}"), Vec::new())
+            .map(drop)
+    }
+
+    fn reset(&self) -> Result<()> {
+        Err(needs_directory())
+    }
+
+    fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
+        let query = format!("?skip_to={next}&cause={}", cause.code());
+        self.records(Method::POST, &query, Vec::new()).map(drop)
+    }
+
+    fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
+        let path = format!("/v1/compact{}", self.name);
+        let settings = json!(compaction).to_string().into_bytes();
+        parsed(&self.ask(Method::POST, &path, "application/json", settings)?)
+    }
+
+    fn redact(&self, offset: Offset) -> Result<bool> {
+        Ok(self.redact_and_list(offset)?.are_left)
+    }
+
+    fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
+        parsed(&self.records(Method::DELETE, &format!("?offset={offset}"), Vec::new())?)
+    }
+
+    fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        let found = self.info(&format!("?since={timestamp_ms}"))?.first_since;
+        found.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not search for the time"))
+    }
+
+    fn durability(&self) -> Durability {
+        self.durability
+    }
+
+    fn enforce_retention(&self) -> Result<()> {
+        Err(needs_directory())
+    }
+
+    fn enforce_retention_with(&self, _: &Retention, _: Option<u64>) -> Result<()> {
+        Err(needs_directory())
+    }
+
+    fn retained_from(&self, retention: &Retention, _: Option<u64>) -> Result<Offset> {
+        let mut query = "?".to_owned();
+        if let Some(bytes) = retention.bytes_max {
+            query += &format!("retain_bytes={bytes}&");
+        }
+        if let Some(age) = retention.age_max {
+            query += &format!("retain_seconds={}", age.as_secs());
+        }
+        let told = self.info(query.trim_end_matches(['?', '&']))?;
+        Ok(told.retained_from.unwrap_or(told.lowest_offset))
+    }
+
+    fn lowest_offset(&self) -> Result<Offset> {
+        Ok(self.info("")?.lowest_offset)
+    }
+
+    fn next_offset(&self) -> Result<Offset> {
+        Ok(self.info("")?.next_offset)
+    }
+
+    fn durable_offset(&self) -> Result<Offset> {
+        Ok(self.info("")?.durable_offset)
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.append_batch_with(&[], AppendOptions::from(Durability::Synced))
+            .map(drop)
+    }
+
+    /// Returns an empty report: the server recovers its logs itself.
+    fn recovery_report(&self) -> Result<Report> {
+        Ok(Report::default())
+    }
+
+    fn verify(&self) -> Result<Report> {
+        Err(needs_directory())
+    }
+
+    fn segments(&self) -> Result<Vec<SegmentSummary>> {
+        Ok(self.info("")?.segments)
+    }
+
+    fn locate(&self, offset: Offset) -> Result<Location> {
+        let located = self.info(&format!("?locate={offset}"))?.location;
+        located.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not locate the record"))
+    }
+
+    fn refresh(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        match self.durability {
+            Durability::Synced => Ok(()),
+            // A server on NATS nodes that do not sync has kept its promise all the same.
+            _ => self.sync().or_else(|error| match error.kind() {
+                ErrorKind::Unsupported => Ok(()),
+                _ => Err(error),
+            }),
+        }
+    }
+}
+
+fn needs_directory() -> Error {
+    invalid("this needs the log's directory; run it on the server".to_owned())
+}
+
+struct RemoteSubscription {
+    log: RemoteLog,
+    next: Offset,
+    frames: Option<Frames>,
+    /// The answer to the request for the next records, which a thread waits for.
+    asked: Option<Receiver<Result<(Frames, Offset)>>>,
+    ended: bool,
+}
+
+impl Subscription for RemoteSubscription {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        let deadline = Instant::now() + timeout;
+        while !self.ended {
+            if let Some(frame) = self.frames.as_mut().and_then(Frames::next_frame) {
+                match frame {
+                    Ok(Frame::Gap(gap)) => self.next = gap.next(),
+                    Ok(Frame::Record(record)) => {
+                        self.next = record.offset().next();
+                        return Ok(Next::Record(record));
+                    }
+                    Err(reason) => {
+                        self.ended = true;
+                        return Err(damaged(self.next, reason));
+                    }
+                }
+                continue;
+            }
+            let (log, from) = (&self.log, self.next);
+            let asked = self.asked.get_or_insert_with(|| {
+                let (answer, answered) = sync_channel(1);
+                let log = log.clone();
+                thread::spawn(move || {
+                    let mut frames = log.frames(from, READ_BYTES, WAIT_MS);
+                    for _ in 0..RETRIES {
+                        if !matches!(&frames, Err(error) if error.kind().leaves_outcome_unknown()) {
+                            break;
+                        }
+                        // The server may just be starting again.
+                        thread::sleep(RETRY_AFTER);
+                        frames = log.frames(from, READ_BYTES, WAIT_MS);
+                    }
+                    // Ignore errors: the subscription is gone.
+                    let _ = answer.send(frames);
+                });
+                answered
+            });
+            let left = deadline.saturating_duration_since(Instant::now());
+            match asked.recv_timeout(left) {
+                Err(RecvTimeoutError::Timeout) => return Ok(Next::NotYet),
+                Err(RecvTimeoutError::Disconnected) => self.asked = None,
+                Ok(frames) => {
+                    self.asked = None;
+                    self.ended = frames.is_err();
+                    let (frames, next) = frames?;
+                    self.next = next;
+                    self.frames = Some(frames);
+                }
+            }
+        }
+        Ok(Next::Ended)
+    }
+
+    fn offset(&self) -> Offset {
+        self.next
+    }
+
+    fn seek(&mut self, to: Offset) {
+        self.next = to;
+        self.frames = None;
+        self.asked = None;
+        self.ended = false;
+    }
+}

@@ -1,0 +1,22 @@
+//! The forms that the server, its client and the command line exchange: records, errors and times.
+
+mod error;
+#[doc(hidden)]
+pub mod posted;
+mod record;
+mod time;
+
+pub use error::{ConflictJson, kind_name};
+pub use record::RecordJson;
+pub use time::{parse_since, time_of};
+
+/// Returns the cryptography of all TLS connections.
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+#[expect(
+    deprecated,
+    reason = "the successor takes a minute to compile, and a C compiler for each target"
+)]
+pub fn crypto() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
+    std::sync::Arc::new(rustls::crypto::ring::default_provider())
+}

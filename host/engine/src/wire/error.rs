@@ -1,0 +1,73 @@
+//! Errors as JSON.
+
+use proglog::Offset;
+use proglog_wasm::abi::Conflict;
+use serde::Serialize;
+
+use crate::ErrorKind;
+
+/// The numbers of a conflict, with the names that they have in the JSON of the server and of the command line.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(untagged)]
+pub enum ConflictJson {
+    /// The next record would not get the expected offset.
+    Offset {
+        /// The offset that was expected.
+        expected_next_offset: Offset,
+        /// The offset that the next record would get.
+        next_offset: Offset,
+    },
+    /// The producer's sequence is not higher than that of its last record.
+    Sequence {
+        /// The sequence of the producer's last record.
+        last_sequence: u64,
+        /// The offset of the producer's last record.
+        last_offset: Offset,
+    },
+}
+
+impl From<Conflict> for ConflictJson {
+    fn from(conflict: Conflict) -> Self {
+        match conflict {
+            Conflict::Offset {
+                expected,
+                next_offset,
+            } => Self::Offset {
+                expected_next_offset: expected,
+                next_offset,
+            },
+            Conflict::Sequence {
+                last_sequence,
+                last_offset,
+            } => Self::Sequence {
+                last_sequence,
+                last_offset,
+            },
+        }
+    }
+}
+
+/// Returns the name of an error's kind in the JSON of the server and of the command line.
+#[must_use]
+pub fn kind_name(kind: ErrorKind) -> &'static str {
+    match kind {
+        ErrorKind::InvalidArgument => "invalid_argument",
+        ErrorKind::OffsetOutOfRange => "offset_out_of_range",
+        ErrorKind::Corrupt => "corrupt",
+        ErrorKind::Gap => "gap",
+        ErrorKind::Poisoned => "poisoned",
+        ErrorKind::Locked => "locked",
+        ErrorKind::ReadOnly => "read_only",
+        ErrorKind::Closed => "closed",
+        ErrorKind::TooLarge => "too_large",
+        ErrorKind::Conflict => "conflict",
+        ErrorKind::SequenceConflict => "sequence_conflict",
+        ErrorKind::NotFound => "not_found",
+        ErrorKind::Refused => "refused",
+        ErrorKind::Io => "io",
+        ErrorKind::Trapped => "trapped",
+        ErrorKind::Unavailable => "unavailable",
+        ErrorKind::Full => "full",
+        ErrorKind::Unsupported => "unsupported",
+    }
+}

@@ -1,0 +1,285 @@
+//! Logs on NATS JetStream. Each is a stream there, whose messages are [blocks](block) of the log's own frames.
+
+mod block;
+mod claim;
+mod cluster;
+mod files;
+mod jet_stream;
+mod log;
+mod reader;
+mod syncing;
+mod writer;
+
+use std::{
+    fmt,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Durability, Frame, Options};
+use proglog_engine::{
+    Engine, Error, ErrorKind, Mode, Records, RemoteAccess, Result, Subscription, copy, gap_error,
+    home::{CONFIG_FILE, HomeBackend, STREAMS},
+    lock,
+    outage::{self, OutageReporter},
+    random, remote, scan, wire,
+};
+use serde_json::{Value, json};
+
+pub use self::cluster::{NatsCluster, NatsOptions};
+use self::{
+    files::Files,
+    jet_stream::{JetStream, Node, Status, token},
+    log::NatsLog,
+};
+
+/// The longest name of a log. Two encoded names must fit in a subject.
+const NAME_BYTES_MAX: usize = 400;
+/// The content of `stream.json` while a stream is created or removed. NATS cannot rename a stream instead.
+const DISCARDED: &[u8] = b"null";
+/// How long a writer waits for a node that runs, as far as its leader knows, but whose monitoring port is silent.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
+const SILENT_RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// The place of one log on NATS.
+#[derive(Clone)]
+struct OnNats {
+    name: String,
+    files: Arc<Files>,
+}
+
+/// Returns the home of the log of this name.
+#[doc(hidden)]
+pub fn home(cluster: &NatsCluster, name: &str) -> Result<Arc<dyn HomeBackend>> {
+    let parts = name.split('/').filter(|part| !matches!(*part, "" | "."));
+    let name = parts.collect::<Vec<_>>().join("/");
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
+        let message = format!(
+            "a log on NATS needs a name of 1 to {NAME_BYTES_MAX} bytes, such as {cluster}/orders"
+        );
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
+    let files = Arc::new(Files::new(cluster.clone(), &name));
+    Ok(Arc::new(OnNats { name, files }))
+}
+
+impl OnNats {
+    fn prefix(&self) -> String {
+        format!("proglog.log.{}", token(&self.name))
+    }
+
+    fn find(&self) -> Result<Option<JetStream>> {
+        JetStream::find(&self.files.cluster, &self.prefix())
+    }
+
+    /// Deletes the log and its files.
+    fn erase(&self) -> Result<()> {
+        if let Some(stream) = self.find()? {
+            self.check_in_charge()?;
+            stream.delete()?;
+        }
+        self.files.remove(&self.name)
+    }
+
+    fn beside(&self, name: String) -> Arc<dyn HomeBackend> {
+        let files = Arc::clone(&self.files);
+        Arc::new(Self { name, files })
+    }
+
+    /// Fails unless these nodes have each message on stable storage when they acknowledge it.
+    fn check_syncs(&self, in_memory: bool, nodes: &[Node]) -> Result<()> {
+        if in_memory {
+            let message = format!(
+                "{self} is kept in memory and cannot be synced; use --nats-storage file, or append with --durability written"
+            );
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        let cluster = &self.files.cluster;
+        cluster.monitors.check(&cluster.options, nodes)
+    }
+
+    /// Returns the status of the log's stream, and whether its nodes sync. A node that has just died looks like one with a
+    /// wrong monitoring URL, so this asks again for up to `patience`.
+    fn examine(&self, stream: &JetStream, patience: Duration) -> Result<(Status, Result<()>)> {
+        let began = Instant::now();
+        loop {
+            let status = self.files.cluster.retry(|| stream.status())?;
+            let syncs =
+                self.check_syncs(status.config["storage"] != "file", &stream.nodes(&status));
+            let is_silent = matches!(&syncs, Err(error) if error.kind() == ErrorKind::Unavailable);
+            if !is_silent || began.elapsed() >= patience {
+                return Ok((status, syncs));
+            }
+            thread::sleep(SILENT_RETRY_AFTER);
+        }
+    }
+
+    /// Fails if a stream has fewer than `replicas`, a setting with which it would drop or hold back acknowledged
+    /// messages, or one that differs from `needed`.
+    fn check_settings(
+        &self,
+        stream: &JetStream,
+        config: &Value,
+        replicas: Option<u64>,
+        needed: &[(&str, Value)],
+    ) -> Result<()> {
+        let replicas = replicas.max(self.files.cluster.options.replicas.map(u64::from));
+        let replicas = replicas.filter(|&it| config["num_replicas"].as_u64() < Some(it));
+        let of_all = [
+            ("retention", json!("limits")),
+            ("max_age", json!(0)),
+            ("max_msg_size", json!(-1)),
+            ("allow_atomic", json!(true)),
+        ];
+        let wrong = of_all
+            .into_iter()
+            .chain(needed.iter().cloned())
+            .chain(replicas.map(|it| ("num_replicas", json!(it))))
+            .chain((config["persist_mode"] == "async").then(|| ("persist_mode", json!("default"))))
+            .find(|(setting, value)| config[setting] != *value);
+        let Some((setting, value)) = wrong else {
+            return Ok(());
+        };
+        let (name, found) = (&stream.name, &config[setting]);
+        let message = format!(
+            "a NATS stream of {self} has {setting} {found}; set it to {value} with `nats stream edit {name}`"
+        );
+        Err(Error::new(ErrorKind::Unsupported, message))
+    }
+
+    /// Fails unless the server's files are as safe as its log. Without them, its streams cannot be found.
+    fn check_files(&self) -> Result<()> {
+        let Some(files) = self.files.stream()? else {
+            return Ok(());
+        };
+        let config = |of: &JetStream| Ok(self.files.cluster.retry(|| of.status())?.config);
+        let of_log: Result<Option<Value>> = self.find()?.as_ref().map(config).transpose();
+        let replicas = of_log?.and_then(|config| config["num_replicas"].as_u64());
+        self.check_settings(files, &config(files)?, replicas, &[])
+    }
+}
+
+impl HomeBackend for OnNats {
+    fn open(&self, mode: Mode, options: Options, tell: OutageReporter) -> Result<Box<dyn Engine>> {
+        options.validate()?;
+        self.check_in_charge()?;
+        let cluster = &self.files.cluster;
+        let missing = || {
+            let message = format!("there is no log at {self}; `proglog append` creates one");
+            Error::new(ErrorKind::NotFound, message)
+        };
+        let must_sync = mode == Mode::Write && options.durability != Durability::Written;
+        let stream = match (self.find()?, mode) {
+            (Some(stream), _) => stream,
+            (None, Mode::Read) => return Err(missing()),
+            (None, Mode::Write) => {
+                if must_sync {
+                    self.check_syncs(cluster.options.in_memory, &[])?;
+                }
+                let config = json!({"discard": "new", "allow_direct": true, "max_bytes": cluster.options.bytes_max});
+                JetStream::create(cluster, &self.prefix(), config)?
+            }
+        };
+        let patience = match mode {
+            Mode::Write => SILENT_WAIT,
+            Mode::Read => Duration::ZERO,
+        };
+        let (status, syncs) = self.examine(&stream, patience)?;
+        if must_sync {
+            syncs.clone()?;
+        }
+        if mode == Mode::Write {
+            let needed = [
+                ("discard", json!("new")),
+                ("max_msgs_per_subject", json!(-1)),
+            ];
+            self.check_settings(&stream, &status.config, None, &needed)?;
+        }
+        let log = NatsLog::open(stream, mode, options, syncs, tell)?;
+        Ok(Box::new(log.ok_or_else(missing)?))
+    }
+
+    fn take_over(&self) -> Result<()> {
+        self.check_files()?;
+        match self.files.take_over() {
+            // A server must start on a full cluster, so that streams can be deleted.
+            Err(error) if error.kind() == ErrorKind::Full => Ok(()),
+            taken => taken,
+        }
+    }
+
+    fn check_in_charge(&self) -> Result<()> {
+        self.files.check_in_charge()
+    }
+
+    fn check_fit(&self, frames: &[Frame]) -> Result<()> {
+        writer::check_sizes(&self.files.cluster, frames).map(drop)
+    }
+
+    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
+        Ok(self
+            .files
+            .read(&self.name, file)?
+            .filter(|it| it != DISCARDED))
+    }
+
+    fn write(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.files.write(&self.name, file, content)
+    }
+
+    fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
+        self.beside(format!("{}/{STREAMS}/{name}", self.name))
+    }
+
+    fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
+        let names = self.files.logs_with(CONFIG_FILE)?;
+        Ok(names.into_iter().map(|name| self.beside(name)).collect())
+    }
+
+    fn is_discarded(&self) -> Result<bool> {
+        Ok(self
+            .files
+            .read(&self.name, CONFIG_FILE)?
+            .is_some_and(|it| it == DISCARDED))
+    }
+
+    fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
+        self.delete()?;
+        if self.find()?.is_some() {
+            let message = format!("{self} is a log already; choose another name");
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        self.write(CONFIG_FILE, DISCARDED)?;
+        Ok(Arc::new(self.clone()))
+    }
+
+    fn finish(&self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+        match self.write(CONFIG_FILE, DISCARDED) {
+            Err(error) if error.kind() == ErrorKind::Full => return self.erase().map(|()| None),
+            written => written?,
+        }
+        Ok(self
+            .delete()
+            .is_err()
+            .then(|| self.beside(self.name.clone())))
+    }
+
+    fn delete(&self) -> Result<()> {
+        // A new stream may have got the name in the meantime.
+        if !self.is_discarded()? {
+            return Ok(());
+        }
+        self.erase()
+    }
+}
+
+impl fmt::Display for OnNats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.files.cluster, self.name)
+    }
+}

@@ -1,0 +1,472 @@
+//! Implements [`Engine`] for a log on NATS.
+
+use std::{
+    ops::Range,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use proglog::{
+    AppendOptions, Compacted, Compaction, Durability, Frame, Frames, Gap, GapCause, Location,
+    NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+};
+
+use super::{
+    block::records,
+    jet_stream::JetStream,
+    lock,
+    reader::{Blocks, Bounds, Key, Reader},
+    writer::{Counters, Writer, find_producers},
+};
+use crate::{
+    Engine, Error, ErrorKind, Mode, Records, Result, Subscription,
+    outage::OutageReporter,
+    wire::time_of,
+    {
+        gap_error,
+        scan::{READ_BYTES, scan_batches},
+    },
+};
+
+/// How often a subscription looks for new records.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+
+pub(super) struct NatsLog {
+    reader: Arc<Reader>,
+    /// The writer, or the error that a change gets: the log is read-only or closed.
+    writer: Arc<Mutex<Result<Writer>>>,
+    counters: Arc<Counters>,
+    options: Options,
+    mode: Mode,
+    /// Whether acknowledged messages are on stable storage, or why they may not be.
+    syncs: Result<()>,
+    may_buffer: AtomicBool,
+}
+
+impl NatsLog {
+    /// Opens a log. Returns `None` to a reader if its first writer has not begun it yet.
+    pub(super) fn open(
+        stream: JetStream,
+        mode: Mode,
+        options: Options,
+        syncs: Result<()>,
+        tell: OutageReporter,
+    ) -> Result<Option<Self>> {
+        let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
+        let writer = match mode {
+            Mode::Write => Ok(Writer::open(
+                reader.clone(),
+                options.clone(),
+                counters.clone(),
+                tell,
+            )?),
+            Mode::Read => Err(proglog::Error::ReadOnly.into()),
+        };
+        let log = Self {
+            reader,
+            writer: Arc::new(Mutex::new(writer)),
+            counters,
+            options,
+            mode,
+            syncs,
+            may_buffer: AtomicBool::new(true),
+        };
+        log.refresh()?;
+        if let Some(interval) = log.options.sync_interval {
+            log.flush_every(interval.max(Duration::from_millis(1)));
+        }
+        Ok((log.reader.bounds().last.sequence > 0).then_some(log))
+    }
+
+    fn flush_every(&self, interval: Duration) {
+        let writer = Arc::downgrade(&self.writer);
+        thread::spawn(move || {
+            loop {
+                thread::sleep(interval);
+                let Some(writer) = writer.upgrade() else {
+                    return;
+                };
+                // The next change reports a failure.
+                let _ = lock(&writer).as_mut().map(Writer::flush_for_others);
+            }
+        });
+    }
+
+    /// Makes a change, and waits until the log is as durable as requested.
+    fn change<T>(
+        &self,
+        durability: Durability,
+        change: impl FnOnce(&mut Writer) -> Result<T>,
+    ) -> Result<T> {
+        let mut writer = lock(&self.writer);
+        let writer = writer.as_mut().map_err(|error| error.clone())?;
+        // Buffered records are meant to be synced later.
+        if durability != Durability::Written {
+            self.syncs.clone()?;
+        }
+        writer.settle()?;
+        let changed = change(writer);
+        // Even a conflict may reveal only records that are as durable as requested.
+        if durability != Durability::Buffered || !self.may_buffer.load(SeqCst) {
+            writer.flush()?;
+        }
+        changed
+    }
+
+    /// Publishes the buffered records if a read of this offset needs them. Readers see only what NATS has.
+    fn bounds_for(&self, offset: Offset) -> Result<Bounds> {
+        let published = self.reader.bounds().last.next;
+        if self.reader.bounds().check(offset).is_err()
+            && published < self.next_offset()?
+            && let Ok(writer) = &mut *lock(&self.writer)
+        {
+            writer.flush_for_others()?;
+        }
+        Ok(self.reader.bounds())
+    }
+
+    fn block_of(&self, offset: Offset) -> Result<Blocks> {
+        self.bounds_for(offset)?;
+        self.reader.blocks(offset, 1)
+    }
+
+    /// Returns the earlier of this machine's time and the leader's, so that one wrong clock removes no records.
+    fn cautious_now_ms(&self) -> Result<u64> {
+        let stream = &self.reader.stream;
+        let time = time_of(&stream.cluster.retry(|| stream.status())?.ts);
+        let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let leader_ms = since.and_then(|since| u64::try_from(since.as_millis()).ok());
+        Ok(leader_ms.min(self.options.clock.now_ms()).unwrap_or(0))
+    }
+}
+
+impl Engine for NatsLog {
+    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
+        self.append_batch_with(records, AppendOptions::new())
+    }
+
+    fn append_batch_with(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        let durability = options.durability.unwrap_or(self.options.durability);
+        self.change(durability, |writer| writer.append(records, options))
+    }
+
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        self.change(Durability::Synced, |writer| {
+            writer.buffer(frames.checked_from(writer.end().next)?)
+        })
+    }
+
+    fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
+        self.change(self.options.durability, |writer| {
+            let first = writer.end().next;
+            if next < first || next.0 == u64::MAX {
+                let message =
+                    format!("cannot skip to offset {next}; give one from {first} to 2^64-2");
+                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            }
+            let gap = next
+                .0
+                .checked_sub(1)
+                .and_then(|last| Gap::of(first..=Offset(last), cause));
+            writer.buffer(gap.map(Frame::Gap).into_iter().collect())
+        })
+    }
+
+    fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
+        match self.mode {
+            Mode::Read => Ok(find_producers(&self.reader, &self.options)?.producer_last(id)?),
+            Mode::Write => self.change(self.options.durability, |writer| {
+                Ok(writer.producers()?.producer_last(id)?)
+            }),
+        }
+    }
+
+    fn read(&self, offset: Offset) -> Result<Record> {
+        match &self.block_of(offset)?[0].from(offset)[0] {
+            Frame::Record(record) => Ok(record.clone()),
+            Frame::Gap(gap) => Err(gap_error(*gap, offset)),
+        }
+    }
+
+    fn read_batch(&self, mut from: Offset, bytes_max: usize) -> Result<Frames> {
+        let mut batch = Vec::new();
+        while batch.is_empty() {
+            let end = self.bounds_for(from)?.last.next;
+            if from == end {
+                break;
+            }
+            let (blocks, start) = (self.reader.blocks(from, bytes_max)?, from);
+            for frame in blocks.iter().flat_map(|block| block.from(start)) {
+                let bytes = frame.bytes();
+                if from == end || (!batch.is_empty() && batch.len() + bytes.len() > bytes_max) {
+                    break;
+                }
+                if !batch.is_empty() || matches!(frame, Frame::Record(_)) {
+                    batch.extend_from_slice(&bytes);
+                }
+                from = frame.offsets().end;
+            }
+        }
+        Ok(Frames::new(batch))
+    }
+
+    fn scan(&self, from: Offset) -> Records<'_> {
+        scan_batches(self, from)
+    }
+
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        Box::new(Polling {
+            log: self,
+            next: from,
+            frames: Some(Frames::default()),
+        })
+    }
+
+    fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        let end = self.bounds_for(self.next_offset()?)?.last.next;
+        let first = self
+            .reader
+            .first_above(Key::Timestamp, timestamp_ms.saturating_sub(1))?;
+        if first >= end {
+            return Ok(end);
+        }
+        let blocks = self.block_of(first)?;
+        let found = records(&blocks[0].frames).find(|it| it.timestamp_ms() >= Some(timestamp_ms));
+        Ok(found.map_or(first, |record| record.offset()))
+    }
+
+    fn truncate_before(&self, offset: Offset) -> Result<()> {
+        self.change(Durability::Written, |writer| {
+            writer.flush()?;
+            let (reader, bounds) = (&self.reader, self.reader.bounds());
+            if offset <= bounds.first.first {
+                return Ok(());
+            }
+            let kept = if offset == bounds.last.next {
+                // A full stream needs room for the empty block first.
+                reader.stream.purge(bounds.last.sequence, None)?;
+                writer.publish_empty_block()?;
+                writer.end().sequence
+            } else {
+                bounds.check(offset)?;
+                reader.search(Key::Offset, offset.0)?
+            };
+            reader.stream.purge(kept, None)?;
+            writer.check()
+        })
+    }
+
+    fn truncate_after(&self, offset: Offset) -> Result<()> {
+        match offset.next() < self.next_offset()? {
+            true => Err(unsupported("remove records from the end of a log")),
+            false => self.change(Durability::Written, |_| Ok(())),
+        }
+    }
+
+    fn reset(&self) -> Result<()> {
+        Err(unsupported("reset a log"))
+    }
+
+    fn compact(&self, _: &Compaction) -> Result<Compacted> {
+        Err(unsupported("compact a log"))
+    }
+
+    fn redact(&self, _: Offset) -> Result<bool> {
+        Err(unsupported("remove a single record"))
+    }
+
+    fn verify(&self) -> Result<Report> {
+        Err(unsupported("report on a log's files"))
+    }
+
+    fn durability(&self) -> Durability {
+        self.options.durability
+    }
+
+    fn enforce_retention(&self) -> Result<()> {
+        self.enforce_retention_with(&self.options.retention, None)
+    }
+
+    fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
+        self.truncate_before(self.retained_from(retention, now_ms)?)
+    }
+
+    fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
+        let Bounds { first, last, .. } = self.bounds_for(self.next_offset()?)?;
+        let mut from = first.first;
+        let removed = last
+            .total_bytes
+            .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
+        if removed > first.position() {
+            // The block with the last byte that is too many goes as a whole, unless it is the newest.
+            let within = self.reader.first_above(Key::Bytes, removed - 1)?;
+            from = self.block_of(within)?[0].head.next.min(last.first);
+        }
+        if let Some(age) = retention.age_max {
+            let now_ms = now_ms.map_or_else(|| self.cautious_now_ms(), Ok)?;
+            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            if now_ms > age_ms {
+                from = from.max(self.reader.first_above(Key::Arrival, now_ms - age_ms - 1)?);
+            }
+        }
+        Ok(from)
+    }
+
+    fn lowest_offset(&self) -> Result<Offset> {
+        Ok(self.reader.bounds().first.first)
+    }
+
+    fn next_offset(&self) -> Result<Offset> {
+        let buffered = Offset(self.counters.next.load(SeqCst));
+        Ok(self.reader.bounds().last.next.max(buffered))
+    }
+
+    fn durable_offset(&self) -> Result<Offset> {
+        match self.syncs {
+            Ok(()) => Ok(self.reader.bounds().last.next),
+            Err(_) => self.lowest_offset(),
+        }
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.change(Durability::Synced, |_| Ok(()))
+    }
+
+    fn sync_from_now_on(&self) -> Result<()> {
+        self.may_buffer.store(false, SeqCst);
+        self.sync()
+    }
+
+    fn check(&self) -> Option<Result<()>> {
+        let mut writer = lock(&self.writer);
+        Some(
+            writer
+                .as_mut()
+                .map_err(|it| it.clone())
+                .and_then(Writer::check),
+        )
+    }
+
+    fn generation(&self) -> u64 {
+        self.counters.generation.load(SeqCst)
+    }
+
+    /// Returns an empty report: NATS recovers its streams itself.
+    fn recovery_report(&self) -> Result<Report> {
+        Ok(Report::default())
+    }
+
+    /// Returns the whole log as one segment.
+    fn segments(&self) -> Result<Vec<SegmentSummary>> {
+        let Bounds { first, last, .. } = self.bounds_for(self.next_offset()?)?;
+        let bytes = last.total_bytes.saturating_sub(first.position());
+        Ok(vec![SegmentSummary::new(first.first, last.next, bytes)])
+    }
+
+    /// Returns the block in place of the segment, because blocks are what a truncation removes.
+    fn locate(&self, offset: Offset) -> Result<Location> {
+        let block = &self.block_of(offset)?[0];
+        let (before, rest) = block
+            .frames
+            .split_at(block.frames.len() - block.from(offset).len());
+        Ok(Location {
+            segment: block.head.first,
+            position: before.iter().map(|it| it.bytes().len() as u64).sum(),
+            gap: match rest[0] {
+                Frame::Gap(gap) => Some(gap),
+                Frame::Record(_) => None,
+            },
+        })
+    }
+
+    fn refresh(&self) -> Result<()> {
+        if self.mode == Mode::Read {
+            self.reader.stream.cluster.retry(|| self.reader.refresh())?;
+        }
+        Ok(())
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        self.close_anyway()
+    }
+
+    fn close_anyway(&self) -> Result<()> {
+        let closed = Err(proglog::Error::Closed.into());
+        std::mem::replace(&mut *lock(&self.writer), closed).map_or(Ok(()), Writer::close)
+    }
+}
+
+impl Drop for NatsLog {
+    fn drop(&mut self) {
+        // A caller who needs the error calls `close`.
+        let _ = self.close_anyway();
+    }
+}
+
+fn unsupported(what: &str) -> Error {
+    let message = format!(
+        "NATS cannot {what}; copy the log to a directory with `proglog mirror --from`, and do it there"
+    );
+    Error::new(ErrorKind::Unsupported, message)
+}
+
+/// A subscription that asks for the log's end at intervals. It waits while NATS is unavailable.
+struct Polling<'a> {
+    log: &'a NatsLog,
+    next: Offset,
+    /// `None` after an error.
+    frames: Option<Frames>,
+}
+
+impl Polling<'_> {
+    fn read(&self) -> Result<Frames> {
+        let (log, reader) = (self.log, &self.log.reader);
+        if log.mode == Mode::Read {
+            reader
+                .stream
+                .cluster
+                .retry_for(Duration::ZERO, || reader.refresh())?;
+        }
+        log.read_batch(self.next, READ_BYTES)
+    }
+}
+
+impl Subscription for Polling<'_> {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        let began = Instant::now();
+        while let Some(frames) = &mut self.frames {
+            if let Some(Ok(record)) = frames.next() {
+                self.next = record.offset().next();
+                return Ok(Next::Record(record));
+            }
+            match self.read() {
+                Ok(frames) if !frames.is_empty() => self.frames = Some(frames),
+                Err(error) if error.kind() != ErrorKind::Unavailable => {
+                    self.frames = None;
+                    return Err(error);
+                }
+                _ => match timeout.checked_sub(began.elapsed()) {
+                    Some(left) => thread::sleep(left.min(LOOK_EVERY)),
+                    None => return Ok(Next::NotYet),
+                },
+            }
+        }
+        Ok(Next::Ended)
+    }
+
+    fn offset(&self) -> Offset {
+        self.next
+    }
+
+    fn seek(&mut self, to: Offset) {
+        (self.next, self.frames) = (to, Some(Frames::default()));
+    }
+}

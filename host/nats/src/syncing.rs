@@ -1,0 +1,107 @@
+//! Finds out whether the nodes sync each write before they acknowledge it. By default they sync every two minutes, and
+//! the protocol does not tell a client. Their monitoring ports do.
+
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use serde_json::Value;
+
+use super::{NatsOptions, jet_stream::Node, lock};
+use crate::{Error, ErrorKind, Result};
+
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// How long good answers are used again, so that opening a log does not ask every node.
+const ANSWERS_KEPT: Duration = Duration::from_secs(60);
+
+/// The last answers of the monitoring ports, and their time.
+#[derive(Default)]
+pub(super) struct Monitors(Mutex<Option<(Instant, Answers)>>);
+
+#[derive(Default)]
+struct Answers {
+    /// The names of the nodes that sync every write.
+    syncing: Vec<String>,
+    /// The URLs that did not answer.
+    silent: Vec<String>,
+}
+
+impl Monitors {
+    /// Fails unless these nodes sync every write. A minority of them may be down.
+    pub(super) fn check(&self, options: &NatsOptions, nodes: &[Node]) -> Result<()> {
+        if options.monitors.is_empty() {
+            return match options.assume_synced {
+                true => Ok(()),
+                false => Err(unsupported(
+                    "NATS acknowledges unsynced records unless every node has `sync_interval: always`; give \
+                     --nats-monitor with the nodes' monitoring URLs to check that, or --nats-assume-synced",
+                )),
+            };
+        }
+        let mut last = lock(&self.0);
+        if let Some((time, answers)) = &*last
+            && time.elapsed() < ANSWERS_KEPT
+            && answers.cover(nodes).is_ok()
+        {
+            return Ok(());
+        }
+        let answers = Answers::ask(&options.monitors)?;
+        last.insert((Instant::now(), answers)).1.cover(nodes)
+    }
+}
+
+impl Answers {
+    fn ask(urls: &[String]) -> Result<Self> {
+        let agent = crate::remote::agent(&crate::RemoteAccess::default())?;
+        let mut answers = Self::default();
+        for url in urls {
+            let request = agent.get(format!("{}/varz", url.trim_end_matches('/')));
+            let request = request.config().timeout_global(Some(ANSWER_WAIT)).build();
+            let body = request.call().and_then(|it| it.into_body().read_to_vec());
+            let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+            // Messages must not have a password.
+            let url = url.rsplit('@').next().unwrap_or_default();
+            let config = &node["jetstream"]["config"];
+            match node["server_name"].as_str().filter(|_| config.is_object()) {
+                None => answers.silent.push(url.to_owned()),
+                Some(name) if config["sync_always"] == true => answers.syncing.push(name.into()),
+                Some(_) => {
+                    return Err(unsupported(&format!(
+                        "the NATS node at {url} acknowledges records before they are synced; set `sync_interval: \
+                         always` in its `jetstream` block, or append with --durability written"
+                    )));
+                }
+            }
+        }
+        Ok(answers)
+    }
+
+    fn cover(&self, nodes: &[Node]) -> Result<()> {
+        let unknown = nodes.iter().filter(|it| !self.syncing.contains(&it.name));
+        let is_one_running = unknown.clone().any(|node| node.is_running);
+        let unknown: Vec<&str> = unknown.map(|node| node.name.as_str()).collect();
+        if unknown.len() > self.silent.len() {
+            return Err(unsupported(&format!(
+                "--nats-monitor has no URL for {}, where the log is kept; give that of every node",
+                unknown.join(", ")
+            )));
+        }
+        if self.syncing.is_empty()
+            || is_one_running
+            || (!unknown.is_empty() && unknown.len() * 2 >= nodes.len())
+        {
+            let message = format!(
+                "no NATS node answers at {}; check that it runs, and that this is its monitoring URL, such as \
+                 http://HOST:8222",
+                self.silent.join(", ")
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
+        Ok(())
+    }
+}
+
+fn unsupported(message: &str) -> Error {
+    Error::new(ErrorKind::Unsupported, message)
+}

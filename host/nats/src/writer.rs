@@ -1,0 +1,394 @@
+//! Publishes the blocks of a log, each exactly once.
+//!
+//! Every publish names the sequence at which the stream must end. So it can be repeated at any later time: at most one
+//! attempt is stored, and of two writers only one succeeds. After a refusal, the stored message tells whose it is.
+//! Blocks whose fate is unknown are kept, and nothing else is published until it is known.
+
+use std::{
+    iter, mem,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    time::{Duration, Instant},
+};
+
+use proglog::{AppendOptions, Frame, NewRecord, Offset, Options, Sequencer};
+
+use super::{
+    NatsCluster,
+    block::{Block, Head, records},
+    claim::Claim,
+    cluster::{Fault, WRONG_SEQUENCE},
+    jet_stream::{JetStream, Message},
+    reader::{Bounds, Key, Reader},
+};
+use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
+
+/// The size of a block with more than one frame. A read fetches a whole block, and a single server syncs each.
+const BLOCK_BYTES_MAX: u64 = 64 << 10;
+/// JetStream stores at most 1,000 messages atomically, and blocks are on average more than half full.
+const BATCH_BYTES_MAX: u64 = 30 << 20;
+const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+/// The end of the log that is searched for producers, as in core/FORMAT.md.
+const PRODUCERS_BYTES: u64 = 256 << 20;
+const PRODUCERS_FRAMES: u64 = 1_000_000;
+/// How long calls fail at once after the cluster was found unavailable, so that a queue of them does not add up waits.
+const FAIL_FAST: Duration = Duration::from_millis(500);
+
+pub(super) struct Writer {
+    reader: Arc<Reader>,
+    options: Options,
+    counters: Arc<Counters>,
+    tell: OutageReporter,
+    /// `None` after another writer has published.
+    claim: Option<Claim>,
+    sequencer: Sequencer,
+    knows_producers: bool,
+    /// Where the published blocks end, with the stream's last sequence.
+    published: Head,
+    buffered: Vec<Block>,
+    /// The buffered blocks as messages, once they were sent.
+    sent: Vec<Message>,
+    outage: Option<(Instant, Error)>,
+    /// Why buffered records were dropped during a read. The next change returns it.
+    unreported: Option<Error>,
+}
+
+/// Numbers that can be read while the writer waits for NATS.
+#[derive(Default)]
+pub(super) struct Counters {
+    /// The offset after the buffered records.
+    pub(super) next: AtomicU64,
+    pub(super) generation: AtomicU64,
+}
+
+impl Writer {
+    pub(super) fn open(
+        reader: Arc<Reader>,
+        options: Options,
+        counters: Arc<Counters>,
+        tell: OutageReporter,
+    ) -> Result<Self> {
+        let mut writer = Self {
+            sequencer: Sequencer::new(options.clone()),
+            reader,
+            options,
+            counters,
+            tell,
+            claim: None,
+            knows_producers: false,
+            published: Head::default(),
+            buffered: Vec::new(),
+            sent: Vec::new(),
+            outage: None,
+            unreported: None,
+        };
+        writer.settle()?;
+        if writer.reader.bounds().last.sequence == 0 {
+            writer.published.next = writer.options.initial_offset;
+            writer.publish_empty_block()?;
+            writer.retry(|writer| writer.reader.refresh())?;
+        }
+        Ok(writer)
+    }
+
+    /// Gets ready for a change: finds out the fate of the last publish, and claims the log again if that is needed.
+    pub(super) fn settle(&mut self) -> Result<()> {
+        if let Some(error) = self.unreported.take() {
+            return Err(error);
+        }
+        if !self.sent.is_empty() {
+            self.flush()?;
+        }
+        if self.claim.is_none() {
+            let (claim, bounds) = self.retry(|Self { reader, .. }| {
+                let (claim, bounds) = (Claim::take(&reader.stream)?, reader.refresh()?);
+                remove_torn_tail(&reader.stream, bounds)?;
+                Ok((claim, bounds))
+            })?;
+            let must_fence = claim.has_silent_rival && bounds.last.sequence > 0;
+            self.claim = Some(claim);
+            self.published = Head {
+                sequence: bounds.sequence,
+                ..bounds.last
+            };
+
+            // This makes the rival's next publish fail. On a full stream it fails anyway.
+            if must_fence
+                && let Err(error) = self.publish_empty_block()
+                && error.kind() != ErrorKind::Full
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the stream has a leader, and no other writer.
+    pub(super) fn check(&mut self) -> Result<()> {
+        self.settle()?;
+        let bounds = self.retry(|writer| writer.reader.refresh())?;
+        if bounds.last.sequence > self.published.sequence {
+            self.flush()?;
+            self.claim = None;
+            self.forget();
+        }
+        self.settle()
+    }
+
+    pub(super) fn end(&self) -> Head {
+        self.buffered.last().map_or(self.published, |it| it.head)
+    }
+
+    /// Buffers a batch, unless the log has it already.
+    pub(super) fn append(
+        &mut self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        if !options.copied && records.iter().any(|it| it.producer.is_some()) {
+            self.producers()?;
+        }
+        let Head {
+            next, latest_ms, ..
+        } = self.end();
+        let (offsets, frames) = self.sequencer.encode(records, options, next, latest_ms)?;
+        self.buffer(frames.checked_from(next)?)?;
+        Ok(offsets)
+    }
+
+    /// Buffers frames. They will be published together.
+    pub(super) fn buffer(&mut self, frames: Vec<Frame>) -> Result<()> {
+        let cluster = &self.reader.stream.cluster;
+        let block_bytes_max = BLOCK_BYTES_MAX.min(cluster.payload_bytes_max() as u64);
+        let bytes = check_sizes(cluster, &frames)?;
+        if self.end().total_bytes - self.published.total_bytes + bytes > BUFFERED_BYTES_MAX {
+            self.flush()?;
+        }
+        self.sequencer.remember(records(&frames));
+        let now_ms = self.options.clock.now_ms().unwrap_or(0);
+        for frame in frames {
+            let bytes = frame.bytes().len() as u64;
+            let with_room = self
+                .buffered
+                .pop_if(|it| it.head.bytes + bytes <= block_bytes_max);
+            let mut block = with_room.unwrap_or_else(|| Block::after(self.end()));
+            block.push(frame, now_ms);
+            self.buffered.push(block);
+        }
+        self.counters.next.store(self.end().next.0, SeqCst);
+        Ok(())
+    }
+
+    /// Publishes a block without frames, which keeps the log's next offset when all others are removed.
+    pub(super) fn publish_empty_block(&mut self) -> Result<()> {
+        self.buffered.push(Block::after(self.end()));
+        self.flush()
+    }
+
+    /// Publishes the buffered blocks, all or none.
+    pub(super) fn flush(&mut self) -> Result<()> {
+        if self.buffered.is_empty() {
+            return Ok(());
+        }
+        if self.sent.is_empty() {
+            for (block, following) in self.buffered.iter_mut().rev().zip(0..) {
+                block.head.following = following;
+            }
+            self.sent = self.buffered.iter().map(Block::to_message).collect();
+        }
+        match self.retry(Self::publish) {
+            Ok(()) => {
+                self.published = self.end();
+                self.sent.clear();
+                self.reader.published(mem::take(&mut self.buffered));
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+            Err(error) => {
+                self.forget();
+                Err(error)
+            }
+        }
+    }
+
+    /// Flushes for a reader or a timer. If that drops records, their sender learns it from its next call.
+    pub(super) fn flush_for_others(&mut self) -> Result<()> {
+        let flushed = self.flush();
+        if flushed.is_err() && self.buffered.is_empty() {
+            self.unreported = flushed.err();
+            return Ok(());
+        }
+        flushed
+    }
+
+    pub(super) fn close(mut self) -> Result<()> {
+        self.unreported.take().map_or_else(|| self.flush(), Err)
+    }
+
+    fn publish(&mut self) -> Result<(), Fault> {
+        let (stream, after) = (&self.reader.stream, self.published.sequence);
+        match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
+            Ok(sequence) if sequence == self.end().sequence => return Ok(()),
+            // An earlier attempt may be what has filled the stream.
+            Err(fault @ Fault::Api(_)) if !fault.is(WRONG_SEQUENCE) => {
+                if stream.status()?.state.last_seq <= after {
+                    return Err(fault);
+                }
+            }
+            Ok(_) | Err(Fault::Api(_)) => {}
+            Err(fault) => return Err(fault),
+        }
+        let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
+        match stream.next(after + 1, ">")? {
+            Some(found) if found.header.is_empty() => {
+                // Another program has published to the log's subject. Go on after its message.
+                self.published.sequence = found.sequence;
+                for block in &mut self.buffered {
+                    block.head.sequence += found.sequence - after;
+                }
+            }
+            Some(found) if !is_ours(&found) => {
+                self.claim = None;
+                let message = "another writer has appended to the log, so this append may be missing; send it again";
+                return Err(Error::new(ErrorKind::Poisoned, message).into());
+            }
+            Some(_)
+                if stream
+                    .next(self.end().sequence, ">")?
+                    .is_some_and(|it| is_ours(&it)) =>
+            {
+                return Ok(());
+            }
+            _ => {
+                let status = stream.status()?;
+                if status.is_single()
+                    && status.state.last_seq > after
+                    && stream.next(self.end().sequence, ">")?.is_none()
+                {
+                    // Claiming the log again removes the torn tail.
+                    self.claim = None;
+                    let message = "NATS ran out of room within a batch; remove old records, or raise the limit in NATS";
+                    return Err(Error::new(ErrorKind::Full, message).into());
+                }
+            }
+        }
+        Err(Fault::Passing(format!(
+            "its stream does not end at message {after}, the last that it acknowledged"
+        )))
+    }
+
+    /// Drops the buffered blocks and all that was derived from them.
+    fn forget(&mut self) {
+        self.buffered.clear();
+        self.sent.clear();
+        self.knows_producers = false;
+        self.counters.next.store(0, SeqCst);
+        self.counters.generation.fetch_add(1, SeqCst);
+    }
+
+    /// Repeats an attempt. During an outage it makes only one, so that clients soon get their errors.
+    fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Self) -> Result<T, Fault>) -> Result<T> {
+        let reader = Arc::clone(&self.reader);
+        let cluster = &reader.stream.cluster;
+        let done = match &self.outage {
+            Some((time, error)) if time.elapsed() < FAIL_FAST => return Err(error.clone()),
+            Some(_) => cluster.retry_for(Duration::ZERO, || attempt(self)),
+            None => cluster.retry(|| attempt(self)),
+        };
+        let error = done
+            .as_ref()
+            .err()
+            .filter(|it| it.kind() == ErrorKind::Unavailable);
+        match (&self.outage, error) {
+            (None, Some(error)) => (self.tell)(&format!("appends fail: {error}")),
+            (Some(_), None) => (self.tell)(&format!("{cluster} answers again")),
+            _ => {}
+        }
+        self.outage = error.map(|error| (Instant::now(), error.clone()));
+        done
+    }
+
+    /// Returns the sequencer, once it knows the producers at the end of the log.
+    pub(super) fn producers(&mut self) -> Result<&Sequencer> {
+        if !self.knows_producers {
+            self.flush()?;
+            let find = |writer: &mut Self| Ok(find_producers(&writer.reader, &writer.options)?);
+            self.sequencer = self.retry(find)?;
+            self.knows_producers = true;
+        }
+        Ok(&self.sequencer)
+    }
+}
+
+/// Removes the blocks at the end of a stream that lack the rest of their batch.
+fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
+    let mut next = bounds.last.sequence + 1;
+    while next <= bounds.sequence
+        && let Some(message) = stream.next(next, ">")?
+    {
+        if !message.header.is_empty() {
+            if !stream.status()?.is_single() || stream.next(bounds.sequence + 1, ">")?.is_some() {
+                return Err(Fault::Passing("it is still storing a batch".to_owned()));
+            }
+            stream.delete_message(message.sequence)?;
+        }
+        next = message.sequence + 1;
+    }
+    Ok(())
+}
+
+/// Reads the producers from the end of the log. Damaged records are skipped.
+pub(super) fn find_producers(reader: &Reader, options: &Options) -> Result<Sequencer> {
+    let last = reader.bounds().last;
+    let by_bytes =
+        reader.first_above(Key::Bytes, last.total_bytes.saturating_sub(PRODUCERS_BYTES))?;
+    let by_frames = reader.first_above(
+        Key::Frames,
+        last.total_frames.saturating_sub(PRODUCERS_FRAMES),
+    )?;
+    let (mut next, mut failure) = (by_bytes.max(by_frames), None);
+    let read = iter::from_fn(|| {
+        let mut found = Vec::new();
+        match (next < last.next).then(|| reader.blocks(next, READ_BYTES))? {
+            Ok(blocks) => {
+                for block in blocks.iter() {
+                    found.extend(records(&block.frames));
+                    next = block.head.next;
+                }
+            }
+            Err(error) if error.kind() == ErrorKind::Corrupt => next = next.next(),
+            Err(error) => (next, failure) = (last.next, Some(error)),
+        }
+        Some(found)
+    });
+    let mut sequencer = Sequencer::new(options.clone());
+    sequencer.remember(read.flatten());
+    failure.map_or(Ok(sequencer), Err)
+}
+
+/// Fails if NATS cannot store these frames together. Returns their size in bytes.
+pub(super) fn check_sizes(cluster: &NatsCluster, frames: &[Frame]) -> Result<u64> {
+    let (bytes_max, mut total) = (cluster.payload_bytes_max(), 0);
+    for frame in frames {
+        let (offset, bytes) = (frame.offsets().start, frame.bytes().len());
+        total += bytes as u64;
+        let message = if bytes > bytes_max {
+            format!(
+                "record {offset} has {bytes} bytes, more than the {bytes_max} that {cluster} takes; raise `max_payload` \
+                 on its nodes"
+            )
+        } else if total > BATCH_BYTES_MAX {
+            format!(
+                "the batch of record {offset} has more than the {BATCH_BYTES_MAX} bytes that NATS stores atomically; \
+                 split it"
+            )
+        } else {
+            continue;
+        };
+        return Err(Error::new(ErrorKind::TooLarge, message));
+    }
+    Ok(total)
+}

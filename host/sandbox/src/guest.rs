@@ -1,0 +1,571 @@
+//! An instance of the module with one open log, and the calls into it.
+//!
+//! The module is not trusted: everything it returns is checked before use.
+
+mod calls;
+
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use proglog::{
+    AgeClock, AppendOptions, Clock, Compacted, Compaction, Frames, GapCause, LeftAloneReason,
+    Location, NewRecord, Offset, Options, ProducerLast, Record, Retention,
+};
+use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
+use serde::de::DeserializeOwned;
+use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
+
+use self::calls::{Exports, REQUEST_BYTES_KEPT};
+use super::{
+    Limits, OpenWith,
+    directory::Sandbox,
+    module::{GuestModule, Runtime},
+    ticker,
+    wasi::{GUEST_PATH, State},
+};
+use crate::{
+    Error,
+    outage::{Found, Promised},
+};
+
+/// Maximum number of bytes of frames that are requested at once.
+const BATCH_BYTES_MAX: usize = 64 << 20;
+/// Assumed minimum speed of a disk, in bytes per second. Calls that read the whole directory get that much more time.
+const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
+
+/// The keys of a compaction may take the guest's memory divided by this.
+const COMPACT_MEMORY_PART: u64 = 4;
+
+/// The reason why a call failed.
+#[derive(Debug)]
+pub(super) enum Fault {
+    /// The log refused the call. The guest still works.
+    Refused(Error),
+    /// The guest trapped or returned invalid data, and must not be called again.
+    Broken(String),
+}
+
+type Result<T, E = Fault> = std::result::Result<T, E>;
+
+pub(super) struct Guest {
+    store: Store<State>,
+    memory: Memory,
+    exports: Exports,
+    call_timeout: Duration,
+    memory_bytes_max: u64,
+    /// A buffer from the guest's `alloc`, kept for the next request. Empty if there is none.
+    request: Span,
+    /// The path of the guest's directory on the host.
+    directory: PathBuf,
+    /// The guest's handle of the open log.
+    handle: i32,
+    /// The offset after the last one that was given to a record. `None` if it is unknown, or records were removed
+    /// since.
+    given: Option<Offset>,
+    opened_at: Instant,
+    /// The clock for the ages of records, once it was needed.
+    age_clock: Option<AgeClock>,
+}
+
+impl Guest {
+    /// Instantiates the module and opens the log in it.
+    pub(super) fn open(
+        module: &GuestModule,
+        sandbox: &Sandbox,
+        open: &OpenWith,
+        limits: &Limits,
+    ) -> Result<Self> {
+        let broken = |e: anyhow::Error| Fault::Broken(format!("{e:#}"));
+        let memory_bytes_max = usize::try_from(limits.memory_bytes_max).unwrap_or(usize::MAX);
+        let store_limits = StoreLimitsBuilder::new()
+            .memory_size(memory_bytes_max)
+            .memories(1)
+            .tables(1)
+            .table_elements(1 << 16)
+            .instances(1)
+            .build();
+        let state =
+            State::new(sandbox.clone(), store_limits).map_err(|e| Fault::Broken(e.to_string()))?;
+        let mut store = Store::new(module.instance.module().engine(), state);
+        store.limiter(|state| &mut state.limits);
+        store.epoch_deadline_callback(|mut context| {
+            let state = context.data_mut();
+            let Some(scans_left) = state.scans_left.checked_sub(1) else {
+                return Err(Trap::Interrupt.into());
+            };
+            state.scans_left = scans_left;
+            let more = state.sandbox.bytes() / SCAN_BYTES_PER_SECOND_MIN;
+            Ok(UpdateDeadline::Continue(ticker::epochs(
+                Duration::from_secs(more),
+            )))
+        });
+        // Instantiation runs code of the module, so it gets the time limit of a call.
+        store.set_epoch_deadline(ticker::epochs(limits.call_timeout));
+        let runtime = Runtime::get().map_err(Fault::Broken)?;
+        let call = runtime.ticker.call();
+        let instance = module.instance.instantiate(&mut store).map_err(broken)?;
+        let memory = instance
+            .get_memory(&mut store, "memory")
+            .ok_or_else(|| Fault::Broken("it exports no memory".to_owned()))?;
+        store.data_mut().memory = Some(memory);
+        // If the module has `_initialize`, it prepares the C library.
+        if let Ok(initialize) = instance.get_typed_func::<(), ()>(&mut store, "_initialize") {
+            initialize.call(&mut store, ()).map_err(broken)?;
+        }
+        drop(call);
+        let exports = Exports::of(&instance, &mut store).map_err(broken)?;
+        let mut guest = Self {
+            store,
+            memory,
+            exports,
+            call_timeout: limits.call_timeout,
+            memory_bytes_max: limits.memory_bytes_max,
+            request: Span::default(),
+            directory: open.directory.clone(),
+            handle: 0,
+            given: None,
+            opened_at: Instant::now(),
+            age_clock: None,
+        };
+        let version = guest.call(|exports| &exports.abi_version, ())?;
+        if version != abi::VERSION {
+            return Err(Fault::Broken(format!(
+                "its ABI has version {version}, not {}",
+                abi::VERSION
+            )));
+        }
+        guest.handle = guest.open_log(open)?;
+        Ok(guest)
+    }
+
+    fn open_log(&mut self, open: &OpenWith) -> Result<i32> {
+        let name = GUEST_PATH.as_bytes();
+        let request = self.request(name.len() as u64)?;
+        self.span_mut(request)?.copy_from_slice(name);
+        let [
+            segment_bytes_max,
+            index_bytes_max,
+            record_bytes_max,
+            initial_offset,
+        ] = open.numbers;
+        let Span { ptr, len } = request;
+        let params = (
+            ptr.cast_signed(),
+            len.cast_signed(),
+            Flags::encode(open.flags),
+            segment_bytes_max,
+            index_bytes_max,
+            record_bytes_max,
+            initial_offset,
+        );
+        let opened = self.scan(|exports| &exports.open, params)?;
+        match self.checked(opened.into())? {
+            1.. => Ok(opened),
+            _ => Err(Fault::Broken(
+                "it opened a log and returned no handle".to_owned(),
+            )),
+        }
+    }
+
+    /// Appends all records or none, and returns the offset of the first. Uses only the clock and the maximum record
+    /// size of `options`.
+    pub(super) fn append_batch(
+        &mut self,
+        records: &[NewRecord<'_>],
+        how: AppendOptions,
+        options: &Options,
+    ) -> Result<Offset> {
+        let terms = (
+            Promise {
+                durability: how.durability,
+                copied: how.copied,
+            }
+            .encode(),
+            Expected(how.expected_next_offset).encode(),
+        );
+        let result = match records {
+            [record]
+                if record.key.is_empty()
+                    && record.headers.is_empty()
+                    && record.producer.is_none() =>
+            {
+                self.append_value(record, terms, options)?
+            }
+            _ => self.append_entries(records, terms, options)?,
+        };
+        if self.request.len > REQUEST_BYTES_KEPT {
+            self.release_request()?;
+        }
+        let first = self.offset(result)?;
+        let next = first.0.checked_add(records.len() as u64).map(Offset);
+        self.given = self.given.max(next);
+        Ok(first)
+    }
+
+    fn append_value(
+        &mut self,
+        record: &NewRecord<'_>,
+        terms: Terms,
+        options: &Options,
+    ) -> Result<i64> {
+        let now_ms = options.clock.now_ms().unwrap_or(0);
+        let [timestamp_ms, appended_ms] = abi::times(record, now_ms);
+        let timestamp_ms = match i64::try_from(timestamp_ms) {
+            Ok(timestamp_ms) if appended_ms == 0 => timestamp_ms,
+            _ => return self.append_entries(std::slice::from_ref(record), terms, options),
+        };
+        let request = self.request(record.value.len() as u64)?;
+        self.span_mut(request)?.copy_from_slice(record.value);
+        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
+        self.call(
+            |exports| &exports.append,
+            (self.handle, ptr, len, timestamp_ms, terms.0, terms.1),
+        )
+    }
+
+    fn append_entries(
+        &mut self,
+        records: &[NewRecord<'_>],
+        terms: Terms,
+        options: &Options,
+    ) -> Result<i64> {
+        // Ask the clock once, because all records of a batch get the same time. 0 means that the time is unknown.
+        let now_ms = options.clock.now_ms().unwrap_or(0);
+        let bytes = records
+            .iter()
+            .map(|record| abi::entry_bytes(record, now_ms));
+        let request = self.request(bytes.sum())?;
+        let mut out = self.span_mut(request)?;
+        for record in records {
+            abi::put_entry(record, now_ms, &mut out);
+        }
+        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
+        let params = (self.handle, ptr, len, terms.0, terms.1);
+        self.call(|exports| &exports.append_batch, params)
+    }
+
+    pub(super) fn producer_last(&mut self, id: &[u8]) -> Result<Option<ProducerLast>> {
+        let request = self.request(id.len() as u64)?;
+        self.span_mut(request)?.copy_from_slice(id);
+        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
+        let params = (self.handle, ptr, len);
+        let result = self.scan(|exports| &exports.producer_last, params)?;
+        let last = self.bytes(result)?;
+        match abi::pair(last) {
+            Some([sequence, offset]) => Ok(Some(ProducerLast::new(sequence, Offset(offset)))),
+            None if last.is_empty() => Ok(None),
+            None => Err(Fault::Broken(
+                "it returned a producer's last record that is not 16 bytes long".to_owned(),
+            )),
+        }
+    }
+
+    /// Returns the offset after the last one that was given to a record, if it is known.
+    pub(super) fn given(&self) -> Option<Offset> {
+        self.given
+    }
+
+    /// Checks which of the acknowledged records are left after the log was opened again. Offsets of lost records become
+    /// a gap, so that no other record gets them.
+    pub(super) fn keep(&mut self, promised: &Promised) -> Result<Found> {
+        let found = self.found(promised)?;
+        if let Found::Lost { .. } = found {
+            self.skip_to(promised.next, GapCause::Lost)?;
+        }
+        self.given = match found {
+            Found::All | Found::Lost { .. } => Some(promised.next),
+            Found::Another { .. } => None,
+        };
+        Ok(found)
+    }
+
+    /// Checks which of the acknowledged records are left after the log was opened again.
+    pub(super) fn found(&mut self, promised: &Promised) -> Result<Found> {
+        let next = self.next_offset()?;
+        Ok(promised.found(next, |offset| self.read(offset).ok()))
+    }
+
+    pub(super) fn read(&mut self, offset: Offset) -> Result<Record> {
+        let at = self.offset_arg(offset)?;
+        let result = self.call(|exports| &exports.read, (self.handle, at))?;
+        let frame = Bytes::copy_from_slice(self.bytes(result)?);
+        let record = Record::from_frame(frame)
+            .map_err(|damaged| Fault::Broken(format!("it returned a damaged record: {damaged}")))?;
+        if record.offset() != offset {
+            let given = record.offset();
+            return Err(Fault::Broken(format!(
+                "it returned record {given} instead of record {offset}"
+            )));
+        }
+        Ok(record)
+    }
+
+    /// Reads frames like [`Guest::read_batch`], but does not check them.
+    pub(super) fn read_unchecked(&mut self, from: Offset, bytes_max: usize) -> Result<Frames> {
+        let at = self.offset_arg(from)?;
+        let bytes_max = i32::try_from(bytes_max.min(BATCH_BYTES_MAX)).unwrap_or(i32::MAX);
+        let params = (self.handle, at, bytes_max);
+        let result = self.call(|exports| &exports.read_batch, params)?;
+        Ok(Frames::new(Bytes::copy_from_slice(self.bytes(result)?)))
+    }
+
+    pub(super) fn read_batch(&mut self, from: Offset, bytes_max: usize) -> Result<Frames> {
+        let frames = self.read_unchecked(from, bytes_max)?;
+        let mut expected = from;
+        for record in frames.clone() {
+            // There may be gaps between records, but their offsets must increase.
+            let Some(record) = record.ok().filter(|record| record.offset() >= expected) else {
+                let message = format!("it returned an invalid record at offset {expected}");
+                return Err(Fault::Broken(message));
+            };
+            expected = record.offset().next();
+        }
+        Ok(frames)
+    }
+
+    pub(super) fn truncate_before(&mut self, offset: Offset) -> Result<()> {
+        if i64::try_from(offset.0).is_err() {
+            // On a read-only log this call returns the error. On any other log it removes nothing.
+            self.done(|exports| &exports.truncate_before, (self.handle, 0))?;
+        }
+        let at = self.offset_arg(offset)?;
+        self.done(|exports| &exports.truncate_before, (self.handle, at))
+    }
+
+    pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
+        self.given = None;
+        let at = match i64::try_from(offset.0) {
+            Ok(at) => at,
+            Err(_) => {
+                // If the guest can return its next offset, it has no records above `i64::MAX`, so that offset means the
+                // same.
+                self.next_offset()?;
+                i64::MAX
+            }
+        };
+        self.done(|exports| &exports.truncate_after, (self.handle, at))
+    }
+
+    pub(super) fn reset(&mut self) -> Result<()> {
+        self.given = None;
+        self.done(|exports| &exports.reset, self.handle)
+    }
+
+    pub(super) fn skip_to(&mut self, next: Offset, cause: GapCause) -> Result<()> {
+        let Ok(to) = i64::try_from(next.0) else {
+            let message = format!(
+                "offset {next} is higher than the wasm engine supports; use the native engine for such a log"
+            );
+            return Err(Fault::Refused(
+                proglog::Error::InvalidArgument(message).into(),
+            ));
+        };
+        let cause = cause.code().cast_signed();
+        self.done(|exports| &exports.skip_to, (self.handle, to, cause))
+    }
+
+    /// Compacts the log. The time is that of `compaction` or, if it has none, of `clock`.
+    pub(super) fn compact(&mut self, compaction: &Compaction, clock: Clock) -> Result<Compacted> {
+        // Pass at least 1, because the guest takes 0 for the default.
+        let memory_bytes_max = compaction
+            .memory_bytes_max
+            .min(self.memory_bytes_max / COMPACT_MEMORY_PART)
+            .max(1);
+        // Round up, so that tombstones are kept for at least the given time.
+        let kept_ms = compaction.tombstones_kept.as_nanos().div_ceil(1_000_000);
+        let params = (
+            self.handle,
+            i64::try_from(memory_bytes_max).unwrap_or(i64::MAX),
+            i64::try_from(kept_ms).unwrap_or(i64::MAX),
+            time_arg(compaction.now_ms, clock),
+        );
+        let bytes = self.store.data().sandbox.bytes();
+        let scans = compaction_scans(bytes, memory_bytes_max);
+        let result = self.scans(scans, |exports| &exports.compact, params)?;
+        let mut compacted: Compacted = self.json(result)?;
+        for left_alone in &mut compacted.left_alone {
+            if let LeftAloneReason::Failed(message) = &mut left_alone.reason {
+                *message = self.with_real_path(message);
+            }
+        }
+        Ok(compacted)
+    }
+
+    /// Removes old segments. The time is `now_ms` or, if that is `None`, that of `clock`.
+    pub(super) fn enforce_retention(
+        &mut self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+        clock: Clock,
+    ) -> Result<()> {
+        let params = self.retention_args(retention, now_ms, clock);
+        let result = self.scan(|exports| &exports.enforce_retention, params)?;
+        self.nothing(result)
+    }
+
+    /// Removes a record for good. Returns whether a copy shares the file and still has it.
+    pub(super) fn redact(&mut self, offset: Offset) -> Result<bool> {
+        let at = self.offset_arg(offset)?;
+        // It copies a segment, and syncs the copy.
+        let result = self.scan(|exports| &exports.redact, (self.handle, at))?;
+        Ok(self.checked(result.into())? > 0)
+    }
+
+    pub(super) fn first_since(&mut self, timestamp_ms: u64) -> Result<Offset> {
+        // No record has a higher timestamp than the module can be given.
+        let timestamp_ms = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
+        let result = self.scan(|exports| &exports.first_since, (self.handle, timestamp_ms))?;
+        self.offset(result)
+    }
+
+    /// Returns the offset at which the log would begin after [`Guest::enforce_retention`].
+    pub(super) fn retained_from(
+        &mut self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+        clock: Clock,
+    ) -> Result<Offset> {
+        let params = self.retention_args(retention, now_ms, clock);
+        let result = self.scan(|exports| &exports.retained_from, params)?;
+        self.offset(result)
+    }
+
+    /// Removes old segments. Uses an [`AgeClock`], which protects records if the host's clock is wrong.
+    pub(super) fn enforce_retention_cautiously(
+        &mut self,
+        retention: &Retention,
+        clock: Clock,
+    ) -> Result<()> {
+        let wall_ms = clock.now_ms().filter(|_| retention.age_max.is_some());
+        let now_ms = wall_ms.map(|wall_ms| self.believed_ms(wall_ms));
+        self.enforce_retention(retention, now_ms.transpose()?, Clock::NONE)
+    }
+
+    /// Returns the time that the ages of records are measured by.
+    fn believed_ms(&mut self, wall_ms: u64) -> Result<u64> {
+        let running = self.opened_at.elapsed();
+        let mut clock = match self.age_clock.take() {
+            Some(clock) => clock,
+            None => {
+                let offsets = self.lowest_offset()?..self.next_offset()?;
+                let mut broken = None;
+                let appended_ms = |offset| match self.read(offset) {
+                    Ok(record) => record.appended_ms(),
+                    Err(Fault::Refused(_)) => None,
+                    Err(fault) => {
+                        broken.get_or_insert(fault);
+                        None
+                    }
+                };
+                let clock = AgeClock::of_log(offsets, appended_ms, running);
+                broken.map_or(Ok(clock), Err)?
+            }
+        };
+        let now_ms = clock.now_ms(wall_ms, running);
+        self.age_clock = Some(clock);
+        Ok(now_ms)
+    }
+
+    /// Returns how far the clock is ahead, like [`proglog::Log::clock_ahead`].
+    pub(super) fn clock_ahead(&self) -> Option<Duration> {
+        self.age_clock.as_ref()?.ahead()
+    }
+
+    fn retention_args(
+        &self,
+        retention: &Retention,
+        now_ms: Option<u64>,
+        clock: Clock,
+    ) -> (i32, i64, i64, i64) {
+        // To the guest 0 means no limit, so pass 1 instead, which removes the same segments: no store has only one
+        // byte, and every segment is soon older than a millisecond. A limit that is too large for the guest would never
+        // be reached, so pass 0 for it.
+        let bound = |bound: Option<u128>| match bound {
+            Some(bound) => i64::try_from(bound.max(1)).unwrap_or(0),
+            None => 0,
+        };
+        (
+            self.handle,
+            bound(retention.bytes_max.map(u128::from)),
+            bound(retention.age_max.map(|age| age.as_millis())),
+            time_arg(now_ms, clock),
+        )
+    }
+
+    pub(super) fn sync(&mut self) -> Result<()> {
+        self.done(|exports| &exports.sync, self.handle)
+    }
+
+    pub(super) fn refresh(&mut self) -> Result<()> {
+        self.done(|exports| &exports.refresh, self.handle)
+    }
+
+    pub(super) fn close(&mut self) -> Result<()> {
+        self.done(|exports| &exports.close, self.handle)
+    }
+
+    pub(super) fn lowest_offset(&mut self) -> Result<Offset> {
+        let result = self.call(|exports| &exports.lowest_offset, self.handle)?;
+        self.offset(result)
+    }
+
+    pub(super) fn next_offset(&mut self) -> Result<Offset> {
+        let result = self.call(|exports| &exports.next_offset, self.handle)?;
+        self.offset(result)
+    }
+
+    pub(super) fn durable_offset(&mut self) -> Result<Offset> {
+        let result = self.call(|exports| &exports.durable_offset, self.handle)?;
+        self.offset(result)
+    }
+
+    pub(super) fn locate(&mut self, offset: Offset) -> Result<Location> {
+        let at = self.offset_arg(offset)?;
+        let result = self.call(|exports| &exports.locate, (self.handle, at))?;
+        abi::place_of(self.bytes(result)?)
+            .ok_or_else(|| Fault::Broken("it returned an invalid location".to_owned()))
+    }
+
+    pub(super) fn recovery_report<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let result = self.call(|exports| &exports.recovery_report, self.handle)?;
+        self.json(result)
+    }
+
+    pub(super) fn verify<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let result = self.scan(|exports| &exports.verify, self.handle)?;
+        self.json(result)
+    }
+
+    pub(super) fn segments<T: DeserializeOwned>(&mut self) -> Result<T> {
+        let result = self.call(|exports| &exports.segments, self.handle)?;
+        self.json(result)
+    }
+
+    #[cfg(test)]
+    pub(super) fn overwrite_memory(&mut self, byte: u8) {
+        self.memory.data_mut(&mut self.store).fill(byte);
+    }
+}
+
+/// Returns how many times, at most, a compaction of a log of `bytes` bytes reads or writes that many bytes. Each pass
+/// handles at least as many keys as fit into half of the memory. A key takes at most four times the bytes of its record
+/// and index entry.
+pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
+    /// Memory that the smallest key needs, in bytes. There is always room for one.
+    const KEY_BYTES_MIN: u64 = 128;
+    let parts = bytes.saturating_mul(8) / memory_bytes_max.max(KEY_BYTES_MIN);
+    // Add one pass for the last keys, which do not fill the memory, and two to read and write the remaining records.
+    parts + 3
+}
+
+/// Returns the time in the form that the guest expects, where 0 means unknown.
+fn time_arg(now_ms: Option<u64>, clock: Clock) -> i64 {
+    let now_ms = now_ms.or_else(|| clock.now_ms()).unwrap_or(0);
+    i64::try_from(now_ms).unwrap_or(i64::MAX)
+}
+
+/// The encoded [`Promise`] and [`Expected`] of an append.
+type Terms = (i32, i64);

@@ -1,0 +1,317 @@
+//! Calls of the module's exports. Checks their results, and passes bytes through the module's memory.
+
+use proglog::Offset;
+use proglog_wasm::abi::{self, Conflict, Span, Status};
+use serde::de::DeserializeOwned;
+use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
+
+use super::{Fault, Guest, Result};
+use crate::{
+    Error, ErrorKind,
+    {
+        module::Runtime,
+        ticker,
+        wasi::{GUEST_PATH, State, bytes_of},
+    },
+};
+
+/// The smallest size of the request buffer, and the largest size that is kept after use, both in bytes.
+const REQUEST_BYTES_MIN: u32 = 64 << 10;
+pub(super) const REQUEST_BYTES_KEPT: u32 = 16 << 20;
+/// Maximum size in bytes of a message from a guest.
+const MESSAGE_BYTES_MAX: u32 = 64 << 10;
+
+impl Guest {
+    /// Calls an export that may read the whole log once, and gives it extra time for that.
+    pub(super) fn scan<P: WasmParams, R: WasmResults>(
+        &mut self,
+        export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
+        params: P,
+    ) -> Result<R> {
+        self.scans(1, export, params)
+    }
+
+    /// Calls an export that may read or write the whole log up to `scans` times, and gives it extra time for that.
+    pub(super) fn scans<P: WasmParams, R: WasmResults>(
+        &mut self,
+        scans: u64,
+        export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
+        params: P,
+    ) -> Result<R> {
+        self.store.data_mut().scans_left = scans;
+        let result = self.call(export, params);
+        self.store.data_mut().scans_left = 0;
+        result
+    }
+
+    /// Calls an export, and stops it if it exceeds its time limit.
+    pub(super) fn call<P: WasmParams, R: WasmResults>(
+        &mut self,
+        export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
+        params: P,
+    ) -> Result<R> {
+        let runtime = Runtime::get().map_err(Fault::Broken)?;
+        let _call = runtime.ticker.call();
+        self.store
+            .set_epoch_deadline(ticker::epochs(self.call_timeout));
+        export(&self.exports)
+            .call(&mut self.store, params)
+            .map_err(|error| {
+                let reason = match error.downcast_ref::<Trap>() {
+                    Some(Trap::Interrupt) => format!("it took more than {:?}", self.call_timeout),
+                    Some(trap) => match self.store.data().guest_stderr.text() {
+                        Some(words) => format!("{trap}: {words}"),
+                        None => trap.to_string(),
+                    },
+                    None => error.root_cause().to_string(),
+                };
+                Fault::Broken(reason)
+            })
+    }
+
+    /// Calls an export that returns 0 or a status.
+    pub(super) fn done<P: WasmParams>(
+        &mut self,
+        export: impl FnOnce(&Exports) -> &TypedFunc<P, i32>,
+        params: P,
+    ) -> Result<()> {
+        let result = self.call(export, params)?;
+        self.nothing(result)
+    }
+
+    /// Checks a result that must be 0 or a status.
+    pub(super) fn nothing(&mut self, result: i32) -> Result<()> {
+        match self.checked(result.into())? {
+            0 => Ok(()),
+            other => Err(Fault::Broken(format!(
+                "it returned {other} instead of a status"
+            ))),
+        }
+    }
+
+    /// Returns the result, or the log's error if the result is a status.
+    pub(super) fn checked(&mut self, result: i64) -> Result<i64> {
+        if result >= 0 {
+            return Ok(result);
+        }
+        let Some(status) = Status::from_result(result) else {
+            return Err(Fault::Broken(format!(
+                "it returned {result}, which is not a status"
+            )));
+        };
+        let message = self.call(|exports| &exports.last_error, ())?;
+        let span = Span::unpack(message).filter(|span| span.len <= MESSAGE_BYTES_MAX);
+        let bytes = span.and_then(|span| bytes_of(self.memory.data(&self.store), span));
+        let Some(message) = bytes.and_then(|bytes| std::str::from_utf8(bytes).ok()) else {
+            return Err(Fault::Broken(
+                "it failed with a message that cannot be read".to_owned(),
+            ));
+        };
+        let message = self.with_real_path(message);
+        let message = match status {
+            Status::OutOfMemory => format!(
+                "{message}; the wasm module may use {} bytes",
+                self.memory_bytes_max
+            ),
+            _ => message,
+        };
+        let conflict = match status {
+            Status::Conflict | Status::SequenceConflict => Some(self.last_conflict(status)?),
+            _ => None,
+        };
+        Err(Fault::Refused(
+            Error::new(status.into(), message).with_conflict(conflict),
+        ))
+    }
+
+    /// Replaces the guest's path of the directory in a message with the host's.
+    pub(super) fn with_real_path(&self, message: &str) -> String {
+        message.replace(GUEST_PATH, &self.directory.display().to_string())
+    }
+
+    pub(super) fn last_conflict(&mut self, status: Status) -> Result<Conflict> {
+        let packed = self.call(|exports| &exports.last_conflict, ())?;
+        Span::unpack(packed)
+            .and_then(|span| bytes_of(self.memory.data(&self.store), span))
+            .and_then(|bytes| Conflict::decode(status, bytes))
+            .ok_or_else(|| {
+                Fault::Broken("it returned a conflict that is not 16 bytes long".to_owned())
+            })
+    }
+
+    pub(super) fn offset(&mut self, result: i64) -> Result<Offset> {
+        Ok(Offset(self.checked(result)?.cast_unsigned()))
+    }
+
+    /// Returns the bytes that a packed result refers to.
+    pub(super) fn bytes(&mut self, result: i64) -> Result<&[u8]> {
+        let result = self.checked(result)?;
+        Span::unpack(result)
+            .and_then(|span| bytes_of(self.memory.data(&self.store), span))
+            .ok_or_else(|| Fault::Broken("it returned bytes outside its memory".to_owned()))
+    }
+
+    pub(super) fn json<T: DeserializeOwned>(&mut self, result: i64) -> Result<T> {
+        serde_json::from_slice(self.bytes(result)?)
+            .map_err(|e| Fault::Broken(format!("it returned a report that cannot be read: {e}")))
+    }
+
+    /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. Returns the error `OffsetOutOfRange`
+    /// for a higher one. That error names the log's lowest and next offset. If the guest cannot return these, returns
+    /// the guest's error instead.
+    pub(super) fn offset_arg(&mut self, offset: Offset) -> Result<i64> {
+        match i64::try_from(offset.0) {
+            Ok(offset) => Ok(offset),
+            Err(_) => {
+                let lowest = self.lowest_offset()?;
+                let next = self.next_offset()?;
+                let error = proglog::Error::OffsetOutOfRange {
+                    offset,
+                    lowest,
+                    next,
+                };
+                Err(Fault::Refused(error.into()))
+            }
+        }
+    }
+
+    /// Returns room for a request of `bytes` bytes in the guest's memory.
+    pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
+        let too_large = |why: String| Fault::Refused(Error::new(ErrorKind::TooLarge, why));
+        let len = match u32::try_from(bytes) {
+            Ok(len) if len <= abi::BUFFER_BYTES_MAX => len,
+            _ => {
+                return Err(too_large(format!(
+                    "{bytes} bytes at once are more than the {} that the wasm engine accepts; append fewer \
+                     records at a time",
+                    abi::BUFFER_BYTES_MAX
+                )));
+            }
+        };
+        if self.request.len < len {
+            self.release_request()?;
+            let grown = len
+                .checked_next_power_of_two()
+                .unwrap_or(len)
+                .max(REQUEST_BYTES_MIN);
+            let params = grown.cast_signed();
+            let ptr = self.call(|exports| &exports.alloc, params)?.cast_unsigned();
+            if ptr == 0 {
+                return Err(too_large(format!(
+                    "the wasm module has no memory for {bytes} bytes at once: it may use {} bytes in all",
+                    self.memory_bytes_max
+                )));
+            }
+            let request = Span { ptr, len: grown };
+            if bytes_of(self.memory.data(&self.store), request).is_none() {
+                return Err(Fault::Broken(
+                    "it returned a buffer outside its memory".to_owned(),
+                ));
+            }
+            self.request = request;
+        }
+        Ok(Span {
+            len,
+            ..self.request
+        })
+    }
+
+    pub(super) fn release_request(&mut self) -> Result<()> {
+        let Span { ptr, len } = std::mem::take(&mut self.request);
+        if len == 0 {
+            return Ok(());
+        }
+        self.done(
+            |exports| &exports.dealloc,
+            (ptr.cast_signed(), len.cast_signed()),
+        )
+    }
+
+    pub(super) fn span_mut(&mut self, span: Span) -> Result<&mut [u8]> {
+        let start = span.ptr as usize;
+        self.memory
+            .data_mut(&mut self.store)
+            .get_mut(start..start + span.len as usize)
+            .ok_or_else(|| Fault::Broken("it returned a buffer outside its memory".to_owned()))
+    }
+}
+
+type OpenParams = (i32, i32, i32, i64, i64, i64, i64);
+
+/// The functions that a guest exports. They are described in [`proglog_wasm::abi`].
+pub(super) struct Exports {
+    pub(super) abi_version: TypedFunc<(), i32>,
+    pub(super) alloc: TypedFunc<i32, i32>,
+    pub(super) dealloc: TypedFunc<(i32, i32), i32>,
+    pub(super) open: TypedFunc<OpenParams, i32>,
+    pub(super) append: TypedFunc<(i32, i32, i32, i64, i32, i64), i64>,
+    pub(super) append_batch: TypedFunc<(i32, i32, i32, i32, i64), i64>,
+    pub(super) producer_last: TypedFunc<(i32, i32, i32), i64>,
+    pub(super) read: TypedFunc<(i32, i64), i64>,
+    pub(super) read_batch: TypedFunc<(i32, i64, i32), i64>,
+    pub(super) truncate_before: TypedFunc<(i32, i64), i32>,
+    pub(super) truncate_after: TypedFunc<(i32, i64), i32>,
+    pub(super) reset: TypedFunc<i32, i32>,
+    pub(super) skip_to: TypedFunc<(i32, i64, i32), i32>,
+    pub(super) compact: TypedFunc<(i32, i64, i64, i64), i64>,
+    pub(super) enforce_retention: TypedFunc<(i32, i64, i64, i64), i32>,
+    pub(super) retained_from: TypedFunc<(i32, i64, i64, i64), i64>,
+    pub(super) redact: TypedFunc<(i32, i64), i32>,
+    pub(super) first_since: TypedFunc<(i32, i64), i64>,
+    pub(super) sync: TypedFunc<i32, i32>,
+    pub(super) refresh: TypedFunc<i32, i32>,
+    pub(super) close: TypedFunc<i32, i32>,
+    pub(super) lowest_offset: TypedFunc<i32, i64>,
+    pub(super) next_offset: TypedFunc<i32, i64>,
+    pub(super) durable_offset: TypedFunc<i32, i64>,
+    pub(super) locate: TypedFunc<(i32, i64), i64>,
+    pub(super) recovery_report: TypedFunc<i32, i64>,
+    pub(super) verify: TypedFunc<i32, i64>,
+    pub(super) segments: TypedFunc<i32, i64>,
+    pub(super) last_error: TypedFunc<(), i64>,
+    pub(super) last_conflict: TypedFunc<(), i64>,
+}
+
+impl Exports {
+    pub(super) fn of(instance: &Instance, store: &mut Store<State>) -> anyhow::Result<Self> {
+        macro_rules! exports {
+            ($($name:ident),* $(,)?) => {
+                Self {
+                    $($name: instance.get_typed_func(&mut *store, stringify!($name))?,)*
+                }
+            };
+        }
+        Ok(exports!(
+            abi_version,
+            alloc,
+            dealloc,
+            open,
+            append,
+            append_batch,
+            producer_last,
+            read,
+            read_batch,
+            truncate_before,
+            truncate_after,
+            reset,
+            skip_to,
+            compact,
+            enforce_retention,
+            retained_from,
+            redact,
+            first_since,
+            sync,
+            refresh,
+            close,
+            lowest_offset,
+            next_offset,
+            durable_offset,
+            locate,
+            recovery_report,
+            verify,
+            segments,
+            last_error,
+            last_conflict,
+        ))
+    }
+}

@@ -1,0 +1,291 @@
+//! Tests how both engines recover from failures.
+
+use std::{
+    cell::Cell,
+    fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex},
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options};
+use proglog_engine::{outage::*, reopening::NativeLog};
+use tempfile::TempDir;
+
+use crate::{Engine, Error, ErrorKind, Mode, Result, WasmLog};
+
+thread_local! {
+    /// Whether the clock panics. During an append this poisons the native log, as a failed write does.
+    static PANICS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A log in a temporary directory that can be made to fail.
+struct Failing {
+    root: TempDir,
+    log: Log,
+    told: Arc<Mutex<Vec<String>>>,
+}
+
+enum Log {
+    Native(Box<NativeLog>),
+    Wasm(WasmLog),
+}
+
+impl Failing {
+    fn both() -> [Self; 2] {
+        [false, true].map(|is_wasm| {
+            let root = tempfile::tempdir().unwrap();
+            let directory = root.path().join("log");
+            let clock = Clock::custom(|| {
+                assert!(!PANICS.get(), "as was wished");
+                1
+            });
+            let options = Options::new().clock(clock);
+            let told = Arc::new(Mutex::new(Vec::new()));
+            let lines = Arc::clone(&told);
+            let tell = Box::new(move |line: &str| lines.lock().unwrap().push(line.to_owned()));
+            let log = if is_wasm {
+                let log = WasmLog::open(directory, Mode::Write, options).unwrap();
+                log.report_to(tell);
+                Log::Wasm(log)
+            } else {
+                let log = NativeLog::open(&directory, options).unwrap();
+                log.report_to(tell);
+                Log::Native(Box::new(log))
+            };
+            Self { root, log, told }
+        })
+    }
+
+    fn engine(&self) -> &dyn Engine {
+        match &self.log {
+            Log::Native(log) => &**log,
+            Log::Wasm(log) => log,
+        }
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.root.path().join("log")
+    }
+
+    fn append(&self, value: &str, durability: Durability) -> Result<u64> {
+        let records = [NewRecord::new(value)];
+        let offsets = self.engine().append_batch_with(&records, durability.into());
+        offsets.map(|offsets| offsets.start.0)
+    }
+
+    /// Poisons the log, and lets a call report it.
+    fn fail(&self) {
+        match &self.log {
+            Log::Native(_) => {
+                PANICS.set(true);
+                let append = || self.append("never there", Durability::Synced);
+                assert!(catch_unwind(AssertUnwindSafe(append)).is_err());
+                PANICS.set(false);
+                let error = self.append("nor this", Durability::Synced).unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
+            }
+            Log::Wasm(log) => log.fail(&Error::new(ErrorKind::Io, "could not sync 0.store")),
+        }
+    }
+
+    /// Appends a record as soon as the log can be opened again.
+    fn append_when_reopened(&self) -> u64 {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            match self.append("later", Durability::Synced) {
+                Ok(offset) => return offset,
+                Err(e) => assert!(Instant::now() < deadline, "{e}"),
+            }
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn values(&self) -> Vec<(u64, String)> {
+        let log = self.engine();
+        let records = log.scan(log.lowest_offset().unwrap()).map(|record| {
+            let record = record.unwrap();
+            let value = String::from_utf8(record.value().to_vec()).unwrap();
+            (record.offset().0, value)
+        });
+        records.collect()
+    }
+
+    fn told(&self) -> Vec<String> {
+        std::mem::take(&mut self.told.lock().unwrap())
+    }
+}
+
+#[test]
+fn what_was_lost_gives_its_offsets_to_no_others() {
+    for log in Failing::both() {
+        assert_eq!(log.append("kept", Durability::Synced), Ok(0));
+        for offset in 1..3 {
+            assert_eq!(log.append("lost", Durability::Buffered), Ok(offset));
+        }
+        let generation = log.engine().generation();
+        let mut subscription = log.engine().subscribe(Offset(1));
+        log.fail();
+        assert_eq!(log.engine().generation(), generation);
+        assert_eq!(log.values().len(), 3, "until then they can be read");
+        assert!(log.engine().sync().is_err(), "they will not be synced");
+
+        assert_eq!(log.append("later", Durability::Synced), Ok(3));
+        assert_ne!(log.engine().generation(), generation);
+        let expected = [(0, "kept"), (3, "later")].map(|(at, value)| (at, value.to_owned()));
+        assert_eq!(log.values(), expected);
+        let lost = log.engine().read(Offset(2)).unwrap_err();
+        assert_eq!(lost.kind(), ErrorKind::Gap, "{lost}");
+        let gap = log.engine().locate(Offset(1)).unwrap().gap.unwrap();
+        assert_eq!((gap.cause, gap.last), (GapCause::Lost, Offset(2)));
+        match subscription.next_timeout(Duration::from_secs(60)) {
+            Ok(Next::Record(record)) => assert_eq!(record.offset(), Offset(3)),
+            found => panic!("{found:?}"),
+        }
+        drop(subscription);
+
+        let told = log.told();
+        let [.., reopened] = &told[..] else {
+            panic!("nothing was told");
+        };
+        assert!(reopened.contains("was opened again"), "{told:?}");
+        assert!(reopened.contains("(offsets 1 to 2)"), "{told:?}");
+        assert!(log.engine().verify().unwrap().is_sound());
+        log.engine().close_anyway().unwrap();
+        let closed = log.append("never", Durability::Synced).unwrap_err();
+        assert_eq!(closed.kind(), ErrorKind::Closed);
+    }
+}
+
+#[test]
+fn no_other_log_is_begun_where_one_was_removed() {
+    for log in Failing::both() {
+        assert_eq!(log.append("kept", Durability::Synced), Ok(0));
+        let elsewhere = log.root.path().join("elsewhere");
+        fs::rename(log.directory(), &elsewhere).unwrap();
+        log.fail();
+        for _ in 0..3 {
+            let error = log.append("refused", Durability::Synced).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::Poisoned);
+            assert!(error.to_string().contains("No such file"), "{error}");
+            assert!(log.engine().check().unwrap().is_err());
+        }
+        assert!(!log.directory().exists());
+        assert_eq!(log.values(), [(0, "kept".to_owned())], "reads go on");
+        // An empty directory contains no log either.
+        fs::create_dir(log.directory()).unwrap();
+        thread::sleep(PAUSE);
+        let error = log.append("refused", Durability::Synced).unwrap_err();
+        assert!(error.to_string().contains("there is no log in"), "{error}");
+        assert!(fs::read_dir(log.directory()).unwrap().next().is_none());
+
+        fs::remove_dir(log.directory()).unwrap();
+        fs::rename(&elsewhere, log.directory()).unwrap();
+        assert_eq!(log.append_when_reopened(), 1);
+        assert_eq!(log.engine().check(), Some(Ok(())));
+    }
+}
+
+#[test]
+fn a_log_that_was_put_in_the_place_of_another_is_opened() {
+    for log in Failing::both() {
+        let backup = log.root.path().join("backup");
+        assert_eq!(log.append("first", Durability::Synced), Ok(0));
+        let reader = proglog::Log::open_read_only(log.directory(), Options::new()).unwrap();
+        reader.snapshot(&backup).unwrap();
+        for offset in 1..5 {
+            assert_eq!(log.append("removed", Durability::Synced), Ok(offset));
+        }
+        let mut subscription = log.engine().subscribe(Offset(4));
+        let found = subscription.next_timeout(Duration::from_secs(60));
+        assert!(matches!(found, Ok(Next::Record(_))), "{found:?}");
+        fs::remove_dir_all(log.directory()).unwrap();
+        fs::rename(&backup, log.directory()).unwrap();
+        log.fail();
+
+        assert_eq!(log.append("other", Durability::Synced), Ok(1));
+        let expected = [(0, "first"), (1, "other")].map(|(at, value)| (at, value.to_owned()));
+        assert_eq!(log.values(), expected);
+        let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
+        assert!(error.to_string().contains("continue from"), "{error}");
+        drop(subscription);
+        let told = log.told();
+        let another = |line: &String| line.contains("holds another log than before");
+        assert!(told.iter().any(another), "{told:?}");
+        // The new log is locked.
+        let other = proglog::Log::open(log.directory(), Options::new());
+        assert!(matches!(other, Err(proglog::Error::Locked { .. })));
+        log.engine().close_anyway().unwrap();
+        let Failing { root, log, .. } = log;
+        drop(log);
+        let log = proglog::Log::open(root.path().join("log"), Options::new()).unwrap();
+        assert_eq!(log.next_offset(), Offset(2));
+    }
+}
+
+#[test]
+fn another_log_of_the_same_length_is_noticed() {
+    for log in Failing::both() {
+        assert_eq!(log.append("first", Durability::Synced), Ok(0));
+        fs::remove_dir_all(log.directory()).unwrap();
+        let other = proglog::Log::open(log.directory(), Options::new()).unwrap();
+        other.append("another").unwrap();
+        other.close().unwrap();
+        log.fail();
+        assert_eq!(log.append("next", Durability::Synced), Ok(1));
+        let told = log.told();
+        let another = |line: &String| line.contains("holds another log than before");
+        assert!(told.iter().any(another), "{told:?}");
+    }
+}
+
+#[test]
+fn all_is_synced_from_then_on() {
+    for log in Failing::both() {
+        assert_eq!(log.append("a", Durability::Buffered), Ok(0));
+        assert_eq!(log.engine().durable_offset(), Ok(Offset(0)));
+        log.engine().sync_from_now_on().unwrap();
+        assert_eq!(log.engine().durable_offset(), Ok(Offset(1)));
+        assert_eq!(log.append("b", Durability::Buffered), Ok(1));
+        assert_eq!(log.engine().durable_offset(), Ok(Offset(2)));
+    }
+}
+
+#[test]
+fn failures_are_told_once_until_appends_succeed() {
+    let told = Arc::new(Mutex::new(Vec::new()));
+    let lines = Arc::clone(&told);
+    let outage = Outage::new(Path::new("log"));
+    outage.report_to(Box::new(move |line| {
+        lines.lock().unwrap().push(line.to_owned());
+    }));
+    let told = || std::mem::take(&mut *told.lock().unwrap());
+    let full = Error::new(ErrorKind::Io, "no space");
+    let poison = outage.poison(&full);
+
+    outage.appended();
+    assert!(told().is_empty());
+    outage.failed(&full);
+    outage.failed(&full);
+    assert_eq!(told().len(), 1);
+    outage.appended();
+    assert_eq!(told(), ["appends to log succeed again"]);
+
+    outage.failed(&full);
+    outage.reopened(&poison, Found::All);
+    assert_eq!(told().len(), 2);
+    // Further failures in a row are not reported.
+    for _ in 0..3 {
+        outage.failed(&full);
+        outage.reopened(&poison, Found::All);
+    }
+    assert_eq!(told().len(), 1);
+    let (first, last) = (Offset(3), Offset(4));
+    outage.reopened(&poison, Found::Lost { first, last });
+    assert_eq!(told().len(), 1, "what is lost is told in any case");
+    outage.appended();
+    outage.appended();
+    assert_eq!(told().len(), 1);
+}

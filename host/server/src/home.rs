@@ -1,0 +1,111 @@
+//! Where a log is kept: in a directory, or on NATS.
+
+mod directory;
+pub(crate) mod disk;
+mod open;
+
+use std::{fmt, sync::Arc};
+
+use proglog::Options;
+pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
+use serde::{Serialize, de::DeserializeOwned};
+
+pub use self::open::{EngineKind, open, open_telling};
+use crate::{Engine, Error, ErrorKind, Mode, Result};
+
+/// The place of a log, and of what a server keeps beside it: the positions of readers, and its streams.
+#[derive(Clone)]
+pub struct Home {
+    pub(crate) backend: Arc<dyn HomeBackend>,
+}
+
+impl Home {
+    pub(crate) fn of(backend: Arc<dyn HomeBackend>) -> Self {
+        Self { backend }
+    }
+
+    /// Returns the homes of all streams, including discarded ones.
+    pub(crate) fn streams(&self) -> Result<Vec<Self>> {
+        Ok(self.backend.streams()?.into_iter().map(Self::of).collect())
+    }
+
+    /// Returns the home of the log of this name on NATS. Like a path, `./shop/` means `shop`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidArgument`] unless the name has 1 to 400 bytes.
+    ///
+    /// # Example
+    ///
+    /// ```no_run
+    /// use proglog::{NewRecord, Options};
+    /// # mod proglog_host { pub use {proglog_engine::*, proglog_nats::*, proglog_server::*}; }
+    /// use proglog_host::{Home, Mode, NatsCluster, NatsOptions};
+    ///
+    /// let mut options = NatsOptions::default();
+    /// options.monitors = vec!["http://127.0.0.1:8222".to_owned()];
+    /// let cluster = NatsCluster::connect("nats://127.0.0.1:4222", options)?;
+    /// let log = Home::nats(&cluster, "orders")?.open(Mode::Write, Options::new())?;
+    /// log.append_batch(&[NewRecord::new("paid")])?; // synced on a majority of its nodes
+    /// # Ok::<(), proglog_host::Error>(())
+    /// ```
+    #[cfg(feature = "nats")]
+    pub fn nats(cluster: &proglog_nats::NatsCluster, name: &str) -> Result<Self> {
+        proglog_nats::home(cluster, name).map(Self::of)
+    }
+
+    /// Opens the log. [`Mode::Write`] creates it if it is missing.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`open`](crate::open). On NATS also [`ErrorKind::NotFound`], [`ErrorKind::Unavailable`], and
+    /// [`ErrorKind::Unsupported`] if its settings would break a promise.
+    pub fn open(&self, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
+        self.open_telling(mode, options, |_| ())
+    }
+
+    /// Opens the log, and reports its outages like [`open_telling`](crate::open_telling).
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Home::open`].
+    pub fn open_telling(
+        &self,
+        mode: Mode,
+        options: Options,
+        tell: impl Fn(&str) + Send + Sync + 'static,
+    ) -> Result<Box<dyn Engine>> {
+        self.backend.open(mode, options, Box::new(tell))
+    }
+
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
+        let parsed = self
+            .backend
+            .read(file)?
+            .map(|it| serde_json::from_slice(&it));
+        parsed
+            .transpose()
+            .map_err(|error| self.invalid(file, &error))
+    }
+
+    pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<()> {
+        let json = serde_json::to_vec(content).map_err(|error| self.invalid(file, &error))?;
+        self.backend.write(file, &json)
+    }
+
+    pub(crate) fn invalid(&self, file: &str, why: &dyn fmt::Display) -> Error {
+        Error::new(ErrorKind::Io, format!("{file} in {self} is invalid: {why}"))
+    }
+}
+
+impl fmt::Display for Home {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.backend.fmt(f)
+    }
+}
+
+impl fmt::Debug for Home {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.backend.fmt(f)
+    }
+}

@@ -1,0 +1,84 @@
+//! Opens the log in a directory with one of the local engines.
+
+use std::path::Path;
+
+use proglog::Options;
+use proglog_engine::reopening::{self, NativeLog};
+use proglog_sandbox::WasmLog;
+
+use crate::{Engine, Mode, Result};
+
+/// The engine that runs a log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum EngineKind {
+    /// The wasm module under wasmtime, with access to the log's directory and nothing else.
+    #[default]
+    Wasm,
+    /// The core as native code.
+    Native,
+}
+
+/// Opens the log in `directory` with the given engine.
+///
+/// A log opened for writing recovers from a failed write or sync: the failed call returns the error, and the next call
+/// that changes the log opens it again first. If that is not possible, the call fails with
+/// [`ErrorKind::Poisoned`](crate::ErrorKind::Poisoned) and the reason, and reads still work. If records were lost
+/// because they had not been synced, their offsets become a gap, so that no other record gets them.
+///
+/// The native engine does not map files. A failing disk therefore causes an error, not a signal.
+///
+/// # Errors
+///
+/// Returns the errors of [`Log::open`](proglog::Log::open), and [`ErrorKind::Trapped`](crate::ErrorKind::Trapped) if
+/// the wasm module cannot be run.
+pub fn open(
+    kind: EngineKind,
+    directory: &Path,
+    mode: Mode,
+    options: Options,
+) -> Result<Box<dyn Engine>> {
+    open_telling(kind, directory, mode, options, |_| ())
+}
+
+/// Opens the log like [`open`]. Also calls `tell` with a line of text when appends begin to fail, when the log is
+/// opened again, and when appends succeed again. This informs the operator of a server, who does not see the errors.
+///
+/// # Errors
+///
+/// Returns the errors of [`open`].
+///
+/// # Example
+///
+/// ```
+/// use proglog::Options;
+/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
+/// use proglog_host::{EngineKind, Mode};
+///
+/// # let directory = tempfile::tempdir()?;
+/// # let directory = directory.path();
+/// let tell = |what: &str| eprintln!("{what}");
+/// let log = proglog_host::open_telling(EngineKind::Native, directory, Mode::Write, Options::new(), tell)?;
+/// log.close()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn open_telling(
+    kind: EngineKind,
+    directory: &Path,
+    mode: Mode,
+    options: Options,
+    tell: impl Fn(&str) + Send + Sync + 'static,
+) -> Result<Box<dyn Engine>> {
+    Ok(match (kind, mode) {
+        (EngineKind::Native, Mode::Write) => {
+            let log = NativeLog::open(directory, options)?;
+            log.report_to(Box::new(tell));
+            Box::new(log)
+        }
+        (EngineKind::Native, Mode::Read) => Box::new(reopening::open_to_read(directory, options)?),
+        (EngineKind::Wasm, mode) => {
+            let log = WasmLog::open(directory, mode, options)?;
+            log.report_to(Box::new(tell));
+            Box::new(log)
+        }
+    })
+}

@@ -1,0 +1,146 @@
+//! Encrypts connections, and asks clients for certificates.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, PoisonError, RwLock},
+};
+
+use proglog_engine::wire::crypto;
+use rustls::{
+    RootCertStore, ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    server::WebPkiClientVerifier,
+};
+
+/// The protocols that a client can choose, best first.
+#[cfg(feature = "grpc")]
+const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
+#[cfg(not(feature = "grpc"))]
+const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
+
+/// The PEM files of a server's certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The server's certificate, then those of the authorities between it and a root.
+    pub certificate: PathBuf,
+    /// The key of the certificate.
+    pub key: PathBuf,
+    /// Certificates of authorities. If this is given, only clients with a certificate of one of them can connect.
+    pub client_authorities: Option<PathBuf>,
+}
+
+/// The certificate that a server shows, and the clients that it lets connect.
+#[derive(Debug)]
+pub struct Tls {
+    files: TlsFiles,
+    known: RwLock<Known>,
+}
+
+#[derive(Debug)]
+struct Known {
+    config: Arc<ServerConfig>,
+    /// The contents of the files when they were last read, or why they could not be.
+    read: Result<Vec<Vec<u8>>, String>,
+}
+
+impl Tls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if a file cannot be read or is invalid.
+    pub fn open(files: TlsFiles) -> Result<Self, String> {
+        let read = files.read()?;
+        let config = files.config(&read)?;
+        let known = RwLock::new(Known {
+            config,
+            read: Ok(read),
+        });
+        Ok(Self { files, known })
+    }
+
+    /// Reads the files again. Returns a message for the operator if they have changed. New connections use the new
+    /// certificate. If the files are invalid, the earlier certificate stays.
+    pub fn reload(&self) -> Option<String> {
+        let read = self.files.read();
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        if read == known.read {
+            return None;
+        }
+        let config = read.as_ref().map_err(String::clone);
+        let message = match config.and_then(|read| self.files.config(read)) {
+            Ok(config) => {
+                known.config = config;
+                format!("read {} again", self.files.certificate.display())
+            }
+            Err(error) => format!("{error}; until then, the earlier certificate is used"),
+        };
+        known.read = read;
+        Some(message)
+    }
+
+    pub(super) fn config(&self) -> Arc<ServerConfig> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(&known.config)
+    }
+}
+
+impl TlsFiles {
+    fn read(&self) -> Result<Vec<Vec<u8>>, String> {
+        let files = [
+            Some(&self.certificate),
+            Some(&self.key),
+            self.client_authorities.as_ref(),
+        ];
+        let read = files.into_iter().flatten().map(|file| {
+            let failed = |error: io::Error| format!("could not read {}: {error}", file.display());
+            fs::read(file).map_err(failed)
+        });
+        read.collect()
+    }
+
+    fn config(&self, read: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String> {
+        let [certificate, key, ..] = read else {
+            return Err("the certificate has no key".to_owned());
+        };
+        let chain = certificates(&self.certificate, certificate)?;
+        let wrong = |file: &Path, error: &dyn std::fmt::Display| {
+            format!("{} is invalid: {error}; give a PEM file", file.display())
+        };
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| wrong(&self.key, &error))?;
+        let provider = crypto();
+        let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?;
+        let builder = match (&self.client_authorities, read.get(2)) {
+            (Some(file), Some(authorities)) => {
+                let mut roots = RootCertStore::empty();
+                for authority in certificates(file, authorities)? {
+                    roots.add(authority).map_err(|error| wrong(file, &error))?;
+                }
+                let verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+                let verifier = verifier.build().map_err(|error| wrong(file, &error))?;
+                builder.with_client_cert_verifier(verifier)
+            }
+            _ => builder.with_no_client_auth(),
+        };
+        let mut config = builder
+            .with_single_cert(chain, key)
+            .map_err(|error| wrong(&self.certificate, &error))?;
+        config.alpn_protocols = PROTOCOLS.iter().map(|name| name.to_vec()).collect();
+        Ok(Arc::new(config))
+    }
+}
+
+fn certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
+    match found {
+        Ok(found) if !found.is_empty() => Ok(found),
+        _ => Err(format!(
+            "{} has no certificate; give a PEM file",
+            file.display()
+        )),
+    }
+}

@@ -1,0 +1,332 @@
+//! Keeps an exact copy of a log, and of a server's streams and readers, in another home.
+
+use std::{collections::BTreeMap, ops::ControlFlow};
+
+use proglog::{Frames, Offset, Options};
+use serde::Serialize;
+
+use crate::{
+    Engine, Error, ErrorKind, Home, Mode, Result,
+    copy::{copy_portion, joined, read_portion},
+    home::CONFIG_FILE,
+    streams::{Config, FILES, home_of},
+};
+
+/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. The copy
+/// itself says how far it is, so a mirror can be stopped or killed at any time.
+///
+/// ```
+/// use std::ops::ControlFlow;
+///
+/// use proglog::{NewRecord, Options};
+/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
+/// use proglog_host::{EngineKind, Home, Mirror, Mode};
+///
+/// # let directory = tempfile::tempdir()?;
+/// let [from, to] = ["a", "b"].map(|name| Home::directory(EngineKind::Native, directory.path().join(name)));
+/// from.open(Mode::Write, Options::new())?.append_batch(&[NewRecord::new("paid")])?;
+/// let mut mirror = Mirror::new(from, to, Options::new());
+/// mirror.catch_up(&mut |_| ControlFlow::Continue(()))?;
+/// assert_eq!(mirror.progress().records, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Mirror {
+    from: Home,
+    to: Home,
+    options: Options,
+    /// The open logs, by the name and id of their stream. `None` is the home's own log.
+    pairs: BTreeMap<Option<(String, u64)>, Pair>,
+    /// The ids of the streams that were removed while they were mirrored. A new one of the same name replaces the copy.
+    removed: BTreeMap<String, u64>,
+    progress: Mirrored,
+}
+
+/// How far a [`Mirror`] is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Mirrored {
+    /// The number of logs, including streams.
+    pub logs: u64,
+    /// The number of records that this mirror has copied.
+    pub records: u64,
+    /// The number of offsets that the copies lack, as of the last look at the originals.
+    pub lag: u64,
+}
+
+/// The names and contents of small files.
+type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
+
+/// A log and its copy.
+struct Pair {
+    from: Home,
+    to: Home,
+    source: Box<dyn Engine>,
+    /// `None` until the copy exists.
+    target: Option<Box<dyn Engine>>,
+    /// The small files as they were last copied.
+    files: BTreeMap<&'static str, Vec<u8>>,
+}
+
+impl Mirror {
+    /// Creates a mirror that opens the copies with these options. A directory needs the native engine to take a copy.
+    #[must_use]
+    pub fn new(from: Home, to: Home, options: Options) -> Self {
+        Self {
+            from,
+            to,
+            options,
+            pairs: BTreeMap::new(),
+            removed: BTreeMap::new(),
+            progress: Mirrored::default(),
+        }
+    }
+
+    /// Returns how far the mirror is.
+    #[must_use]
+    pub fn progress(&self) -> Mirrored {
+        self.progress
+    }
+
+    /// Copies what the originals have now. Calls `go_on` after each megabyte, and returns early if that says so. The
+    /// copies are on stable storage, and stay open for the next call.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Conflict`] if a copy is not the beginning of its original. The errors of reading and appending; if a
+    /// directory has a record that is damaged or too large for the other home, that is found before anything is copied.
+    pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        self.find_logs()?;
+        let (mut files, mut lag) = (Vec::new(), 0_u64);
+        for (stream, pair) in &self.pairs {
+            let looked = unless_removed(pair.look(), &pair.from, id_of(stream))?;
+            let (changed, behind) = looked.unwrap_or_default();
+            files.push(changed);
+            lag = lag.saturating_add(behind);
+        }
+        (self.progress.logs, self.progress.lag) = (self.pairs.len() as u64, lag);
+        for ((stream, pair), files) in self.pairs.iter_mut().zip(files) {
+            let id = id_of(stream);
+            let copied = pair.catch_up(id, &self.options, files, &mut self.progress, go_on);
+            if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the streams that only the copy has.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the copy's streams cannot be listed.
+    pub fn left_over(&self) -> Result<Vec<String>> {
+        let streams = Config::all(&self.to)?
+            .into_iter()
+            .map(|(it, _)| (it.name, it.id));
+        let alone = streams.filter(|stream| !self.pairs.contains_key(&Some(stream.clone())));
+        Ok(alone.map(|(name, _)| name).collect())
+    }
+
+    /// Opens the logs that are new, and closes those that were removed.
+    fn find_logs(&mut self) -> Result<()> {
+        let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
+        for (config, from) in Config::all(&self.from)? {
+            let to = home_of(&self.to, &config.name)?;
+            found.insert(Some((config.name, config.id)), (from, to));
+        }
+        let gone: Vec<_> = self
+            .pairs
+            .extract_if(.., |stream, _| found.remove(stream).is_none())
+            .collect();
+        self.removed
+            .extend(gone.into_iter().filter_map(|(stream, _)| stream));
+        for (stream, (from, to)) in found {
+            if let Some((name, id)) = &stream
+                && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
+                && Config::read(&to)?.is_some_and(|copy| copy.id == old)
+            {
+                to.backend.discard(old)?;
+            }
+            let id = id_of(&stream);
+            let opened = Pair::open(from.clone(), to, id, &self.options);
+            let opened = unless_removed(opened, &from, id)?;
+            self.pairs.extend(opened.map(|pair| (stream, pair)));
+        }
+        Ok(())
+    }
+}
+
+fn id_of(stream: &Option<(String, u64)>) -> Option<u64> {
+    stream.as_ref().map(|(_, id)| *id)
+}
+
+/// Turns an error into `None` if its reason is that the stream with this id was removed meanwhile.
+fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<Option<T>> {
+    let is_removed = || Config::read(home).is_ok_and(|found| found.map(|it| it.id) != id);
+    match result {
+        Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+impl Pair {
+    fn open(from: Home, to: Home, id: Option<u64>, options: &Options) -> Result<Self> {
+        let source = from.open(Mode::Read, Options::new())?;
+        let mut pair = Self {
+            from,
+            to,
+            source,
+            target: None,
+            files: BTreeMap::new(),
+        };
+        let exists = match (id, pair.to.backend.path()) {
+            (Some(id), _) => match Config::read(&pair.to)? {
+                Some(copy) if copy.id != id => return Err(pair.differs("it is another stream")),
+                copy => copy.is_some(),
+            },
+            (None, Some(directory)) => directory.exists(),
+            (None, None) => match pair.to.open(Mode::Read, Options::new()) {
+                Err(error) if error.kind() == ErrorKind::NotFound => false,
+                opened => opened.map(|_| true)?,
+            },
+        };
+        if exists {
+            pair.target = Some(pair.open_copy(&pair.to, options)?);
+            pair.check_is_copy()?;
+        }
+        // Reading a directory twice costs little.
+        if pair.from.backend.path().is_some() {
+            pair.check_fits().map_err(|error| {
+                Error::new(
+                    error.kind(),
+                    format!("{} cannot be copied: {error}", pair.from),
+                )
+            })?;
+        }
+        Ok(pair)
+    }
+
+    /// Returns the small files that have changed, and how many offsets the copy lacks.
+    fn look(&self) -> Result<(ChangedFiles, u64)> {
+        // The files must not be newer than the copied records.
+        let files = self.changed_files()?;
+        self.source.refresh()?;
+        Ok((files, self.source.next_offset()?.since(self.next()?)))
+    }
+
+    /// Copies the records that were there at the last [`Pair::look`], and then its files.
+    fn catch_up(
+        &mut self,
+        id: Option<u64>,
+        options: &Options,
+        files: ChangedFiles,
+        progress: &mut Mirrored,
+        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
+        if self.target.is_none() {
+            self.create(id, options)?;
+        }
+        let end = self.source.next_offset()?;
+        self.check_is_copy()?;
+        while let Some(target) = &self.target
+            && let before = target.next_offset()?
+            && before < end
+        {
+            if go_on(*progress).is_break() {
+                return Ok(ControlFlow::Break(()));
+            }
+            progress.records += copy_portion(&*self.source, &**target, end)?;
+            let copied = target.next_offset()?.since(before);
+            progress.lag = progress.lag.saturating_sub(copied);
+        }
+        for (file, content) in files {
+            self.to.backend.write(file, &content)?;
+            self.files.insert(file, content);
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
+        let lowest = self.source.lowest_offset()?;
+        home.open(Mode::Write, options.clone().initial_offset(lowest))
+    }
+
+    /// Creates an empty copy, of the stream with this id if there is one.
+    fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
+        if let Some(id) = id {
+            let Some(config) = Config::read(&self.from)?.filter(|it| it.id == id) else {
+                let message = format!("{} was removed while it was copied; try again", self.from);
+                return Err(Error::new(ErrorKind::NotFound, message));
+            };
+            let unfinished = Home::of(self.to.backend.begin(id)?);
+            self.open_copy(&unfinished, options)?.close()?;
+            config.write(&unfinished)?;
+            self.to.backend.finish(id)?;
+        }
+        self.target = Some(self.open_copy(&self.to, options)?);
+        Ok(())
+    }
+
+    /// Returns the first offset that is not copied yet.
+    fn next(&self) -> Result<Offset> {
+        match &self.target {
+            Some(target) => target.next_offset(),
+            None => self.source.lowest_offset(),
+        }
+    }
+
+    fn changed_files(&self) -> Result<ChangedFiles> {
+        let mut changed = Vec::new();
+        for file in FILES.into_iter().chain([CONFIG_FILE]) {
+            let content = self.from.backend.read(file)?;
+            let content = content.filter(|it| self.files.get(file) != Some(it));
+            changed.extend(content.map(|content| (file, content)));
+        }
+        Ok(changed)
+    }
+
+    /// Fails if the copy could not take all that it lacks.
+    fn check_fits(&self) -> Result<()> {
+        let (mut next, end) = (self.next()?, self.source.next_offset()?);
+        while next < end {
+            let portion = read_portion(&*self.source, next..end)?;
+            self.to.backend.check_fit(&portion)?;
+            Frames::new(joined(&portion)).checked_from(next)?;
+            next = portion.last().map_or(end, |frame| frame.offsets().end);
+        }
+        Ok(())
+    }
+
+    /// Fails unless the original continues the copy, and the last record that both have is the same.
+    fn check_is_copy(&self) -> Result<()> {
+        let Some(target) = &self.target else {
+            return Ok(());
+        };
+        let (lowest, next) = (self.source.lowest_offset()?, self.source.next_offset()?);
+        let mut end = target.next_offset()?;
+        if !(lowest..=next).contains(&end) {
+            return Err(self.differs(&format!(
+                "its next offset is {end}, but the original has {lowest}..{next}"
+            )));
+        }
+        while end > lowest.max(target.lowest_offset()?) {
+            let last = Offset(end.0 - 1);
+            match self.source.locate(last)?.gap.or(target.locate(last)?.gap) {
+                Some(gap) => end = gap.first,
+                None if self.source.read(last)?.frame() == target.read(last)?.frame() => break,
+                None => return Err(self.differs(&format!("record {last} differs"))),
+            }
+        }
+        Ok(())
+    }
+
+    fn differs(&self, why: &str) -> Error {
+        let (from, to) = (&self.from, &self.to);
+        let message = format!(
+            "{to} cannot be continued as a copy of {from}: {why}; mirror to a new name or directory"
+        );
+        Error::new(ErrorKind::Conflict, message)
+    }
+}
