@@ -108,6 +108,11 @@ pub trait Engine: Send + Sync {
     fn bytes_read(&self) -> Option<u64> {
         None
     }
+    /// Returns how many bytes of memory the engine holds between calls, beyond the small buffers of every open log.
+    /// Closing the log frees them. Never waits for a running call.
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
     fn limitations(&self) -> Vec<Limitation> {
         Vec::new()
     }

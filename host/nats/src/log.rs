@@ -355,6 +355,10 @@ impl Engine for NatsLog {
         )
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.reader.cached_bytes() + self.counters.buffered_bytes.load(SeqCst)
+    }
+
     fn generation(&self) -> u64 {
         self.counters.generation.load(SeqCst)
     }

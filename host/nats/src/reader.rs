@@ -50,6 +50,11 @@ impl Reader {
         lock(&self.seen).bounds
     }
 
+    /// Returns the size of the cached blocks.
+    pub(super) fn cached_bytes(&self) -> u64 {
+        lock(&self.seen).recent.iter().map(|it| it.head.bytes).sum()
+    }
+
     /// Asks the leader where the log begins and ends. The bounds never move back.
     pub(super) fn refresh(&self) -> Result<Bounds, Fault> {
         let Bounds {

@@ -61,6 +61,7 @@ pub(super) struct Writer {
 pub(super) struct Counters {
     /// The offset after the buffered records.
     pub(super) next: AtomicU64,
+    pub(super) buffered_bytes: AtomicU64,
     pub(super) generation: AtomicU64,
 }
 
@@ -179,6 +180,7 @@ impl Writer {
             self.buffered.push(block);
         }
         self.counters.next.store(self.end().next.0, SeqCst);
+        self.counters.buffered_bytes.fetch_add(bytes, SeqCst);
         Ok(())
     }
 
@@ -202,6 +204,7 @@ impl Writer {
         match self.retry(Self::publish) {
             Ok(()) => {
                 self.published = self.end();
+                self.counters.buffered_bytes.store(0, SeqCst);
                 self.sent.clear();
                 self.reader.published(mem::take(&mut self.buffered));
                 Ok(())
@@ -286,6 +289,7 @@ impl Writer {
         self.sent.clear();
         self.knows_producers = false;
         self.counters.next.store(0, SeqCst);
+        self.counters.buffered_bytes.store(0, SeqCst);
         self.counters.generation.fetch_add(1, SeqCst);
     }
 

@@ -139,6 +139,10 @@ impl Engine for WasmLog {
         Some(self.shared.opening.place().sandbox.bytes_read())
     }
 
+    fn memory_bytes(&self) -> u64 {
+        self.shared.memory_bytes.load(Relaxed)
+    }
+
     fn limitations(&self) -> Vec<Limitation> {
         self.shared.opening.place().sandbox.limitations()
     }

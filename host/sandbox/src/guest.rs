@@ -56,6 +56,8 @@ pub(super) struct Guest {
     exports: Exports,
     call_timeout: Duration,
     memory_bytes_max: u64,
+    /// The size of the memory right after instantiation.
+    initial_bytes: usize,
     /// A buffer from the guest's `alloc`, kept for the next request. Empty if there is none.
     request: Span,
     /// The path of the guest's directory on the host.
@@ -118,6 +120,7 @@ impl Guest {
         drop(call);
         let exports = Exports::of(&instance, &mut store).map_err(broken)?;
         let mut guest = Self {
+            initial_bytes: memory.data_size(&store),
             store,
             memory,
             exports,
@@ -261,6 +264,11 @@ impl Guest {
                 "it returned a producer's last record that is not 16 bytes long".to_owned(),
             )),
         }
+    }
+
+    /// Returns how much the guest's memory has grown since instantiation. It never shrinks.
+    pub(super) fn grown_bytes(&self) -> u64 {
+        (self.memory.data_size(&self.store) - self.initial_bytes) as u64
     }
 
     /// Returns the offset after the last one that was given to a record, if it is known.

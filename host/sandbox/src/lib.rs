@@ -85,6 +85,8 @@ struct Shared {
     outage: Outage,
     /// Number of times that the log was opened again.
     generation: AtomicU64,
+    /// The growth of the guest's memory, as of its last call.
+    memory_bytes: AtomicU64,
     /// Whether every append waits for a sync.
     syncs_all: AtomicBool,
     /// Whether some records may exist only in the guest's memory.
@@ -184,6 +186,7 @@ impl WasmLog {
             buffered: (opening.with.flags.durability == Durability::Buffered).into(),
             outage: Outage::new(directory),
             generation: AtomicU64::default(),
+            memory_bytes: AtomicU64::default(),
             syncs_all: AtomicBool::default(),
             opening,
             unreported_error: Mutex::default(),
@@ -327,6 +330,7 @@ impl Shared {
             Err(Fault::Refused(error)) => Err(error),
             Ok(result) => Ok(result),
         };
+        self.memory_bytes.store(guest.grown_bytes(), Relaxed);
         *state = match poison {
             None => State::Open(guest),
             Some(poison) => State::Poisoned(guest, poison),

@@ -581,6 +581,17 @@ fn memory_is_limited() {
 }
 
 #[test]
+fn memory_that_a_large_record_leaves_behind_is_reported() {
+    let directory = directory();
+    let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
+    log.append_batch(&[NewRecord::new("small")]).unwrap();
+    assert!(log.memory_bytes() < 1 << 20, "{}", log.memory_bytes());
+    log.append_batch(&[NewRecord::new(&vec![1; 8 << 20])])
+        .unwrap();
+    assert!(log.memory_bytes() >= 8 << 20, "{}", log.memory_bytes());
+}
+
+#[test]
 fn one_writer_at_a_time_whatever_the_engine() {
     let directory = directory();
     let kind = |opened: Result<WasmLog>| opened.err().map(|error| error.kind());
