@@ -3,11 +3,7 @@
 
 use std::{fmt, io};
 
-use js_sys::{JsString, Object, Reflect};
-use wasm_bindgen::{
-    JsCast,
-    prelude::{JsValue, wasm_bindgen},
-};
+use wasm_bindgen::prelude::{JsValue, wasm_bindgen};
 
 use super::Handle;
 
@@ -38,13 +34,19 @@ extern "C" {
     /// The position for a read or write.
     type At;
 
+    #[wasm_bindgen(js_name = Object)]
+    fn new_at() -> At;
+
     #[wasm_bindgen(method, setter)]
     fn set_at(this: &At, position: f64);
+
+    #[wasm_bindgen(catch, js_namespace = Reflect, js_name = get)]
+    fn property(object: &JsValue, name: &str) -> Result<JsValue, JsValue>;
 }
 
 thread_local! {
     /// All calls use the same object, because they never overlap.
-    static AT: At = Object::new().unchecked_into();
+    static AT: At = new_at();
 }
 
 impl fmt::Debug for SyncAccessHandle {
@@ -127,10 +129,7 @@ pub(crate) fn whole(number: f64) -> u64 {
 }
 
 fn failed(thrown: JsValue) -> io::Error {
-    let text = |name: &str| {
-        let text = Reflect::get(&thrown, &name.into()).ok()?;
-        text.dyn_ref::<JsString>().map(String::from)
-    };
+    let text = |name: &str| property(&thrown, name).ok()?.as_string();
     let name = text("name").unwrap_or_default();
     let kind = match name.as_str() {
         "QuotaExceededError" => io::ErrorKind::QuotaExceeded,
