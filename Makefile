@@ -1,6 +1,6 @@
 # Start with `make run` or `make test`. Both install the tools that they need, or say how to install them.
 
-# Settings of `make run`: the server's address, the log's directory, and the engine (wasm, native or nats).
+# Settings of `make run` and `make dev`: the server's address, the log's directory, and the engine (wasm, native or nats).
 LISTEN ?= 127.0.0.1:8080
 DATA ?= ./data
 ENGINE ?= wasm
@@ -8,8 +8,10 @@ ENGINE ?= wasm
 WASM_TARGETS := wasm32-wasip1 wasm32-unknown-unknown
 # The crates that are compiled to wasm.
 GUEST := --package proglog --package proglog-wasm
+# All crates, without the wasm modules.
+DEV := --workspace --config .cargo/dev.toml
 
-.PHONY: help run check test test-long setup setup-rust setup-node fmt lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
+.PHONY: help run dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
 	instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -19,11 +21,17 @@ help: ## show this list
 
 run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./data (LISTEN=, DATA=, ENGINE=)
 	@echo '==> Building the server (some minutes at first), then serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
-	@PROGLOG_THIS_PROCESSOR=1 exec cargo run --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
+	@exec cargo run --config .cargo/run.toml --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
 
-check: lint types ## the quick checks: format, lints, types and unit tests
-	@cargo test --workspace --lib --bins
+# With an example, cargo chooses the same features as for the tests, and shares the compiled dependencies with them.
+dev: ENGINE = native
+dev: setup-rust ## start a debug server seconds after a change: native engine, no wasm modules (LISTEN=, DATA=)
+	@cargo build $(DEV) --bin proglog --example npm
+	@exec "$$(.ci/target)/debug/proglog" serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
+
+check: clippy types ## before a commit: format, Clippy, types and unit tests
+	@cargo test --workspace --config .cargo/check.toml --lib --bins -- --skip simulator
 
 test: setup ## install missing tools, then run all checks and tests
 	@exec .ci/test
@@ -44,11 +52,13 @@ fmt: setup-rust ## format the Rust code
 	@echo '==> Formatting'
 	@cargo fmt --all
 
-lint: setup-rust ## check the format, and run Clippy for this system, wasm, macOS and Windows
+clippy: setup-rust ## check the format, and run Clippy for this system
 	@echo '==> Checking the format'
 	@cargo fmt --all --check
 	@echo '==> Clippy'
-	@cargo clippy --workspace --all-targets -- -D warnings
+	@cargo clippy $(DEV) --all-targets -- -D warnings
+
+lint: clippy ## the same, and Clippy for wasm, macOS and Windows
 	@for target in $(WASM_TARGETS); do \
 		echo "==> Clippy for $$target" && \
 		cargo clippy $(GUEST) --target "$$target" -- -D warnings || exit; \
@@ -61,7 +71,7 @@ types: setup-node ## check the types of the JavaScript in www/
 
 doc: setup-rust ## build the Rust documentation
 	@echo '==> Documentation'
-	@RUSTDOCFLAGS='-D warnings' cargo doc --workspace --lib --no-deps
+	@RUSTDOCFLAGS='-D warnings' cargo doc $(DEV) --lib --no-deps
 
 instructions: setup-rust ## check that common operations take no more instructions than before
 	@echo '==> Counting instructions'

@@ -32,6 +32,8 @@ fn main() -> Result<()> {
     println!("cargo::rerun-if-env-changed={THIS_PROCESSOR}");
     let is_for_here = env::var_os(THIS_PROCESSOR).is_some() || env::var("PROFILE")? == "debug";
     let levels: [Option<&[&str]>; 3] = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
+        // `PROGLOG_MODULES=none` has left the module out.
+        _ if wasi.is_empty() => [None; 3],
         "x86_64" if is_for_here => [Some(level_here()), None, None],
         "x86_64" => [Some(&[]), Some(&X86_64_V2), Some(&X86_64_V3)],
         _ => [Some(&[]), None, None],
@@ -90,6 +92,9 @@ fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
     let mut config = wasm_config();
     // If a target is named, the compiler does not use the features of this machine's processor.
     config.target(&env::var("TARGET")?)?;
+    if env::var_os("PROGLOG_MODULES").is_some_and(|modules| modules == "quick") {
+        config.cranelift_opt_level(wasmtime::OptLevel::None);
+    }
     for feature in features {
         // SAFETY: the flag only tells the compiler that an instruction is available. The compiled module lists these
         // flags, and wasmtime does not load it on a processor that lacks one of them.

@@ -1,5 +1,13 @@
 //! Compiles the crate `proglog-wasm` twice: for wasm32-wasip1, and for wasm32-unknown-unknown with JavaScript generated
 //! by wasm-bindgen, for browsers.
+//!
+//! A debug build can save most of that time with the variable `PROGLOG_MODULES`. A module that is left out is empty.
+//!
+//! | value | for WASI hosts | for browsers | used by |
+//! |-|-|-|-|
+//! | not set | as released | as released | all other builds |
+//! | `quick` | hardly optimised | left out | the tests of `make check` |
+//! | `none` | left out | left out | `make dev`, Clippy, rustdoc |
 
 use std::{
     env,
@@ -16,6 +24,15 @@ mod panics;
 
 const WASI: &str = "wasm32-wasip1";
 const BROWSER: &str = "wasm32-unknown-unknown";
+
+const MODULES: &str = "PROGLOG_MODULES";
+
+/// Takes the place of the JavaScript that loads the browser's module, if that is left out.
+const NO_BROWSER_JS: &str = r#"export class Directory {}
+export default async function init() {
+  throw new Error("this server was built without the browser's module, as by `make dev`; use `make run`");
+}
+"#;
 
 /// The prefix of exported functions in the source. Without it `read` would be the C library's function.
 const EXPORT_PREFIX: &str = "proglog_";
@@ -38,20 +55,39 @@ fn build() -> Result<()> {
         .ancestors()
         .nth(2)
         .context("the crate wasm/modules/ is not in its workspace")?;
-    watch(&own, workspace);
-    require_targets()?;
     let builds = directory_of_all_builds(&out).join("guest");
-
-    let wasi = wasi_module(&compile_for(WASI, workspace, &builds)?)?;
-    fs::write(out.join("proglog.wasm"), wasi)?;
-    println!(
-        "cargo::metadata=WASI={}",
-        out.join("proglog.wasm").display()
+    let (wasi, browser) = (out.join("proglog.wasm"), out.join("pkg"));
+    println!("cargo::metadata=WASI={}", wasi.display());
+    println!("cargo::rerun-if-env-changed={MODULES}");
+    let modules = env::var(MODULES).unwrap_or_default();
+    ensure!(
+        modules.is_empty() || env::var("PROFILE")? == "debug",
+        "a release needs both wasm modules; unset {MODULES}"
     );
-    browser_package(&compile_for(BROWSER, workspace, &builds)?, &out.join("pkg"))
+    let compile = |target, profile| {
+        require_targets()?;
+        compile_for(target, profile, workspace, &builds)
+    };
+    match modules.as_str() {
+        "" => {
+            watch(workspace);
+            fs::write(wasi, wasi_module(&compile(WASI, "guest")?)?)?;
+            browser_package(&compile(BROWSER, "guest")?, &browser)
+        }
+        "quick" => {
+            watch(workspace);
+            fs::write(wasi, wasi_module(&compile(WASI, "guest-quick")?)?)?;
+            no_browser_package(&browser)
+        }
+        "none" => {
+            fs::write(wasi, [])?;
+            no_browser_package(&browser)
+        }
+        other => bail!("{MODULES} is {other:?}; set it to \"quick\" or \"none\", or unset it"),
+    }
 }
 
-fn watch(own: &Path, workspace: &Path) {
+fn watch(workspace: &Path) {
     let files = [
         "Cargo.toml",
         "Cargo.lock",
@@ -62,9 +98,8 @@ fn watch(own: &Path, workspace: &Path) {
     .into_iter()
     .chain(["core/FORMAT.md", "wasm/Cargo.toml", "wasm/src"])
     .map(|name| workspace.join(name));
-    let own = ["build.rs", "panics.rs"].map(|name| own.join(name));
     // Cargo considers a missing file as changed and would run this build each time.
-    for path in files.chain(own).filter(|path| path.exists()) {
+    for path in files.filter(|path| path.exists()) {
         println!("cargo::rerun-if-changed={}", path.display());
     }
 }
@@ -95,8 +130,7 @@ fn require_targets() -> Result<()> {
     Ok(())
 }
 
-/// Returns cargo's target directory. All builds compile the guest there, so that Clippy, the tests and a release share
-/// it.
+/// Returns cargo's target directory. All builds compile the guest there, so that the tests and a release share it.
 fn directory_of_all_builds(out: &Path) -> &Path {
     // Cargo runs this build with `out` at `{target directory}/{profile}/build/{package}/out`.
     let mut ancestors = out.ancestors().skip(2);
@@ -107,14 +141,20 @@ fn directory_of_all_builds(out: &Path) -> &Path {
 }
 
 /// Compiles the guest for a target, and returns the path of the module.
-fn compile_for(target: &str, workspace: &Path, target_directory: &Path) -> Result<PathBuf> {
+fn compile_for(
+    target: &str,
+    profile: &str,
+    workspace: &Path,
+    target_directory: &Path,
+) -> Result<PathBuf> {
     let mut cargo = Command::new(env::var_os("CARGO").context("run this with cargo")?);
     // Choose the crate type here instead of in Cargo.toml. Otherwise cargo would use the same file name for all builds,
     // whatever their features.
     cargo
         .current_dir(workspace)
         .args(["rustc", "--package", "proglog-wasm", "--lib"])
-        .args(["--crate-type", "cdylib", "--profile", "guest"])
+        .args(["--features", "shared-macros"])
+        .args(["--crate-type", "cdylib", "--profile", profile])
         .args(["--target", target, "--target-dir"])
         .arg(target_directory);
     if target == BROWSER {
@@ -154,7 +194,8 @@ fn compile_for(target: &str, workspace: &Path, target_directory: &Path) -> Resul
     }
     Ok(target_directory
         .join(target)
-        .join("guest/proglog_wasm.wasm"))
+        .join(profile)
+        .join("proglog_wasm.wasm"))
 }
 
 /// Whether a variable belongs to the outer build, or changes the compiler's output.
@@ -234,5 +275,12 @@ fn browser_package(path: &Path, out: &Path) -> Result<()> {
     config.generate_producers_section(false);
     let nameless = config.parse(&named)?.emit_wasm();
     fs::write(out.join("proglog_bg.wasm"), nameless)?;
+    Ok(())
+}
+
+fn no_browser_package(out: &Path) -> Result<()> {
+    fs::create_dir_all(out)?;
+    fs::write(out.join("proglog.js"), NO_BROWSER_JS)?;
+    fs::write(out.join("proglog_bg.wasm"), [])?;
     Ok(())
 }

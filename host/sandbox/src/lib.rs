@@ -529,6 +529,11 @@ impl Fault {
 }
 
 fn not_started(reason: &str) -> Error {
+    if option_env!("PROGLOG_MODULES") == Some("none") {
+        let message = "this program was built without the wasm module (`make dev` or PROGLOG_MODULES=none); use \
+                       `--engine native`, or build it with `make run`";
+        return Error::new(ErrorKind::Trapped, message);
+    }
     Error::new(
         ErrorKind::Trapped,
         format!(

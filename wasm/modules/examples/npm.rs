@@ -6,6 +6,11 @@ use std::{env, fs, io, path::PathBuf};
 fn main() -> io::Result<()> {
     let directory = env::args_os().nth(1).map(PathBuf::from);
     let directory = directory.ok_or_else(|| io::Error::other("name a directory to write to"))?;
+    if proglog_modules::browser_wasm().is_empty() {
+        return Err(io::Error::other(
+            "the package needs both wasm modules; unset PROGLOG_MODULES",
+        ));
+    }
     fs::create_dir_all(&directory)?;
     fs::write(directory.join("proglog.js"), proglog_modules::browser_js())?;
     fs::write(

@@ -145,18 +145,26 @@ async fn serve_within(
 }
 
 impl Security {
-    /// Answers the requests of a connection.
-    async fn hold(self, stream: Pin<Box<TimeoutStream<TcpStream>>>, app: Router, watcher: Watcher) {
-        #[cfg(feature = "tls")]
-        if let Some(tls) = self.0 {
-            let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
-            // If this fails, the client has left, or has no certificate that the server wants.
-            if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
-                answer(stream, app, watcher).await;
+    /// Answers the requests of a connection. Boxed, so that this crate compiles the future, and not each caller of
+    /// [`serve`] with its own optimisation level.
+    fn hold(
+        self,
+        stream: Pin<Box<TimeoutStream<TcpStream>>>,
+        app: Router,
+        watcher: Watcher,
+    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(async move {
+            #[cfg(feature = "tls")]
+            if let Some(tls) = self.0 {
+                let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
+                // If this fails, the client has left, or has no certificate that the server wants.
+                if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
+                    answer(stream, app, watcher).await;
+                }
+                return;
             }
-            return;
-        }
-        answer(stream, app, watcher).await;
+            answer(stream, app, watcher).await;
+        })
     }
 }
 
