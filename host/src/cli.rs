@@ -1,77 +1,35 @@
-//! The command line. Each verb (`append`, `read` and so on) has its own file.
+//! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
+//!
+//! Imports point down this list: `verbs`; `open`, `input`, `exchange`; `output`, `usage`, `options`, `signals`;
+//! `failure`, `skip_damaged`; `offsets`, `text`.
 
-mod append;
-mod appended;
-mod book;
-mod coded;
-mod compact;
-mod completions;
-mod destination;
-mod directory;
-mod dump;
 mod exchange;
-mod export;
 mod failure;
-mod import;
-mod index_file;
-mod info;
 mod input;
-mod log_format;
-mod man;
-mod mirror;
-mod nats;
+mod offsets;
+mod open;
 mod options;
-mod progress;
-mod read;
-mod records;
-mod redact;
-mod repair;
-mod retention;
-mod serve;
+mod output;
 mod signals;
-mod snapshot;
-mod sound;
-mod tail;
+mod skip_damaged;
 mod text;
-mod token;
-mod truncate;
-mod upgrade;
 mod usage;
-mod verify;
+mod verbs;
 
 use std::{env, process::ExitCode};
 
 use clap::{
-    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand,
+    Arg, ArgAction, ArgMatches, Command, CommandFactory, FromArgMatches, Parser,
     parser::ValueSource,
 };
 
-use self::failure::Failure;
-
-/// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares the table in
-/// docs/command-line.md.
-const EXIT_CODES: &str = "\
-Exit codes:
-    0  success, also if the reader of the output stopped early
-    1  the log or the requested record is damaged; after repair or upgrade: records were lost
-    2  invalid command line
-    3  no record has the requested offset
-    4  another failure, such as a missing log, a record that is too large, or a full disk
-    5  another writer has the log open
-    6  the first record would not get the offset given by --expect-next, or a mirror differs
-  130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
-  143  stopped by SIGTERM (likewise)";
-
-const ERRORS: &str = "\
-Errors are printed on standard error as `proglog: WHAT IS WRONG; WHAT TO DO`, or with --json as
-{\"error\":\"MESSAGE\",\"kind\":\"…\"}.
-In JSON, values, keys and header values are base64, and offsets are numbers up to 2^64-1.";
+use self::{
+    open::nats,
+    usage::{ERRORS, EXAMPLE, EXIT_CODES},
+    verbs::Verb,
+};
 
 const MORE_HELP: &str = "`proglog help COMMAND` describes a command in detail.";
-
-const EXAMPLE: &str = "\
-Example:
-  seq 5 | proglog append ./log && proglog tail ./log";
 
 /// An append-only commit log: the same files on servers, in wasm sandboxes and in browsers.
 #[derive(Debug, Parser)]
@@ -86,29 +44,6 @@ struct Cli {
     verb: Verb,
 }
 
-#[derive(Debug, Subcommand)]
-enum Verb {
-    Append(append::Append),
-    Read(read::Read),
-    Tail(tail::Tail),
-    Info(info::Info),
-    Dump(dump::Dump),
-    Verify(verify::Verify),
-    Repair(repair::Repair),
-    Export(export::Export),
-    Import(import::Import),
-    Mirror(mirror::Mirror),
-    Truncate(truncate::Truncate),
-    Compact(compact::Compact),
-    Redact(redact::Redact),
-    Snapshot(snapshot::Snapshot),
-    Upgrade(upgrade::Upgrade),
-    Serve(serve::Serve),
-    Token(token::NewToken),
-    Completions(completions::Completions),
-    Man(man::Man),
-}
-
 /// Parses the command line and runs its verb.
 pub(crate) fn run() -> ExitCode {
     let verb = match parse() {
@@ -116,28 +51,7 @@ pub(crate) fn run() -> ExitCode {
         Err(exit) => return exit,
     };
     signals::take_file_size_signal();
-    let (json, done) = match &verb {
-        Verb::Append(append) => (append.json, append.run()),
-        Verb::Read(read) => (read.output.json, read.run()),
-        Verb::Tail(tail) => (tail.output.json, tail.run()),
-        Verb::Info(info) => (info.json, info.run()),
-        Verb::Dump(dump) => (dump.json, dump.run()),
-        Verb::Verify(verify) => (verify.json, verify.run()),
-        Verb::Repair(repair) => (repair.json, repair.run()),
-        Verb::Export(export) => (export.json, export.run()),
-        Verb::Import(import) => (import.json, import.run()),
-        Verb::Mirror(mirror) => (mirror.json, mirror.run()),
-        Verb::Truncate(truncate) => (truncate.json, truncate.run()),
-        Verb::Compact(compact) => (compact.json, compact.run()),
-        Verb::Redact(redact) => (redact.json, redact.run()),
-        Verb::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
-        Verb::Upgrade(upgrade) => (upgrade.json, upgrade.run()),
-        Verb::Serve(serve) => (false, serve.run()),
-        Verb::Token(token) => (false, token.run()),
-        Verb::Completions(completions) => (false, completions.run()),
-        Verb::Man(man) => (man.json, man.run()),
-    };
-    done.unwrap_or_else(|failure| failure.report(json))
+    verb.run(command)
 }
 
 /// Parses the command line. Returns an exit code if that printed a help text or an error instead.
@@ -200,6 +114,3 @@ fn command() -> Command {
         })
     })
 }
-
-/// The result of a verb: an exit code, or the reason why it failed.
-type Done = Result<ExitCode, Failure>;

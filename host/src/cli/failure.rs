@@ -13,7 +13,7 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use super::text::visible;
+use crate::cli::text::visible;
 
 /// The exit codes of failures. `proglog help` lists them.
 pub(crate) mod exit {
@@ -24,6 +24,9 @@ pub(crate) mod exit {
     pub(crate) const LOCKED: u8 = 5;
     pub(crate) const CONFLICT: u8 = 6;
 }
+
+/// The result of a verb: an exit code or a failure.
+pub(crate) type Done = Result<ExitCode, Failure>;
 
 /// Why a verb failed.
 #[derive(Debug)]

@@ -1,5 +1,7 @@
 //! Reads the input of `proglog append` and `proglog import`, and splits it into records.
 
+pub(crate) mod coded;
+
 use std::{
     fs::File,
     io::{self, IsTerminal, Read},
@@ -10,11 +12,12 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    coded::{Coding, recognize},
+use crate::cli::{
+    exchange::Item,
     failure::Failure,
+    input::coded::{Coding, recognize},
+    output::{note, progress::Progress},
     signals::Stopped,
-    text::note,
 };
 
 /// The name of standard input on the command line.
@@ -84,19 +87,14 @@ impl Input {
         })
     }
 
-    /// Returns how many bytes there were to read at the start, if the input is a regular file.
-    pub(crate) fn bytes(&self) -> Option<u64> {
-        self.bytes
+    /// Returns a progress bar for this input.
+    pub(crate) fn progress(&self) -> Progress {
+        Progress::of_input(self.bytes, self.is_terminal)
     }
 
     /// Returns how the input was coded, if its bytes were decoded.
     pub(crate) fn coding(&self) -> Option<Coding> {
         self.decoded.get().copied()
-    }
-
-    /// Returns whether the input is a terminal.
-    pub(crate) fn is_terminal(&self) -> bool {
-        self.is_terminal
     }
 
     /// Prints a note on what to type, if the input is a terminal.

@@ -1,16 +1,13 @@
 //! Options that several verbs share.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
-use proglog_host::{EngineKind, Home, http::parse_since};
+use proglog_host::http::parse_since;
 
-use super::{
-    directory::url_in,
-    failure::Failure,
-    nats::{NatsArgs, split_url},
-};
+/// The size of an index entry, in bytes.
+pub(crate) const ENTRY_BYTES: u64 = 12;
 
 /// Limits on the size of segments and records.
 #[derive(Clone, Copy, Debug, Args)]
@@ -34,6 +31,11 @@ pub(crate) struct SizeArgs {
 }
 
 impl SizeArgs {
+    /// Returns how many records fit in the index of one segment, and therefore in one batch.
+    pub(crate) fn batch_records_max(self) -> u64 {
+        (self.index_bytes_max / ENTRY_BYTES).max(1)
+    }
+
     pub(crate) fn options(self) -> Options {
         Options::new()
             .segment_bytes_max(self.segment_bytes_max)
@@ -75,80 +77,6 @@ impl StorageArgs {
         options
             .durability(self.durability.into())
             .initial_offset(self.initial_offset)
-    }
-}
-
-/// The options that select the engine.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct EngineArgs {
-    /// Engine that runs the log
-    ///
-    /// wasm and native read and write the same files. With nats, a name takes the place of the directory.
-    #[arg(long, value_enum, default_value_t)]
-    engine: EngineArg,
-    #[command(flatten)]
-    nats: NatsArgs,
-}
-
-/// The values of `--engine`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum EngineArg {
-    /// The wasm module under wasmtime, with access to the log's directory and nothing else
-    #[default]
-    Wasm,
-    /// The core as native code
-    Native,
-    /// NATS JetStream, at --nats-url
-    Nats,
-}
-
-impl EngineArgs {
-    pub(crate) fn native() -> Self {
-        Self {
-            engine: EngineArg::Native,
-            ..Self::default()
-        }
-    }
-
-    /// Returns whether the log of this argument is on NATS.
-    pub(crate) fn is_nats(&self, log: &Path) -> bool {
-        log.to_str().and_then(split_url).is_some()
-            || (self.engine == EngineArg::Nats && url_in(log).is_none())
-    }
-
-    /// Returns whether the log is on a server or on NATS, and not in a directory.
-    pub(crate) fn is_remote(&self, log: &Path) -> bool {
-        self.is_nats(log) || url_in(log).is_some()
-    }
-
-    /// Returns the name of the log's engine.
-    pub(crate) fn name(&self, log: &Path) -> &'static str {
-        match self.engine {
-            _ if self.is_nats(log) => "nats",
-            _ if self.is_remote(log) => "that of the server",
-            EngineArg::Wasm => "wasm",
-            _ => "native",
-        }
-    }
-
-    /// Returns the home of a log that is in a directory or on NATS.
-    pub(crate) fn home(&self, log: &Path) -> Result<Home, Failure> {
-        match (log.to_str().and_then(split_url), self.engine) {
-            // Messages repeat the log's argument, so it must not have a password.
-            (Some((servers, _)), _) if servers.contains('@') => Err(Failure::usage(
-                "a log's URL takes no password; give its name, --engine nats, and the URL in PROGLOG_NATS_URL",
-            )),
-            (Some((servers, name)), _) => self.nats.home(servers, name),
-            (None, EngineArg::Wasm) => Ok(Home::directory(EngineKind::Wasm, log)),
-            (None, EngineArg::Native) => Ok(Home::directory(EngineKind::Native, log)),
-            (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
-                (Some(servers), Some(name)) => self.nats.home(servers, name),
-                (None, _) => Err(Failure::usage(
-                    "--engine nats needs to know the nodes; give --nats-url nats://HOST:PORT",
-                )),
-                (_, None) => Err(Failure::usage("the log's name is not UTF-8; give another")),
-            },
-        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 use tokio::runtime::Builder;
 
-use super::failure::Failure;
+use crate::cli::failure::Failure;
 
 /// The signals that ask the process to stop.
 pub(crate) struct Signals {

@@ -1,47 +1,12 @@
-//! Formats numbers, times and bytes for people, and prints notes and reports.
+//! Formats numbers, times and bytes for people.
 
 use std::{
     fmt::Write as _,
-    io::{self, Write as _},
     time::{Duration, UNIX_EPOCH},
 };
 
 use indicatif::HumanBytes;
 use proglog::Offset;
-use serde::Serialize;
-
-use super::failure::Failure;
-
-/// Prints a note on standard error: something worth knowing that is not a failure.
-pub(crate) fn note(text: &str) {
-    if tracing::dispatcher::has_been_set() {
-        tracing::warn!("{text}");
-        return;
-    }
-    // Nothing depends on the note, so ignore a failed write.
-    let _ = writeln!(io::stderr(), "proglog: {}", visible(text.as_bytes()));
-}
-
-/// Prints a report of what was done. The user cannot request it again, so if standard output fails, prints it on
-/// standard error.
-pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
-    let mut out = io::stdout().lock();
-    let written = out.write_all(report.as_bytes()).and_then(|()| out.flush());
-    match written {
-        // A broken pipe is no failure: the reader is gone.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            let _ = io::stderr().write_all(report.as_bytes());
-            Err(Failure::of_output(&error).context("the work itself was done, as reported above"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Prints a report as a line of JSON, in the same way as [`print_report`].
-pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
-    let line = serde_json::to_string(report).map_err(io::Error::from)?;
-    print_report(&(line + "\n"))
-}
 
 /// Makes text safe for a terminal: control characters, which could move the cursor or set the clipboard, and bytes that
 /// are not UTF-8 become visible escapes. Tabs and line breaks stay.

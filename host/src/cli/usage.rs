@@ -1,4 +1,4 @@
-//! Reports an invalid command line in the same form as every other error.
+//! The general help texts. Reports an invalid command line in the same form as every other error.
 
 use std::process::ExitCode;
 
@@ -7,7 +7,30 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use super::failure::{Failure, exit};
+use crate::cli::failure::{Failure, exit};
+
+/// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares the table in
+/// docs/command-line.md.
+pub(crate) const EXIT_CODES: &str = "\
+Exit codes:
+    0  success, also if the reader of the output stopped early
+    1  the log or the requested record is damaged; after repair or upgrade: records were lost
+    2  invalid command line
+    3  no record has the requested offset
+    4  another failure, such as a missing log, a record that is too large, or a full disk
+    5  another writer has the log open
+    6  the first record would not get the offset given by --expect-next, or a mirror differs
+  130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
+  143  stopped by SIGTERM (likewise)";
+
+pub(crate) const ERRORS: &str = "\
+Errors are printed on standard error as `proglog: WHAT IS WRONG; WHAT TO DO`, or with --json as
+{\"error\":\"MESSAGE\",\"kind\":\"…\"}.
+In JSON, values, keys and header values are base64, and offsets are numbers up to 2^64-1.";
+
+pub(crate) const EXAMPLE: &str = "\
+Example:
+  seq 5 | proglog append ./log && proglog tail ./log";
 
 /// Prints the help or version if `error` is a request for it. Otherwise reports what is wrong with the arguments.
 pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitCode {

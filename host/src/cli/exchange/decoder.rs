@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
 
-use super::{Carried, Format, Item, line::read_line};
+use super::{
+    item::{Carried, Format, Item},
+    line::read_line,
+};
 
 /// Splits the bytes of an export into records and gaps.
 pub(crate) struct Decoder {

@@ -6,9 +6,10 @@ use proglog::{Gap, Offset, Record};
 use serde::Serialize;
 
 use super::{
-    Format, Stretch,
+    item::Format,
     line::{DamagedLine, EXPORT_END, EmptyLine, GapLine, RecordLine},
 };
+use crate::cli::offsets::Stretch;
 
 /// Writes records and gaps in the chosen format.
 ///

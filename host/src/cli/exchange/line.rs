@@ -10,7 +10,8 @@ use serde::{
     ser::SerializeMap,
 };
 
-use super::{Carried, Item, Stretch};
+use super::item::{Carried, Item};
+use crate::cli::offsets::Stretch;
 
 /// The key in the first line of an export that says where the export ends.
 pub(super) const EXPORT_END: &str = "export_end";

@@ -1,0 +1,54 @@
+//! Ranges of offsets in summaries and messages.
+
+use std::ops::Range;
+
+use proglog::Offset;
+use serde::Serialize;
+
+/// Offsets from `first` to `last`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Stretch {
+    pub(crate) first: Offset,
+    pub(crate) last: Offset,
+}
+
+impl Stretch {
+    /// Formats the offsets: `record 3`, `records 3..=4`.
+    pub(crate) fn describe(self) -> String {
+        if self.first == self.last {
+            format!("record {}", self.first)
+        } else {
+            format!("records {}..={}", self.first, self.last)
+        }
+    }
+}
+
+/// The records that were appended so far. Other writers may have records between them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Appended {
+    /// The first and the last offset.
+    pub(crate) offsets: Option<Stretch>,
+    pub(crate) records: u64,
+}
+
+impl Appended {
+    pub(crate) fn add(&mut self, offsets: &Range<Offset>) {
+        self.include(&Self {
+            offsets: Some(Stretch {
+                first: offsets.start,
+                last: Offset(offsets.end.0.saturating_sub(1)),
+            }),
+            records: offsets.end.since(offsets.start),
+        });
+    }
+
+    pub(crate) fn include(&mut self, other: &Self) {
+        let both = self.offsets.zip(other.offsets);
+        let both = both.map(|(a, b)| Stretch {
+            first: a.first.min(b.first),
+            last: a.last.max(b.last),
+        });
+        self.offsets = both.or(self.offsets).or(other.offsets);
+        self.records += other.records;
+    }
+}

@@ -1,0 +1,363 @@
+//! Opens the log in the directory given on the command line.
+
+pub(crate) mod engine;
+pub(crate) mod nats;
+
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    io::{self, IsTerminal},
+    path::{Path, PathBuf},
+};
+
+use proglog::{
+    Backend, Durability, FileAccess, FsBackend, Limitation, Log, Offset, Options, Report,
+    Unfinished,
+};
+use proglog_host::{Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog};
+
+use crate::cli::{
+    failure::Failure,
+    open::engine::{EngineArgs, url_in},
+    output::note,
+    text::count,
+};
+
+/// Fails unless the log is in a directory, for verbs that work on its files.
+pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+    let advice = match url_in(directory) {
+        Some(_) => "give its directory, on the server's machine",
+        None if engine.is_nats(directory) => {
+            "`proglog mirror DIR --from URL` copies a log from NATS"
+        }
+        None => return Ok(()),
+    };
+    Err(Failure::usage(format!(
+        "this command works on the files of a log; {advice}"
+    )))
+}
+
+/// Connects to a log on a server. Environment variables say what to show to it.
+fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine>, Failure> {
+    let file = |name| env::var_os(name).map(PathBuf::from);
+    if file("PROGLOG_CERT").is_some() != file("PROGLOG_KEY").is_some() {
+        return Err(Failure::usage(
+            "PROGLOG_CERT and PROGLOG_KEY belong together; set both or neither",
+        ));
+    }
+    let access = RemoteAccess {
+        token: env::var("PROGLOG_TOKEN").ok(),
+        authorities: file("PROGLOG_CA"),
+        certificate: file("PROGLOG_CERT").zip(file("PROGLOG_KEY")),
+    };
+    let log = RemoteLog::open(url, mode, options, &access);
+    Ok(Box::new(log.map_err(Failure::of_options)?))
+}
+
+/// Opens a log for reading. Another process may be writing to it.
+pub(crate) fn open_to_read(
+    engine: &EngineArgs,
+    directory: &Path,
+) -> Result<Box<dyn Engine>, Failure> {
+    if let Some(url) = url_in(directory) {
+        return open_remote(url, Mode::Read, Options::new());
+    }
+    if !engine.is_nats(directory) {
+        require_directory(directory)?;
+    }
+    engine
+        .home(directory)?
+        .open(Mode::Read, Options::new())
+        .map_err(|error| match error.kind() {
+            // The options are valid, so this error means that the directory has no log.
+            ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
+                [] => Failure::no_log(directory),
+                [base, ..] => Failure::no_store(directory, base),
+            },
+            _ => error.into(),
+        })
+}
+
+/// Returns the base offsets of indexes that have entries but no store. There can be one if a removal was interrupted.
+/// Otherwise someone removed or did not copy the store.
+pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
+    let files = FsBackend::open_read_only(directory).ok();
+    let names = files
+        .and_then(|files| files.list().ok())
+        .unwrap_or_default();
+    let bases = |suffix| {
+        names
+            .iter()
+            .filter_map(move |name| base_in_name(name, suffix))
+    };
+    let mut alone: BTreeSet<Offset> = bases(".index").collect();
+    for base in bases(".store") {
+        alone.remove(&base);
+    }
+    let has_entries = |base: &Offset| {
+        let path = directory.join(format!("{base}.index"));
+        fs::metadata(path).is_ok_and(|found| found.len() > 0)
+    };
+    alone.into_iter().filter(has_entries).collect()
+}
+
+/// Fails if `directory` is missing or is not a directory.
+pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
+    match fs::metadata(directory) {
+        Ok(found) if found.is_dir() => Ok(()),
+        Ok(_) => Err(not_a_directory(directory)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Failure::no_log(directory)),
+        Err(error) => Err(Failure::io("open", directory, &error)),
+    }
+}
+
+/// Fails if `directory` has no log, for verbs that do not create one.
+pub(crate) fn require_log(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+    let opened =
+        open_to_read(engine, directory).map_err(|failure| match engine.is_remote(directory) {
+            true => failure,
+            false => failure.of_work_on(directory),
+        });
+    Ok(opened?.close()?)
+}
+
+/// Opens a log for appending, and creates its directory if it is missing. Prints notes on standard error about the
+/// limits of the file system, a torn tail that recovery removed, and damage.
+pub(crate) fn open_to_write(
+    engine: &EngineArgs,
+    directory: &Path,
+    options: Options,
+) -> Result<Box<dyn Engine>, Failure> {
+    if let Some(url) = url_in(directory) {
+        return open_remote(url, Mode::Write, options);
+    }
+    let mut without_store = Vec::new();
+    if !engine.is_nats(directory) {
+        refuse_file(directory)?;
+        without_store = indexes_without_store(directory);
+    }
+    let log = engine
+        .home(directory)?
+        .open(Mode::Write, options)
+        .map_err(Failure::of_options)?;
+    for base in without_store {
+        note(&format!(
+            "removed {base}.index, because there is no {base}.store; if that file got lost, its records are missing"
+        ));
+    }
+    tell_limitations(&log.limitations());
+    tell_recovery(directory, &log.recovery_report()?);
+    Ok(log)
+}
+
+/// Opens a log for a server, like [`open_to_write`]. The engine also prints a note on standard error when appends start
+/// to fail and when they work again.
+pub(crate) fn open_to_serve(
+    engine: &EngineArgs,
+    directory: &Path,
+    options: Options,
+) -> Result<(Box<dyn Engine>, Home), Failure> {
+    if !engine.is_nats(directory) {
+        refuse_file(directory)?;
+    }
+    let home = engine.home(directory)?;
+    let log = home.open_telling(Mode::Write, options, note);
+    let log = log.map_err(Failure::of_options)?;
+    tell_limitations(&log.limitations());
+    tell_recovery(directory, &log.recovery_report()?);
+    if io::stderr().is_terminal() {
+        tell_if_new(&*log, directory);
+    }
+    Ok((log, home))
+}
+
+/// Opens a log like [`open_to_write`] in order to remove records. This also works on a cluster that does not sync.
+pub(crate) fn open_to_remove(
+    engine: &EngineArgs,
+    directory: &Path,
+) -> Result<Box<dyn Engine>, Failure> {
+    let durability = match engine.is_nats(directory) {
+        true => Durability::Written,
+        false => Durability::Synced,
+    };
+    open_to_write(engine, directory, Options::new().durability(durability))
+}
+
+/// Opens a log like [`open_to_write`], but always as native code, for operations that only the library has.
+pub(crate) fn open_natively_to_write(directory: &Path, options: Options) -> Result<Log, Failure> {
+    refuse_file(directory)?;
+    let valid = options.validate();
+    let log = valid.and_then(|()| Log::open_files(files_to_write(directory)?, options));
+    let log = log.map_err(|error| Failure::of_options(error.into()))?;
+    tell_limitations(&log.limitations());
+    tell_recovery(directory, &log.recovery_report());
+    Ok(log)
+}
+
+/// Locks a log for writing and returns its files. They are accessed with system calls and not mapped into memory,
+/// because a disk that fails under a mapped file ends the program with a signal.
+pub(crate) fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
+    Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
+}
+
+/// Returns the files of a log for reading, without a lock. They are not mapped either: see [`files_to_write`].
+pub(crate) fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
+    Ok(FsBackend::open_read_only(directory)?.file_access(FileAccess::Calls))
+}
+
+/// A device number and an inode number.
+pub(crate) type Identity = (u64, u64);
+
+/// Returns a value that changes if another file or directory takes the place of this one.
+#[cfg(unix)]
+pub(crate) fn identity(found: &fs::Metadata) -> Identity {
+    use std::os::unix::fs::MetadataExt;
+    (found.dev(), found.ino())
+}
+
+#[cfg(not(unix))]
+pub(crate) fn identity(found: &fs::Metadata) -> Identity {
+    let created = found.created().ok();
+    let since = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+    since.map_or((0, 0), |since| {
+        (since.as_secs(), since.subsec_nanos().into())
+    })
+}
+
+/// The contents of a directory before a log is opened in it. After a failure, this is used to remove what was created.
+pub(crate) struct Place {
+    directory: PathBuf,
+    names: Vec<String>,
+    /// The directories that do not exist yet: `directory` first, then its parents.
+    missing: Vec<PathBuf>,
+}
+
+impl Place {
+    pub(crate) fn before(directory: &Path) -> Self {
+        let files = FsBackend::open_read_only(directory).ok();
+        let names = files.and_then(|files| files.list().ok());
+        let above = directory.ancestors();
+        let above = above.filter(|path| !path.as_os_str().is_empty());
+        let missing = above.take_while(|path| !path.exists());
+        Self {
+            directory: directory.to_owned(),
+            names: names.unwrap_or_default(),
+            missing: missing.map(Path::to_owned).collect(),
+        }
+    }
+
+    /// Removes the log and its directories again, if they were created after [`Place::before`] and the log is still
+    /// empty. Call this after a failure, once the log is closed.
+    pub(crate) fn restore(&self) {
+        let had_log = self.names.iter().any(|name| is_of_segment(name));
+        if had_log || !self.directory.is_dir() {
+            return;
+        }
+        // This locks the log. If another writer has it, the log now belongs to that writer.
+        let Ok(files) = FsBackend::open(&self.directory) else {
+            return;
+        };
+        let names = files.list().unwrap_or_default();
+        let made: Vec<&String> = names.iter().filter(|name| is_of_segment(name)).collect();
+        let bytes =
+            |name: &String| fs::metadata(self.directory.join(name)).map(|found| found.len());
+        if made.iter().any(|name| !matches!(bytes(name), Ok(0))) {
+            return;
+        }
+        for name in made {
+            let _ = files.remove(name);
+        }
+        for directory in &self.missing {
+            // This fails if the directory is not empty, which is intended.
+            let _ = fs::remove_dir(directory);
+        }
+    }
+}
+
+/// Returns the base offset in the name of a store or index. It is a decimal number without leading zeros.
+pub(crate) fn base_in_name(name: &str, suffix: &str) -> Option<Offset> {
+    let base: u64 = name.strip_suffix(suffix)?.parse().ok()?;
+    (name == format!("{base}{suffix}")).then_some(Offset(base))
+}
+
+fn is_of_segment(name: &str) -> bool {
+    let base = base_in_name(name, ".store");
+    base.or_else(|| base_in_name(name, ".index")).is_some()
+}
+
+fn refuse_file(directory: &Path) -> Result<(), Failure> {
+    if fs::metadata(directory).is_ok_and(|found| !found.is_dir()) {
+        return Err(not_a_directory(directory));
+    }
+    Ok(())
+}
+
+fn not_a_directory(directory: &Path) -> Failure {
+    let name = directory.display();
+    Failure::new(
+        "invalid_argument",
+        format!("{name} is a file; give the directory that holds the log"),
+    )
+}
+
+/// Tells that a log is new, for commands that keep running. Its name may be mistyped.
+pub(crate) fn tell_if_new(log: &dyn Engine, directory: &Path) {
+    if log.next_offset() == Ok(Offset(0)) {
+        note(&format!("{} is a new log", directory.display()));
+    }
+}
+
+fn tell_limitations(limitations: &[Limitation]) {
+    for limitation in limitations {
+        note(&limitation.to_string());
+    }
+}
+
+fn tell_recovery(directory: &Path, report: &Report) {
+    for tail in report.torn_tails() {
+        if tail.sealed || tail.bytes == 0 {
+            continue;
+        }
+        let records = match tail.records {
+            0 => String::new(),
+            records => format!(" (including {})", count(records, "whole record")),
+        };
+        note(&format!(
+            "removed {}{records} that an unclean stop left in segment {} after the last complete append",
+            count(tail.bytes, "byte"),
+            tail.segment
+        ));
+    }
+    let stretches = report.damage().count();
+    if stretches > 0 {
+        let what = if stretches == 1 {
+            "a part of the log is"
+        } else {
+            "parts of the log are"
+        };
+        note(&format!(
+            "{what} damaged; `proglog verify {}` lists what is lost",
+            directory.display()
+        ));
+    }
+}
+
+/// Copies a log, as it is at one moment, to a directory that is missing or empty.
+pub(crate) fn snapshot(source: &Path, destination: &Path) -> Result<(), Failure> {
+    let log = files_to_read(source).and_then(|files| Log::open_read_only_on(files, Options::new()));
+    told(log.and_then(|log| log.snapshot(destination))).map(|_| ())
+}
+
+/// Creates the unfinished directory for a copy that the caller writes itself. The destination must be missing or empty.
+pub(crate) fn begin_copy(source: &Path, destination: &Path) -> Result<Unfinished, Failure> {
+    told(Unfinished::begin(source, destination))
+}
+
+/// Converts the library's error. If it refused the destination, the failure has the kind `exists`.
+fn told<T>(copied: proglog::Result<T>) -> Result<T, Failure> {
+    let copied = copied.map_err(proglog_host::Error::from);
+    copied.map_err(|error| match error.kind() {
+        ErrorKind::InvalidArgument => Failure::new("exists", error.to_string()),
+        _ => Failure::from(error),
+    })
+}

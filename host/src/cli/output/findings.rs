@@ -1,0 +1,98 @@
+//! Describes the findings of recovery and verification.
+
+use std::io::{self, Write};
+
+use proglog::{IndexState, Report, TornTail};
+
+use crate::cli::text::count;
+
+/// Prints everything in a report that is unusual: bad indexes, torn tails, damage and gaps.
+pub(crate) fn print_findings(out: &mut impl Write, report: &Report) -> io::Result<()> {
+    for segment in &report.segments {
+        if let Some(state) = index_note(segment.index) {
+            writeln!(
+                out,
+                "note       segment {}: its index {state}",
+                segment.base
+            )?;
+        }
+    }
+    for tail in report.torn_tails() {
+        writeln!(out, "note       {}", tail_note(tail))?;
+    }
+    for damage in report.damage() {
+        writeln!(out, "DAMAGED    {}", damage_note(damage))?;
+    }
+    let gaps = report.gaps();
+    for (offsets, what) in [
+        (gaps.compacted, "compacted"),
+        (gaps.skipped, "left out when the log was written"),
+        (gaps.redacted, "redacted"),
+        (gaps.lost, "given up as lost"),
+        (gaps.other, "removed for a reason unknown to this version"),
+    ] {
+        if offsets > 0 {
+            writeln!(out, "note       {} {what}", count(offsets, "offset"))?;
+        }
+    }
+    for lost in &gaps.lost_stretches {
+        writeln!(out, "note       lost {}..={}", lost.first, lost.last)?;
+    }
+    Ok(())
+}
+
+fn index_note(state: IndexState) -> Option<&'static str> {
+    match state {
+        IndexState::Sound => None,
+        IndexState::Unfinished => Some("is incomplete; the next append will complete it"),
+        IndexState::Missing => Some("is missing; the next append will rebuild it"),
+        // Do not promise a new index here: that of a sealed segment is kept if it shows that records are missing.
+        IndexState::Disagrees => Some("does not match its store; records are read from the store"),
+        _ => Some("is in a state unknown to this version"),
+    }
+}
+
+pub(crate) fn tail_note(tail: &TornTail) -> String {
+    let mut note = format!(
+        "segment {} ends with {} that belong to no acknowledged record (position {}",
+        tail.segment,
+        count(tail.bytes, "byte"),
+        tail.position
+    );
+    if tail.zeros {
+        note.push_str(", all zeros");
+    }
+    if tail.records > 0 {
+        note.push_str(", ");
+        note.push_str(&count(tail.records, "record"));
+        note.push_str(" of an unfinished batch or after space that was never written");
+    }
+    note + if tail.sealed {
+        "); they stay in the file"
+    } else if tail.position == 0 && tail.records > 0 {
+        "); the next append will remove them. If this is a copy, it is not complete: copy the log again"
+    } else {
+        "); the next append will remove them"
+    }
+}
+
+pub(crate) fn damage_note(damage: &proglog::Damage) -> String {
+    if damage.bytes_only {
+        return format!(
+            "segment {}, before offset {}, position {}, {} that belong to no record; no record is lost",
+            damage.segment,
+            damage.first,
+            damage.position,
+            count(damage.bytes, "byte"),
+        );
+    }
+    format!(
+        "segment {}, offsets {}..={}, position {}, {}: {}",
+        damage.segment,
+        damage.first,
+        damage.last,
+        damage.position,
+        count(damage.bytes, "byte"),
+        damage.reason
+    )
+}

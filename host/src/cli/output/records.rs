@@ -1,0 +1,171 @@
+//! Prints records on standard output.
+
+use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
+
+use clap::Args;
+use proglog::{Offset, Record};
+use proglog_host::{Engine, http::RecordJson};
+
+use crate::cli::{
+    failure::Failure,
+    output::note,
+    skip_damaged::SkipDamaged,
+    text::{preview, time, visible},
+};
+
+/// Options for the format in which records are printed.
+#[derive(Clone, Copy, Debug, Args)]
+#[command(next_help_heading = "Output (default: each value, then a newline)")]
+pub(crate) struct OutputArgs {
+    /// End each value with a NUL byte instead of a newline
+    #[arg(long, conflicts_with_all = ["raw", "json"])]
+    null: bool,
+    /// Print values with nothing between them
+    #[arg(long, conflicts_with = "json")]
+    raw: bool,
+    /// Print each record as a line of JSON
+    ///
+    /// The line has value and offset, and also timestamp_ms, appended_ms, key, headers and producer if the record has
+    /// them. Values, keys and header values are base64. appended_ms, the time when the log got the record, is left out
+    /// if it is the same as timestamp_ms.
+    #[arg(long)]
+    pub(crate) json: bool,
+    /// Print each record's time before its value
+    #[arg(long, conflicts_with_all = ["raw", "json"])]
+    times: bool,
+    /// Print each record's key before its value, in quotes
+    #[arg(long, conflicts_with_all = ["raw", "json"])]
+    keys: bool,
+    /// Leave out damaged records instead of stopping at them
+    ///
+    /// Standard error says which.
+    #[arg(long)]
+    pub(crate) skip_damaged: bool,
+}
+
+/// Prints records in the chosen format.
+pub(crate) struct RecordWriter {
+    out: BufWriter<StdoutLock<'static>>,
+    format: OutputArgs,
+    /// Whether values are shown on a terminal, which must not obey what is in them.
+    shows: bool,
+}
+
+impl RecordWriter {
+    pub(crate) fn new(format: OutputArgs) -> Self {
+        Self {
+            out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
+            format,
+            shows: !format.raw && !format.null && io::stdout().is_terminal(),
+        }
+    }
+
+    /// Prints the records from `next` on, at most `records_max` of them, and sets `next` to the offset after the last
+    /// one. If a record is damaged, prints those before it and returns the error.
+    pub(crate) fn copy(
+        &mut self,
+        log: &dyn Engine,
+        next: &mut Offset,
+        records_max: u64,
+    ) -> Result<(), Failure> {
+        let copied = self.copy_records(log, next, records_max);
+        self.out.flush()?;
+        copied
+    }
+
+    fn copy_records(
+        &mut self,
+        log: &dyn Engine,
+        next: &mut Offset,
+        mut records_left: u64,
+    ) -> Result<(), Failure> {
+        if self.format.skip_damaged {
+            return self.copy_sound(log, next, records_left);
+        }
+        let mut records = log.scan(*next);
+        while records_left > 0
+            && let Some(record) = records.next()
+        {
+            let record = record?;
+            // An ordinary gap between two records needs no note, but records that were truncated in the meantime do.
+            if record.offset() > *next && log.lowest_offset()? > *next {
+                note_removed(*next, record.offset());
+            }
+            self.write(&record)?;
+            *next = record.offset().next();
+            records_left -= 1;
+        }
+        Ok(())
+    }
+
+    fn copy_sound(
+        &mut self,
+        log: &dyn Engine,
+        next: &mut Offset,
+        records_max: u64,
+    ) -> Result<(), Failure> {
+        let mut records = SkipDamaged::new(log, *next..log.next_offset()?);
+        let records_max = usize::try_from(records_max).unwrap_or(usize::MAX);
+        for record in records.by_ref().take(records_max) {
+            let record = record?;
+            self.write(&record)?;
+            *next = record.offset().next();
+        }
+        for damaged in &records.damaged {
+            note(&format!("left out {}, damaged", damaged.describe()));
+            *next = damaged.last.next().max(*next);
+        }
+        Ok(())
+    }
+
+    /// Writes all buffered records to standard output.
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
+    pub(crate) fn write(&mut self, record: &Record) -> io::Result<()> {
+        if self.format.json {
+            serde_json::to_writer(&mut self.out, &RecordJson::from(record))?;
+            return self.out.write_all(b"\n");
+        }
+        if self.format.times {
+            write!(self.out, "{}  ", time(record.timestamp_ms()))?;
+        }
+        if self.format.keys {
+            let key = record.key().map(|key| preview(key, usize::MAX / 4));
+            write!(self.out, "{}  ", key.as_deref().unwrap_or("-"))?;
+        }
+        let value = record.value();
+        if self.shows {
+            let line = value.strip_suffix(b"\r").unwrap_or(value);
+            return writeln!(self.out, "{}", visible(line));
+        }
+        self.out.write_all(value)?;
+        match (self.format.raw, self.format.null) {
+            (true, _) => Ok(()),
+            (false, true) => self.out.write_all(b"\0"),
+            (false, false) => self.out.write_all(b"\n"),
+        }
+    }
+}
+
+/// Prints a note that records were not printed because another process removed them first.
+pub(crate) fn note_removed(from: Offset, lowest: Offset) {
+    let last = lowest.0.saturating_sub(1);
+    note(&format!(
+        "records {from}..={last} were removed before they were read; continuing at {lowest}"
+    ));
+}
+
+/// Adds advice to the failure of reading a damaged record. Returns other failures unchanged.
+pub(crate) fn with_advice(failure: Failure, directory: &std::path::Path) -> Failure {
+    match failure {
+        Failure::Told {
+            kind: "corrupt", ..
+        } => failure.context(&format!(
+            "`proglog verify {}` lists what is damaged",
+            directory.display()
+        )),
+        other => other,
+    }
+}

@@ -1,0 +1,76 @@
+//! The verbs of the command line.
+
+mod append;
+mod compact;
+mod completions;
+mod dump;
+mod export;
+mod import;
+mod info;
+mod man;
+mod mirror;
+mod read;
+mod redact;
+mod repair;
+mod serve;
+mod snapshot;
+mod tail;
+mod token;
+mod truncate;
+mod upgrade;
+mod verify;
+
+use std::process::ExitCode;
+
+use clap::{Command, Subcommand};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Verb {
+    Append(append::Append),
+    Read(read::Read),
+    Tail(tail::Tail),
+    Info(info::Info),
+    Dump(dump::Dump),
+    Verify(verify::Verify),
+    Repair(repair::Repair),
+    Export(export::Export),
+    Import(import::Import),
+    Mirror(mirror::Mirror),
+    Truncate(truncate::Truncate),
+    Compact(compact::Compact),
+    Redact(redact::Redact),
+    Snapshot(snapshot::Snapshot),
+    Upgrade(upgrade::Upgrade),
+    Serve(serve::Serve),
+    Token(token::NewToken),
+    Completions(completions::Completions),
+    Man(man::Man),
+}
+
+impl Verb {
+    /// Runs the verb and reports its failure. `command` describes the whole command line.
+    pub(super) fn run(&self, command: fn() -> Command) -> ExitCode {
+        let (json, done) = match self {
+            Self::Append(append) => (append.json, append.run()),
+            Self::Read(read) => (read.output.json, read.run()),
+            Self::Tail(tail) => (tail.output.json, tail.run()),
+            Self::Info(info) => (info.json, info.run()),
+            Self::Dump(dump) => (dump.json, dump.run()),
+            Self::Verify(verify) => (verify.json, verify.run()),
+            Self::Repair(repair) => (repair.json, repair.run()),
+            Self::Export(export) => (export.json, export.run()),
+            Self::Import(import) => (import.json, import.run()),
+            Self::Mirror(mirror) => (mirror.json, mirror.run()),
+            Self::Truncate(truncate) => (truncate.json, truncate.run()),
+            Self::Compact(compact) => (compact.json, compact.run()),
+            Self::Redact(redact) => (redact.json, redact.run()),
+            Self::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
+            Self::Upgrade(upgrade) => (upgrade.json, upgrade.run()),
+            Self::Serve(serve) => (false, serve.run()),
+            Self::Token(token) => (false, token.run()),
+            Self::Completions(completions) => (false, completions.run(command())),
+            Self::Man(man) => (man.json, man.run(command())),
+        };
+        done.unwrap_or_else(|failure| failure.report(json))
+    }
+}

@@ -1,0 +1,76 @@
+//! `proglog append`
+
+mod appender;
+mod args;
+mod followed_file;
+mod following;
+mod parts;
+mod producer_history;
+
+use self::appender::{Appender, not_acknowledged};
+pub(super) use self::args::Append;
+use crate::cli::{
+    failure::{Done, Failure},
+    input::{Coded, Input},
+    offsets::{Appended, Stretch},
+    open::{Place, open_to_read, open_to_write},
+};
+
+impl Append {
+    pub(crate) fn run(&self) -> Done {
+        if self.follow || self.resume {
+            return following::run(self);
+        }
+        if self.producer_id.is_some() && self.files.len() > 1 {
+            return Err(Failure::usage(
+                "--producer-id numbers the lines of one input; give one file, or use --resume",
+            ));
+        }
+        let coded = match self.decompress {
+            true => Coded::Decode,
+            false => Coded::Keep,
+        };
+        let input = Input::open(&self.files, coded)?;
+        let place = Place::before(&self.dir);
+        let log = open_to_write(&self.engine, &self.dir, self.storage.options())?;
+        input.tell_typist("type one record per line; Ctrl-D ends the input");
+        let stopped = input.listen_for_stop()?;
+        let mut appender = Appender::new(self, &*log, input.progress());
+        let done = appender
+            .find_known(&stopped)
+            .and_then(|()| appender.append_all(&input, &stopped));
+        appender.progress.clear();
+        appender.tell_passed_over();
+        let mut appended = appender.appended;
+        drop(appender);
+        let closed = log.close();
+        let is_whole = done.is_ok() && closed.is_ok();
+        if !is_whole {
+            self.leave_out_lost(&mut appended);
+        }
+        if done.is_err() {
+            place.restore();
+        }
+        let told = self.tell_summary(appended, is_whole);
+        let exit = done?;
+        closed.map_err(not_acknowledged)?;
+        told?;
+        Ok(exit)
+    }
+
+    /// After a failure, leaves out the records that are not in the log. With `--durability buffered`, some may not have
+    /// been written.
+    fn leave_out_lost(&self, appended: &mut Appended) {
+        let log = open_to_read(&self.engine, &self.dir).ok();
+        // If the log cannot be read either, assume that it has all of them. The error message tells the user to check.
+        if let Some(next) = log.and_then(|log| log.next_offset().ok())
+            && let Some(Stretch { first, last }) = appended.offsets
+            && next <= last
+        {
+            *appended = Appended::default();
+            if first < next {
+                appended.add(&(first..next));
+            }
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! Appends the records of an input in batches.
+
+use std::{path::PathBuf, process::ExitCode};
+
+use proglog::{AppendOptions, Offset};
+use proglog_host::{Engine, Error, ErrorKind};
+
+use super::{args::Append, producer_history::ProducerHistory};
+use crate::cli::{
+    failure::{Done, Failure, in_flags},
+    input::{Input, Piece, Records},
+    offsets::Appended,
+    output::{note, progress::Progress},
+    signals::Stopped,
+    text::{count, preview},
+};
+
+/// Limits of a batch. Each batch is appended as a whole or not at all.
+const BATCH_BYTES_MAX: u64 = 1 << 20;
+const BATCH_RECORDS_MAX: u64 = 8192;
+/// How many characters of a line or value an error message shows.
+const SHOWN_CHARS: usize = 60;
+
+/// How many bits of a sequence are the position.
+pub(super) const POSITION_BITS: u32 = 44;
+
+/// The state of a running append.
+pub(super) struct Appender<'a> {
+    append: &'a Append,
+    log: &'a dyn Engine,
+    records: Records,
+    /// The records appended so far.
+    pub(super) appended: Appended,
+    /// If the input is a file that is followed, its producer and how far it was appended.
+    pub(super) followed: Option<Followed>,
+    /// How many records of the input were appended or skipped so far.
+    taken: u64,
+    /// The producer's records that were in the log before, if there are any.
+    history: Option<ProducerHistory<'a>>,
+    /// How many records of the input were skipped, up to the last one that was found in the log.
+    passed_over: u64,
+    pub(super) progress: Progress,
+}
+
+/// The producer of a file that is followed. A record's sequence is the position after its line.
+pub(super) struct Followed {
+    pub(super) path: PathBuf,
+    pub(super) id: String,
+    pub(super) sequence: u64,
+}
+
+impl<'a> Appender<'a> {
+    pub(super) fn new(append: &'a Append, log: &'a dyn Engine, progress: Progress) -> Self {
+        Self {
+            append,
+            log,
+            records: Records::new(append.delimiter()),
+            appended: Appended::default(),
+            followed: None,
+            taken: 0,
+            history: None,
+            passed_over: 0,
+            progress,
+        }
+    }
+}
+
+impl Appender<'_> {
+    /// Returns the producer of the file that is followed.
+    pub(super) fn producer_id(&self) -> &str {
+        self.followed.as_ref().map_or("", |file| &file.id)
+    }
+
+    /// Begins another part of the file that is followed.
+    pub(super) fn begin_part(&mut self, sequence: u64) {
+        self.records = Records::new(self.append.delimiter());
+        if let Some(file) = &mut self.followed {
+            file.sequence = sequence;
+        }
+    }
+
+    pub(super) fn find_known(&mut self, stopped: &Stopped) -> Result<(), Failure> {
+        if let Some(id) = &self.append.producer_id {
+            let sequence = self.append.producer_sequence;
+            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, stopped)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn tell_passed_over(&self) {
+        if self.passed_over > 0 {
+            let skipped = count(self.passed_over, self.append.noun());
+            note(&format!("skipped {skipped} that the log already has"));
+        }
+    }
+
+    /// Skips those of the first `records` lines that the log already has. Returns how many of them are left to append.
+    fn pass_over_known(&mut self, records: usize) -> Result<usize, Failure> {
+        let Some(history) = &mut self.history else {
+            return Ok(records);
+        };
+        let mut passed = 0;
+        let mut last = None;
+        for line in self.records.whole().take(records) {
+            let sequence = self.append.sequence(self.taken)?;
+            if sequence > history.last.sequence {
+                break;
+            }
+            self.taken += 1;
+            passed += 1;
+            match history.record(sequence)? {
+                Some(record) if record.value() == line => {
+                    last = Some(record.offset());
+                    // This includes earlier lines whose records were removed.
+                    self.passed_over = self.taken;
+                }
+                Some(record) => {
+                    let (offset, value) = (record.offset(), preview(record.value(), SHOWN_CHARS));
+                    let line = preview(line, SHOWN_CHARS);
+                    let what = format!("is {line}, but record {offset} in its place is {value}");
+                    return Err(self.not_in_log(self.taken, &what));
+                }
+                None => {}
+            }
+        }
+        self.records.drop_first(passed);
+        if let Some(offset) = last {
+            self.append.tell_ack(offset)?;
+        }
+        Ok(records - passed)
+    }
+
+    /// Returns the failure of a line that does not match the producer's records in the log.
+    fn not_in_log(&self, number: u64, what: &str) -> Failure {
+        let noun = self.append.noun();
+        let last = self
+            .history
+            .as_ref()
+            .map_or(0, |history| history.last.sequence);
+        Failure::new(
+            "out_of_place",
+            format!(
+                "{noun} {number} of the input {what}; nothing was appended; if this is another file, use another \
+                 --producer-id; to continue after the producer's last record, use --producer-sequence {}",
+                last.saturating_add(1)
+            ),
+        )
+    }
+
+    pub(super) fn append_all(&mut self, input: &Input, stopped: &Stopped) -> Done {
+        loop {
+            if let Some(exit) = stopped.exit() {
+                self.append_whole()?;
+                return Ok(exit);
+            }
+            match input.next(self.records.len() > 0) {
+                Piece::Bytes(bytes) => self.take(&bytes)?,
+                Piece::Pause => self.append_whole()?,
+                Piece::Stop => {}
+                Piece::NextFile => self.finish_last()?,
+                Piece::End => {
+                    self.finish_last()?;
+                    self.append_whole()?;
+                    return self.check_found().map(|()| ExitCode::SUCCESS);
+                }
+                Piece::Failed(failure) => {
+                    self.append_whole()?;
+                    return Err(failure);
+                }
+            }
+        }
+    }
+
+    /// At the end of the input, turns a last line without a newline into a record. With `--producer-id`, leaves the
+    /// line for the next run, which may find the rest of it.
+    fn finish_last(&mut self) -> Result<(), Failure> {
+        let is_left = self.append.producer_id.is_some() && !self.append.unfinished_line;
+        if is_left && self.records.unfinished_bytes() > 0 {
+            let end = if self.append.null {
+                "NUL byte"
+            } else {
+                "newline"
+            };
+            self.progress.note(&format!(
+                "the last {} does not end with a {end} and was left for the next run; --unfinished-line appends it",
+                self.append.noun()
+            ));
+            return Ok(());
+        }
+        self.records.finish();
+        self.make_room()
+    }
+
+    /// Fails if the last lines that were skipped are not in the log, although it has later records of the producer.
+    /// Called before the first append and at the end of the input.
+    fn check_found(&self) -> Result<(), Failure> {
+        if self.appended.offsets.is_some() || self.taken == self.passed_over {
+            return Ok(());
+        }
+        Err(self.not_in_log(
+            self.passed_over + 1,
+            "is not in the log, although later records of the producer are",
+        ))
+    }
+
+    pub(super) fn take(&mut self, mut bytes: &[u8]) -> Result<(), Failure> {
+        self.progress.advance(bytes.len() as u64);
+        while !bytes.is_empty() {
+            let (taken, is_whole) = self.records.take(bytes);
+            bytes = &bytes[taken..];
+            if is_whole {
+                self.make_room()?;
+            }
+            let limit = self.append.storage.sizes.record_bytes_max;
+            if self.records.unfinished_bytes() as u64 > limit {
+                self.append_whole()?;
+                return Err(self.too_large(&format!(
+                    "it has more than the {limit} bytes that --record-bytes-max allows; raise that limit, or split it"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Called after each new whole record. If the batch is too large with that record, appends the records before it.
+    /// If the batch is full, appends all of it.
+    fn make_room(&mut self) -> Result<(), Failure> {
+        let sizes = &self.append.storage.sizes;
+        let bytes_max = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
+        let records_max = BATCH_RECORDS_MAX.min(sizes.batch_records_max());
+        if self.batch_bytes() > bytes_max {
+            self.append_first(self.records.len().saturating_sub(1))?;
+        }
+        if self.records.len() as u64 >= records_max || self.batch_bytes() >= bytes_max {
+            self.append_whole()?;
+        }
+        Ok(())
+    }
+
+    /// Returns an upper limit for the size of the whole records in the store, in bytes.
+    fn batch_bytes(&self) -> u64 {
+        let records = self.records.len() as u64;
+        self.records.whole_bytes() as u64 + records * self.append.overhead_bytes()
+    }
+
+    /// Appends also the last line, though no newline ends it.
+    pub(super) fn append_rest(&mut self) -> Result<(), Failure> {
+        self.records.finish();
+        self.append_whole()
+    }
+
+    pub(super) fn append_whole(&mut self) -> Result<(), Failure> {
+        self.append_first(self.records.len())
+    }
+
+    fn append_first(&mut self, records: usize) -> Result<(), Failure> {
+        let records = self.pass_over_known(records)?;
+        let mut sequence = self.followed.as_ref().map_or(0, |file| file.sequence);
+        let mut batch = Vec::with_capacity(records);
+        for (value, before) in self.records.whole().take(records).zip(self.taken..) {
+            let mut record = self.append.new_record(value, before)?;
+            if let Some(file) = &self.followed {
+                sequence += value.len() as u64 + 1;
+                record = record.producer(&file.id, sequence);
+            }
+            batch.push(record);
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+        self.check_found()?;
+        let mut options = AppendOptions::new();
+        if let Some(first) = self.append.expect_next {
+            options = options.expected_next_offset(Offset(first).plus(self.taken));
+        }
+        let offsets = match self.log.append_batch_with(&batch, options) {
+            Ok(offsets) => offsets,
+            // Nothing was appended. Try each half, to find the record that is too large and append those before it.
+            Err(error) if error.kind() == ErrorKind::TooLarge && batch.len() > 1 => {
+                self.append_first(records / 2)?;
+                return self.append_first(records - records / 2);
+            }
+            Err(error) if error.kind() == ErrorKind::TooLarge => {
+                return Err(self.too_large(&in_flags(&error)));
+            }
+            // What is followed is compared with the log before it is appended again.
+            Err(error) if self.followed.is_some() => return Err(error.into()),
+            Err(error) => return Err(not_acknowledged(error)),
+        };
+        self.records.drop_first(records);
+        self.appended.add(&offsets);
+        if let Some(file) = &mut self.followed {
+            file.sequence = sequence;
+        }
+        self.taken += records as u64;
+        self.append
+            .tell_ack(Offset(offsets.end.0.saturating_sub(1)))
+    }
+
+    /// Returns the failure of the next record of the input, which is too large.
+    fn too_large(&self, what: &str) -> Failure {
+        let (number, noun) = (self.taken + 1, self.append.noun());
+        if let Some(file) = &self.followed {
+            let (name, position) = (file.path.display(), position(file.sequence));
+            let message = format!(
+                "the {noun} at byte {position} of {name} is too large, and the file waits there: {what}"
+            );
+            return Failure::new("too_large", message);
+        }
+        let before = match self.taken {
+            0 => "nothing was appended".to_owned(),
+            1 => format!("the {noun} before it was appended"),
+            taken => format!("the {} before it were appended", count(taken, noun)),
+        };
+        let message = format!("{noun} {number} of the input is too large: {what}; {before}");
+        Failure::new("too_large", message)
+    }
+}
+
+/// Converts the error of an append. After some errors, the records may be in the log all the same: the message says so.
+pub(super) fn not_acknowledged(error: Error) -> Failure {
+    let is_unknown = error.kind().leaves_outcome_unknown();
+    let failure = Failure::from(error);
+    if is_unknown {
+        failure.context(
+            "nothing more was acknowledged, but the log may have more records: check it with `proglog tail` before \
+             you append them again",
+        )
+    } else {
+        failure
+    }
+}
+
+/// Returns the position in a part of a file.
+pub(super) fn position(sequence: u64) -> u64 {
+    sequence & ((1 << POSITION_BITS) - 1)
+}

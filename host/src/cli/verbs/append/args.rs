@@ -1,0 +1,240 @@
+//! The arguments of `proglog append`, and the records and output that they select.
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+};
+
+use clap::{Args, ValueHint};
+use proglog::{Header, NewRecord, Offset, Producer};
+use serde_json::json;
+
+use crate::cli::{
+    failure::Failure,
+    offsets::{Appended, Stretch},
+    open::engine::EngineArgs,
+    options::{StorageArgs, parse_number},
+    output::print_report,
+    text::count,
+};
+
+/// An upper limit for the size of a frame without its value, key and headers.
+const FRAME_OVERHEAD_BYTES: u64 = 48;
+
+/// Append each line of files or of standard input as a record
+///
+/// The directory is created if it is missing. Only the newline is removed from a line; an empty line becomes an empty
+/// record. Lines are appended in batches. Each batch is acknowledged before the next one is appended. When the input
+/// pauses, all lines read so far are appended.
+///
+/// With --follow the command keeps running, and appends new lines of the files as they are written. It appends each
+/// line once, however often it is stopped or killed: the log itself knows how far each file was appended. It goes on
+/// when a file is rotated, be it renamed or copied and emptied, and finds lines that were written while it did not run
+/// in the older parts beside the file, such as access.log.1 or access.log-20261231.gz. If the log cannot be written or
+/// the server is gone, it tries again until it works. --resume does the same, but ends at the end of the files.
+///
+/// --producer-id numbers the lines of an input that is no file here, so that it can be sent again: lines that the log
+/// already has are skipped. A line whose record was removed is skipped too, if the log has a later line of the same
+/// input. If the log has none, or has a different record in the place of a line, nothing is appended, and the exit code
+/// is 4. This happens if you use the same id for another input.
+///
+/// If a file or a producer is new to the log, or has not been appended for a long time, the command reads the whole log
+/// first.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog append ./log monday.log tuesday.log
+  proglog append ./log /var/log/nginx/access.log --follow
+  proglog append ./log access.log.2.gz --decompress
+  printf 'a\\0b' | proglog append ./log --null
+  echo paid | proglog append ./log --key order-7 --header trace=4bf9
+  generate | proglog append ./log --acks              # prints 41 once records up to 41 are safe")]
+pub(crate) struct Append {
+    /// Log directory or the URL of a log, created if missing
+    #[arg(value_hint = ValueHint::DirPath)]
+    pub(super) dir: PathBuf,
+    /// Files to append, one after the other, or - for standard input (the default)
+    #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub(super) files: Vec<PathBuf>,
+    /// Keep running, and append new lines as they are written
+    ///
+    /// A line without a newline at the end of a file is appended once it is whole, or once the file was replaced.
+    /// Ctrl-C and SIGTERM end the command, with exit code 0.
+    #[arg(short, long, requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
+    pub(super) follow: bool,
+    /// Append what earlier runs with --resume or --follow did not, then end
+    #[arg(long, requires = "files", conflicts_with_all = ["follow", "producer_id", "expect_next", "decompress"])]
+    pub(super) resume: bool,
+    /// With --follow and --resume, the name of this machine in the log [default: its host name, for a log on a server]
+    ///
+    /// The log knows a file by this name and its path. Give a name if the host name changes, as in many containers.
+    #[arg(long, value_name = "NAME")]
+    pub(super) origin: Option<String>,
+    /// Decompress gzip, zstd and xz, and convert UTF-16 to UTF-8
+    ///
+    /// Without this option, the bytes of such files are appended as they are, with a note.
+    #[arg(long)]
+    pub(super) decompress: bool,
+    /// Split the input at NUL bytes instead of newlines
+    #[arg(long)]
+    pub(super) null: bool,
+    /// Key of every record
+    #[arg(long)]
+    pub(super) key: Option<String>,
+    /// Header of every record; may be repeated
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
+    pub(super) headers: Vec<Header>,
+    /// Timestamp of every record, in milliseconds since 1970; 0 for none [default: now]
+    #[arg(long, value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    pub(super) timestamp_ms: Option<u64>,
+    /// Skip lines that were already appended with this id
+    ///
+    /// Use a different id for each file. An id has 1 to 32 bytes.
+    #[arg(long, value_name = "ID", value_parser = parse_producer_id)]
+    pub(super) producer_id: Option<String>,
+    /// Producer sequence of the first line; it rises by one with each line
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = parse_number,
+        allow_negative_numbers = true,
+        default_value_t = 0,
+        requires = "producer_id"
+    )]
+    pub(super) producer_sequence: u64,
+    /// With --producer-id, append the last line even if it has no newline
+    ///
+    /// By default such a line is left for the next run, because it may be half written.
+    #[arg(long)]
+    pub(super) unfinished_line: bool,
+    /// Append only if the first line gets this offset; otherwise exit with 6
+    ///
+    /// With --producer-id, skipped lines count too, whatever the offsets of their records are: after three skipped
+    /// lines, the next line must get offset N+3. If all lines are skipped, the command succeeds.
+    #[arg(long, value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    pub(super) expect_next: Option<u64>,
+    /// Print the last offset of each batch once it is acknowledged
+    ///
+    /// --durability says what acknowledged records survive. Offsets of skipped lines are printed too. The summary goes
+    /// to standard error, unless --json is given.
+    #[arg(long)]
+    pub(super) acks: bool,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"first":0,"last":41,"records":42}. With --acks, a line {"acknowledged":41} for each batch comes
+    /// first.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    pub(super) engine: EngineArgs,
+    #[command(flatten)]
+    pub(super) storage: StorageArgs,
+}
+
+impl Append {
+    pub(super) fn delimiter(&self) -> u8 {
+        if self.null { 0 } else { b'\n' }
+    }
+
+    /// Returns the record for a line. `before` is the number of lines before it in the input.
+    pub(super) fn new_record<'a>(
+        &'a self,
+        value: &'a [u8],
+        before: u64,
+    ) -> Result<NewRecord<'a>, Failure> {
+        let mut record = NewRecord::new(value).headers(&self.headers);
+        if let Some(id) = &self.producer_id {
+            record = record.producer(id, self.sequence(before)?);
+        }
+        if let Some(key) = &self.key {
+            record = record.key(key);
+        }
+        match self.timestamp_ms {
+            Some(timestamp_ms) => Ok(record.timestamp_ms(timestamp_ms)),
+            None => Ok(record),
+        }
+    }
+
+    pub(super) fn sequence(&self, before: u64) -> Result<u64, Failure> {
+        self.producer_sequence.checked_add(before).ok_or_else(|| {
+            Failure::usage("the sequences after --producer-sequence are used up; give a lower one")
+        })
+    }
+
+    /// Returns an upper limit for the size of a record in the store without its value, in bytes.
+    pub(super) fn overhead_bytes(&self) -> u64 {
+        let headers = self
+            .headers
+            .iter()
+            .map(|h| h.name.len() + h.value.len() + 12);
+        let key = self.key.as_ref().map_or(0, String::len);
+        let producer = self.producer_id.as_ref().map_or(0, |id| id.len() + 13);
+        FRAME_OVERHEAD_BYTES + (key + headers.sum::<usize>() + producer) as u64
+    }
+
+    pub(super) fn tell_ack(&self, last: Offset) -> Result<(), Failure> {
+        if !self.acks {
+            return Ok(());
+        }
+        let line = if self.json {
+            json!({ "acknowledged": last }).to_string()
+        } else {
+            last.to_string()
+        };
+        // Standard output is line-buffered, even if it is a pipe. If the reader is gone, continue to append the input.
+        match writeln!(io::stdout(), "{line}") {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn tell_summary(&self, appended: Appended, is_whole: bool) -> Result<(), Failure> {
+        let Appended { offsets, records } = appended;
+        let summary = match offsets {
+            _ if self.json => {
+                let (first, last) = (offsets.map(|it| it.first), offsets.map(|it| it.last));
+                json!({ "first": first, "last": last, "records": records }).to_string()
+            }
+            Some(Stretch { first, last }) => {
+                // Nobody begins a log by a mistyped name unnoticed.
+                let is_new = first == self.storage.initial_offset;
+                let to = if is_new { " to a new log" } else { "" };
+                format!(
+                    "appended {first}..={last} ({}){to}",
+                    count(records, "record")
+                )
+            }
+            _ if is_whole => "appended nothing".to_owned(),
+            _ => "nothing was acknowledged".to_owned(),
+        };
+        if self.acks && !self.json {
+            // If standard error is closed, the offsets on standard output have to be enough.
+            let _ = writeln!(io::stderr(), "{summary}");
+            Ok(())
+        } else {
+            print_report(&format!("{summary}\n"))
+        }
+    }
+
+    /// Returns the word for a record of the input in messages.
+    pub(super) fn noun(&self) -> &'static str {
+        if self.null { "record" } else { "line" }
+    }
+}
+
+fn parse_producer_id(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=Producer::ID_BYTES_MAX => Ok(text.to_owned()),
+        bytes => Err(format!(
+            "it has {bytes} bytes; give 1 to {}",
+            Producer::ID_BYTES_MAX
+        )),
+    }
+}
+
+fn parse_header(text: &str) -> Result<Header, String> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok(Header::new(name, value)),
+        _ => Err("give NAME=VALUE".to_owned()),
+    }
+}

@@ -1,0 +1,457 @@
+//! Reads one growing file on from the last line that the log has of it, through its rotations.
+//!
+//! Each file has a producer in the log. The sequence of a record is the number of the file's part, which is higher after
+//! each rotation, and the position in it after the record's line. So the log itself knows how far a file was appended.
+
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use proglog::{Offset, ProducerLast};
+use proglog_host::Engine;
+use sha2::{Digest, Sha256};
+
+use super::{
+    appender::{Appender, Followed, POSITION_BITS, position},
+    args::Append,
+    parts::{self, Known, Part},
+    producer_history::last_of,
+};
+use crate::cli::{
+    failure::Failure,
+    input::coded::recognize,
+    open::Identity,
+    output::{note, progress::Progress},
+    signals::Stopped,
+    skip_damaged::SkipDamaged,
+};
+
+/// The size of one read, in bytes.
+const BLOCK_BYTES: u64 = 256 << 10;
+/// How long to leave a file alone after it could not be read, or had a line that is too large.
+const RETRY_FILE_AFTER: Duration = Duration::from_secs(10);
+/// How long a part must be unchanged after its rotation. Programs go on writing to it until they notice.
+const QUIET: Duration = Duration::from_secs(1);
+/// How many bytes before the position are read again, to see whether the file was emptied and written again.
+const CHECKED_BYTES: u16 = 256;
+/// How many offsets before a producer's last record are searched for more of its lines.
+const SEARCHED: u64 = 1000;
+
+/// A file at the start of the command. It may be rotated before the log gets its first line.
+#[derive(Clone, Copy)]
+pub(super) struct Start {
+    time: SystemTime,
+    identity: Option<Identity>,
+}
+
+impl Start {
+    pub(super) fn of(file: &Path) -> Self {
+        // An error is told when the file is read.
+        let identity = Part::at(file).ok().flatten().map(|part| part.identity);
+        let time = SystemTime::now();
+        Self { time, identity }
+    }
+}
+
+/// The outcome of one step of reading a file.
+#[derive(PartialEq, Eq)]
+pub(super) enum Step {
+    Read,
+    /// Nothing new is there, but there may be more in another part.
+    Waits,
+    /// Everything was read.
+    Ended,
+}
+
+/// A file that is followed.
+pub(super) struct FollowedFile<'a> {
+    append: &'a Append,
+    pub(super) path: PathBuf,
+    log: &'a dyn Engine,
+    pub(super) appender: Appender<'a>,
+    /// The file's producer if the log was reached in the other way: as a directory, or by a URL.
+    other_id: Option<String>,
+    /// `None` once a line of the file was found in the log.
+    start: Option<Start>,
+    /// The part that is read. `None` until one is found.
+    part: Option<Reading>,
+    is_missing: bool,
+    /// After a failure of the file, when to try again, and what was told.
+    waits_until: Option<Instant>,
+    told: String,
+}
+
+/// A part of a file, and how far it was read.
+struct Reading {
+    part: Part,
+    file: File,
+    number: u64,
+    position: u64,
+    /// The last bytes before the position.
+    before: Vec<u8>,
+    changed: Instant,
+}
+
+impl<'a> FollowedFile<'a> {
+    pub(super) fn new(
+        append: &'a Append,
+        log: &'a dyn Engine,
+        path: &Path,
+        start: Option<Start>,
+    ) -> Result<Self, Failure> {
+        let failed = |error| Failure::io("open", path, &error);
+        // The file itself may be a link to another one each day.
+        let whole = std::path::absolute(path).map_err(failed)?;
+        let directory = whole.parent().unwrap_or(Path::new("/"));
+        let directory = std::fs::canonicalize(directory).map_err(failed)?;
+        let path = directory.join(whole.file_name().unwrap_or_default());
+        let mut appender = Appender::new(append, log, Progress::none());
+        let (origin, other) = match (&append.origin, append.engine.is_remote(&append.dir)) {
+            (Some(origin), _) => (origin.clone(), None),
+            (None, true) => (host_name(), Some(String::new())),
+            (None, false) => (String::new(), Some(host_name())),
+        };
+        let other_id = other.map(|other| producer_id(&other, &path));
+        appender.followed = Some(Followed {
+            id: producer_id(&origin, &path),
+            path: path.clone(),
+            sequence: 0,
+        });
+        Ok(Self {
+            append,
+            path,
+            log,
+            appender,
+            other_id,
+            start,
+            part: None,
+            is_missing: false,
+            waits_until: None,
+            told: String::new(),
+        })
+    }
+
+    /// Returns where to begin, unless the log has had a line of the file since then.
+    pub(super) fn start(&self) -> Option<Start> {
+        self.start.filter(|_| self.appender.appended.records == 0)
+    }
+
+    pub(super) fn is_being_read(&self) -> bool {
+        self.part.is_some()
+    }
+
+    pub(super) fn is_put_off(&self) -> bool {
+        self.waits_until.is_some_and(|until| until > Instant::now())
+    }
+
+    /// Leaves the file alone for a while.
+    pub(super) fn put_off(&mut self, failure: &Failure) {
+        self.part = None;
+        // With `--resume`, the command tells the failure when it ends.
+        let wait = match self.append.resume {
+            true => Duration::from_secs(u64::from(u32::MAX)),
+            false => RETRY_FILE_AFTER,
+        };
+        self.waits_until = Some(Instant::now() + wait);
+        if self.append.follow && self.told != failure.message() {
+            failure.message().clone_into(&mut self.told);
+            note(&self.told);
+        }
+    }
+
+    /// Reads the next lines, or looks for the part that has them.
+    pub(super) fn step(&mut self, stopped: &Stopped) -> Result<Step, Failure> {
+        let path = self.path.clone();
+        let failed = |error| unreadable(&path, &error);
+        let Some(reading) = &mut self.part else {
+            self.part = self.find(stopped)?;
+            return Ok(match self.part {
+                Some(_) => Step::Read,
+                None => self.tell_missing()?,
+            });
+        };
+        let Some(bytes) = reading.next_bytes().map_err(failed)? else {
+            // The file was emptied. What was not read of it may be in a copy.
+            self.appender.append_whole()?;
+            self.part = None;
+            return Ok(Step::Read);
+        };
+        if !bytes.is_empty() {
+            self.appender.take(&bytes)?;
+            return Ok(Step::Read);
+        }
+        self.appender.append_whole()?;
+        let current = Part::at(&path).map_err(failed)?;
+        if current.is_some_and(|part| part.identity == reading.part.identity) {
+            return Ok(Step::Ended);
+        }
+        if !reading.is_quiet() {
+            return Ok(Step::Waits);
+        }
+        let Reading {
+            part,
+            file,
+            position,
+            before,
+            ..
+        } = &*reading;
+        let (next, skipped) = parts::after(&path, part, file, *position, before).map_err(failed)?;
+        // A program may go on writing to the old part until it has something for the new one.
+        let Some(next) = next.filter(|next| !next.is_current() || next.bytes > 0) else {
+            return Ok(Step::Ended);
+        };
+        for other in skipped {
+            note(&format!(
+                "{} was not appended: it is a copy, or not named or compressed like a part of {}; if it is one, \
+                 append it by itself",
+                other.path.display(),
+                path.display()
+            ));
+        }
+        // Nobody will finish its last line.
+        self.appender.append_rest()?;
+        let number = reading.number + 1;
+        if let Some(next) = self.open_and_begin(next, number)? {
+            self.part = Some(next);
+        }
+        Ok(Step::Read)
+    }
+
+    fn tell_missing(&mut self) -> Result<Step, Failure> {
+        let path = self.path.display();
+        if self.append.resume {
+            let message = format!("there is no file {path}; give an existing one");
+            return Err(Failure::new("unreadable", message));
+        }
+        if !std::mem::replace(&mut self.is_missing, true) {
+            note(&format!("waiting for {path}, which does not exist yet"));
+        }
+        Ok(Step::Waits)
+    }
+
+    /// Finds the part and the position after the last line that the log has.
+    fn find(&mut self, stopped: &Stopped) -> Result<Option<Reading>, Failure> {
+        let path = self.path.clone();
+        let failed = |error| unreadable(&path, &error);
+        let id = self.appender.producer_id().to_owned();
+        let last = last_of(self.log, id.as_bytes(), stopped)?;
+        if let Some(reading) = self.continue_other(last, stopped)? {
+            self.start = None;
+            return Ok(Some(reading));
+        }
+        let Some(last) = last else {
+            return self.begin_new();
+        };
+        self.start = None;
+        let known = self.known(id.as_bytes(), last)?;
+        let number = last.sequence >> POSITION_BITS;
+        if let Some((part, file)) = parts::find(&self.path, &known).map_err(failed)? {
+            return self.begin(part, file, number, known.end).map(Some);
+        }
+        let Some(next) = parts::first_after(&self.path, known.time, None).map_err(failed)? else {
+            return Ok(None);
+        };
+        note(&format!(
+            "the part of {} that was appended last is gone; lines that were added to it since are missing; going on \
+             with {}",
+            self.path.display(),
+            next.path.display()
+        ));
+        self.open_and_begin(next, number + 1)
+    }
+
+    /// Goes on after the lines of [`Self::other_id`], if they came after `own` and this machine's file has them.
+    fn continue_other(
+        &mut self,
+        own: Option<ProducerLast>,
+        stopped: &Stopped,
+    ) -> Result<Option<Reading>, Failure> {
+        let Some(id) = self.other_id.as_ref().map(String::as_bytes) else {
+            return Ok(None);
+        };
+        let last = match own {
+            None => last_of(self.log, id, stopped)?,
+            Some(own) => self
+                .log
+                .producer_last(id)?
+                .filter(|it| it.offset > own.offset),
+        };
+        let Some(last) = last else {
+            return Ok(None);
+        };
+        let known = self.known(id, last)?;
+        let found = parts::find(&self.path, &known);
+        let Some((part, file)) = found.map_err(|error| unreadable(&self.path, &error))? else {
+            return Ok(None);
+        };
+        let number = own.map_or(0, |own| (own.sequence >> POSITION_BITS) + 1);
+        self.begin(part, file, number, known.end).map(Some)
+    }
+
+    /// Begins a file of which the log has no line.
+    fn begin_new(&mut self) -> Result<Option<Reading>, Failure> {
+        let failed = |error| unreadable(&self.path, &error);
+        let may_be_removed = self.log.lowest_offset()? > self.append.storage.initial_offset;
+        let first = match self.start() {
+            Some(Start { time, identity }) => parts::first_after(&self.path, time, identity),
+            None => Part::at(&self.path),
+        };
+        let Some(first) = first.map_err(failed)? else {
+            return Ok(None);
+        };
+        let path = self.path.display();
+        // An empty file may stay so for many runs of a cron job.
+        if first.bytes > 0 && may_be_removed {
+            note(&format!(
+                "the log has no line of {path}, which is appended from its start; if the log had some and removed them, \
+                 they come again"
+            ));
+        } else if first.bytes > 0
+            && let Some(older) = parts::before(&self.path, &first).map_err(failed)?
+        {
+            note(&format!(
+                "the log has no line of {path} yet, so older parts such as {} are left out; a plain `proglog append` \
+                 takes them",
+                older.path.display()
+            ));
+        }
+        self.open_and_begin(first, 0)
+    }
+
+    /// Begins a part, unless it was renamed or removed meanwhile.
+    fn open_and_begin(&mut self, part: Part, number: u64) -> Result<Option<Reading>, Failure> {
+        let opened = part.open();
+        match opened.map_err(|error| unreadable(&self.path, &error))? {
+            Some(file) => {
+                let beginning = File::open(&part.path).and_then(recognize);
+                if let Ok((Some(coding), _)) = beginning
+                    && !coding.is_compressed()
+                {
+                    let (name, what) = (part.path.display(), coding.describe());
+                    note(&format!(
+                        "{name} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines"
+                    ));
+                }
+                self.begin(part, file, number, 0).map(Some)
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the last lines that the log has of this file.
+    fn known(&self, id: &[u8], last: ProducerLast) -> Result<Known, Failure> {
+        let number = last.sequence >> POSITION_BITS;
+        let mut known = Known {
+            end: position(last.sequence),
+            lines: Vec::new(),
+            delimiter: self.append.delimiter(),
+            time: UNIX_EPOCH,
+        };
+        let first = Offset(last.offset.0.saturating_sub(SEARCHED)).max(self.log.lowest_offset()?);
+        for record in SkipDamaged::new(self.log, first..last.offset.next()) {
+            let record = record?;
+            let producer = record.producer().filter(|producer| producer.id == id);
+            if let Some(producer) = producer
+                && producer.sequence >> POSITION_BITS == number
+            {
+                let line = (position(producer.sequence), record.value().to_vec());
+                known.lines.push(line);
+                let appended = Duration::from_millis(record.appended_ms().unwrap_or_default());
+                known.time = UNIX_EPOCH + appended;
+            }
+        }
+        Ok(known)
+    }
+
+    /// Begins to read a part from a position on.
+    fn begin(
+        &mut self,
+        part: Part,
+        mut file: File,
+        number: u64,
+        position: u64,
+    ) -> Result<Reading, Failure> {
+        let failed = |error| unreadable(&part.path, &error);
+        // The last line may have ended without a newline, which was counted.
+        let position_read = position.min(file.metadata().map_err(failed)?.len());
+        let checked = position_read.min(CHECKED_BYTES.into());
+        let before = parts::read_at(&mut file, position_read - checked, checked);
+        self.appender
+            .begin_part((number << POSITION_BITS) | position);
+        Ok(Reading {
+            before: before.map_err(failed)?,
+            part,
+            file,
+            number,
+            position: position_read,
+            changed: Instant::now(),
+        })
+    }
+}
+
+impl Reading {
+    /// Returns whether nobody has written to the part for a while.
+    fn is_quiet(&self) -> bool {
+        let modified = self.file.metadata().and_then(|found| found.modified());
+        let unwritten = modified.ok().and_then(|time| time.elapsed().ok());
+        self.changed.elapsed().max(unwritten.unwrap_or_default()) >= QUIET
+    }
+
+    /// Reads new bytes. Returns `None` if the file no longer has those before them.
+    fn next_bytes(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let checked = self.before.len();
+        let from = self.position - checked as u64;
+        let mut bytes = parts::read_at(&mut self.file, from, checked as u64 + BLOCK_BYTES)?;
+        if !bytes.starts_with(&self.before) {
+            return Ok(None);
+        }
+        let new = bytes.split_off(checked);
+        if !new.is_empty() {
+            self.position += new.len() as u64;
+            self.changed = Instant::now();
+            self.before.extend_from_slice(&new);
+            let before = self.before.len().saturating_sub(CHECKED_BYTES.into());
+            self.before.drain(..before);
+        }
+        Ok(Some(new))
+    }
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Failure {
+    Failure::new(
+        "unreadable",
+        format!("could not read {}: {error}", path.display()),
+    )
+}
+
+/// Returns the producer of a file: the end of its name, and a hash of its path and its machine.
+fn producer_id(origin: &str, path: &Path) -> String {
+    let hash = Sha256::new()
+        .chain_update(origin)
+        .chain_update([0])
+        .chain_update(path.as_os_str().as_encoded_bytes())
+        .finalize();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let mut start = name.len().saturating_sub(19);
+    while !name.is_char_boundary(start) {
+        start += 1;
+    }
+    let hash: String = hash[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{}#{hash}", &name[start..])
+}
+
+#[cfg(unix)]
+fn host_name() -> String {
+    rustix::system::uname()
+        .nodename()
+        .to_string_lossy()
+        .into_owned()
+}
+
+#[cfg(not(unix))]
+fn host_name() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_default()
+}

@@ -1,0 +1,164 @@
+//! `proglog append --follow` and `--resume`: appends each line of growing files once.
+
+use std::{
+    process::ExitCode,
+    sync::mpsc::{Receiver, RecvTimeoutError, channel},
+    time::Duration,
+};
+
+use super::{
+    args::Append,
+    followed_file::{FollowedFile, Start, Step},
+    parts,
+};
+use crate::cli::{
+    failure::{Done, Failure},
+    offsets::Appended,
+    open::{Place, open_to_write, tell_if_new},
+    output::note,
+    signals::Stopped,
+};
+
+/// How often to look for new lines.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long to wait before trying again after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Appends the files until they end, or with `--follow` until a signal comes.
+pub(super) fn run(append: &Append) -> Done {
+    if append.files.iter().any(|file| file.as_os_str() == "-") {
+        return Err(Failure::usage(
+            "--follow and --resume need files; standard input is read to its end without them",
+        ));
+    }
+    let place = Place::before(&append.dir);
+    let (wake, woken) = channel::<()>();
+    let stopped = Stopped::listen(move || drop(wake))?;
+    let mut session = Session {
+        append,
+        stopped,
+        woken,
+        appended: Appended::default(),
+        has_begun: append.engine.is_remote(&append.dir),
+        is_failing: false,
+        starts: append.files.iter().map(|it| Some(Start::of(it))).collect(),
+    };
+    loop {
+        let done = session.run();
+        let will_retry =
+            |failure: &Failure| append.follow && session.has_begun && failure.may_pass();
+        let Some(failure) = done.as_ref().err().filter(|failure| will_retry(failure)) else {
+            if done.is_err() {
+                place.restore();
+            }
+            append.tell_summary(session.appended, done.is_ok())?;
+            return done.map(|()| ExitCode::SUCCESS);
+        };
+        if !session.is_failing {
+            let what = failure.message();
+            note(&format!("{what}; trying again until it works"));
+        }
+        session.is_failing = true;
+        if session.is_stopped(RETRY_AFTER) {
+            append.tell_summary(session.appended, false)?;
+            return done.map(|()| ExitCode::SUCCESS);
+        }
+    }
+}
+
+/// Appends to a log until that fails. Then the log is opened again.
+struct Session<'a> {
+    append: &'a Append,
+    stopped: Stopped,
+    woken: Receiver<()>,
+    appended: Appended,
+    /// Whether the log was open once, or is on a server, which may start later.
+    has_begun: bool,
+    /// Whether the last attempt failed.
+    is_failing: bool,
+    /// For each file, its [`FollowedFile::start`].
+    starts: Vec<Option<Start>>,
+}
+
+impl Session<'_> {
+    fn is_stopped(&self, wait: Duration) -> bool {
+        self.woken.recv_timeout(wait) != Err(RecvTimeoutError::Timeout)
+    }
+
+    fn run(&mut self) -> Result<(), Failure> {
+        let append = self.append;
+        let log = open_to_write(&append.engine, &append.dir, append.storage.options())?;
+        self.has_begun = true;
+        let paths = append.files.iter().zip(&self.starts);
+        let mut files = paths
+            .map(|(path, &start)| FollowedFile::new(append, &*log, path, start))
+            .collect::<Result<Vec<_>, _>>()?;
+        refuse_overlap(&files)?;
+        if append.follow && !self.is_failing {
+            tell_if_new(&*log, &append.dir);
+        }
+        let done = self.append_all(&mut files);
+        for (file, start) in files.iter().zip(&mut self.starts) {
+            *start = file.start();
+            self.appended.include(&file.appender.appended);
+        }
+        drop(files);
+        let closed = log.close().map_err(Failure::from);
+        done.and(closed)
+    }
+
+    fn append_all(&mut self, files: &mut [FollowedFile<'_>]) -> Result<(), Failure> {
+        let mut failed = None;
+        loop {
+            let (mut is_busy, mut has_ended) = (false, true);
+            for file in &mut *files {
+                if self.stopped.exit().is_some() {
+                    return file.appender.append_whole();
+                }
+                if file.is_put_off() {
+                    continue;
+                }
+                match file.step(&self.stopped) {
+                    Ok(step) => {
+                        is_busy |= step == Step::Read;
+                        has_ended &= step == Step::Ended;
+                    }
+                    Err(failure) if failure.is_of_input() => {
+                        // The other files go on.
+                        file.put_off(&failure);
+                        failed.get_or_insert(failure);
+                    }
+                    Err(failure) => return Err(failure),
+                }
+            }
+            if self.is_failing && files.iter().any(|file| file.is_being_read()) {
+                self.is_failing = false;
+                note("appending again");
+            }
+            if has_ended && self.append.resume {
+                return failed.map_or(Ok(()), Err);
+            }
+            if !is_busy && self.is_stopped(LOOK_EVERY) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Fails if some lines would be read through two of the files, as with `access.log*` after a rotation.
+fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
+    for (at, part) in files.iter().enumerate() {
+        let twice = files[..at].iter().find(|it| it.path == part.path);
+        let whole = || {
+            files
+                .iter()
+                .find(|it| parts::is_part_of(&part.path, &it.path))
+        };
+        if let Some(file) = twice.or_else(whole) {
+            let (part, file) = (part.path.display(), file.path.display());
+            return Err(Failure::usage(format!(
+                "the lines of {part} would be appended twice; give only {file}, whose older parts are found beside it"
+            )));
+        }
+    }
+    Ok(())
+}

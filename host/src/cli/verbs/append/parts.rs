@@ -1,0 +1,470 @@
+//! Finds the older parts of a log file that was rotated: access.log.1, access.log-20261231.gz, access-2026-12-31.log.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Seek, SeekFrom},
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use crate::cli::{
+    exchange::Item,
+    input::coded::recognize,
+    open::{Identity, identity},
+};
+
+/// By how much the time of a file may be earlier once it is compressed.
+const SLACK: Duration = Duration::from_secs(2);
+/// The extensions of compressed parts that can be read, and of those that cannot.
+const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
+const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
+
+/// A file that holds a part of what was written to a log file.
+#[derive(Clone, Debug)]
+pub(super) struct Part {
+    pub(super) path: PathBuf,
+    pub(super) identity: Identity,
+    pub(super) bytes: u64,
+    modified: SystemTime,
+    created: Option<SystemTime>,
+    /// Higher for later parts. The log file itself has the highest.
+    rank: i128,
+}
+
+/// What the log knows of a part: the lines that it appended last.
+pub(super) struct Known {
+    /// The position after the last line.
+    pub(super) end: u64,
+    /// Lines and the positions after them.
+    pub(super) lines: Vec<(u64, Vec<u8>)>,
+    pub(super) delimiter: u8,
+    /// The time when the last line was appended.
+    pub(super) time: SystemTime,
+}
+
+impl Part {
+    /// Returns `None` if there is no file with this name.
+    pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
+        match fs::metadata(path) {
+            Ok(found) if found.is_file() => Ok(Some(Self {
+                path: path.to_owned(),
+                identity: identity(&found),
+                bytes: found.len(),
+                modified: found.modified()?,
+                created: found.created().ok(),
+                rank: i128::MAX,
+            })),
+            Ok(_) => Err(io::Error::other("it is no regular file")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns whether this is the log file itself, not an older part.
+    pub(super) fn is_current(&self) -> bool {
+        self.rank == i128::MAX
+    }
+
+    /// Returns whether this part was written after another. Names can mislead: numbers count up or down, and a date may
+    /// begin with the day. So times decide where they can be trusted.
+    fn follows(&self, other: &Self) -> bool {
+        let (by_name, by_time) = (self.rank > other.rank, self.modified > other.modified);
+        let apart = self
+            .modified
+            .duration_since(other.modified)
+            .unwrap_or_else(|it| it.duration());
+        let trusts_time = if self.is_current() || other.is_current() {
+            false
+        } else if self.is_compressed() || other.is_compressed() {
+            // A file that was changed before it was created has kept the time of its original.
+            let is_kept = |it: &Self| !it.is_compressed() || Some(it.modified) < it.created;
+            apart > SLACK && is_kept(self) && is_kept(other)
+        } else {
+            // A late write changes the time of an older part, but not its time of creation.
+            let are_named_alike = self.rank.signum() == other.rank.signum();
+            let confirms_name = self.created.cmp(&other.created) == self.rank.cmp(&other.rank);
+            !(apart.is_zero() || are_named_alike && confirms_name)
+        };
+        if trusts_time { by_time } else { by_name }
+    }
+
+    fn is_compressed(&self) -> bool {
+        let name = self.path.to_string_lossy();
+        without_compression(&name) != name
+    }
+
+    fn is_readable(&self) -> bool {
+        let name = self.path.to_string_lossy();
+        self.is_current() || !UNREADABLE.iter().any(|end| name.ends_with(end))
+    }
+
+    /// Returns whether the names of two parts differ only in their numbers and their compression.
+    fn is_named_like(&self, other: &Self) -> bool {
+        let names = [self, other].map(|it| it.path.to_string_lossy());
+        // The sign tells a counter from a time.
+        self.rank.signum() == other.rank.signum()
+            && differ_in_numbers(
+                without_compression(&names[0]),
+                without_compression(&names[1]),
+            )
+    }
+
+    /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed or
+    /// removed meanwhile.
+    pub(super) fn open(&self) -> io::Result<Option<File>> {
+        let file = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        if identity(&file.metadata()?) != self.identity {
+            return Ok(None);
+        }
+        let (coding, reader) = recognize(file.try_clone()?)?;
+        let Some(coding) = coding.filter(|coding| coding.is_compressed()) else {
+            return Ok(Some(file));
+        };
+        let mut plain = tempfile::tempfile()?;
+        io::copy(&mut coding.decode(reader), &mut plain).map_err(|error| {
+            let name = self.path.display();
+            let advice = "restore it, or move it away to go on without it";
+            io::Error::other(format!("{name} is damaged: {error}; {advice}"))
+        })?;
+        plain.set_modified(self.modified)?;
+        Ok(Some(plain))
+    }
+}
+
+/// Finds the part with the lines that were appended last.
+pub(super) fn find(file: &Path, known: &Known) -> io::Result<Option<(Part, File)>> {
+    loop {
+        match find_in(&all(file)?, known) {
+            // A part was renamed or removed meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            found => return found,
+        }
+    }
+}
+
+/// Lines without times can be the same in several parts. So this also goes by the times when the parts were created.
+fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
+    let with_lines = |part: &Part| -> io::Result<Option<(Part, File)>> {
+        let opened = part.open()?;
+        let mut opened = opened.ok_or(io::ErrorKind::Interrupted)?;
+        Ok(known.is_in(&mut opened)?.then(|| (part.clone(), opened)))
+    };
+    let is_new = |part: &&Part| part.created.is_some_and(|created| created > known.time);
+    let readable = parts.iter().filter(|part| part.is_readable());
+    let (new, old): (Vec<&Part>, Vec<&Part>) = readable.partition(is_new);
+    let (copies, old) = match old.split_first() {
+        Some((current, older)) if current.is_current() => {
+            if let Some(mut found) = with_lines(current)? {
+                // If a new copy goes on differently, the file was copied, emptied, and got the same lines again.
+                for copy in new.iter().rev() {
+                    if let Some(mut copy) = with_lines(copy)?
+                        && !begins_with(&mut found.1, &mut copy.1)?
+                    {
+                        return Ok(Some(copy));
+                    }
+                }
+                return Ok(Some(found));
+            }
+            (new, older.to_vec())
+        }
+        _ => (new, old),
+    };
+    for part in old.into_iter().chain(copies.into_iter().rev()) {
+        if let Some(found) = with_lines(part)? {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether a file has the last bytes of a copy in their place.
+fn begins_with(file: &mut File, copy: &mut File) -> io::Result<bool> {
+    let end = copy.metadata()?.len();
+    let bytes = end.min(64 << 10);
+    Ok(read_at(file, end - bytes, bytes)? == read_at(copy, end - bytes, bytes)?)
+}
+
+/// Returns whether one file has the name of an older part of another.
+pub(super) fn is_part_of(part: &Path, file: &Path) -> bool {
+    rank(&part.to_string_lossy(), &file.to_string_lossy()).is_some()
+}
+
+fn earliest(parts: impl Iterator<Item = Part>) -> Option<Part> {
+    parts.reduce(|first, part| if first.follows(&part) { part } else { first })
+}
+
+/// Returns the first part that was written to after `time`, or that has this identity. That may be the file itself.
+pub(super) fn first_after(
+    file: &Path,
+    time: SystemTime,
+    identity: Option<Identity>,
+) -> io::Result<Option<Part>> {
+    let parts = all(file)?.into_iter().filter(Part::is_readable);
+    let is_wanted =
+        |it: &Part| it.is_current() || it.modified > time || Some(it.identity) == identity;
+    Ok(earliest(parts.filter(is_wanted)))
+}
+
+/// Returns the latest part before another one that is not empty.
+pub(super) fn before(file: &Path, part: &Part) -> io::Result<Option<Part>> {
+    let mut parts = all(file)?.into_iter();
+    Ok(parts.find(|it| it.bytes > 0 && part.follows(it)))
+}
+
+/// Returns the part that follows another one, which has `end` bytes, the last of them `last`. Also returns the files
+/// between the two that cannot be read, or that are not parts although their names look so.
+pub(super) fn after(
+    file: &Path,
+    part: &Part,
+    opened: &File,
+    end: u64,
+    last: &[u8],
+) -> io::Result<(Option<Part>, Vec<Part>)> {
+    let parts = all(file)?;
+    let modified = opened.metadata()?.modified()?;
+    let mut same = parts.iter().find(|it| it.identity == part.identity);
+    // It may have been compressed meanwhile. Not every program keeps the whole time then.
+    let may_be_copy = |it: &&Part| !it.is_current() && it.modified + SLACK >= modified;
+    for copy in parts.iter().filter(may_be_copy) {
+        if same.is_none()
+            && let Some(mut opened) = copy.open()?
+            && opened.metadata()?.len() == end
+            && read_at(&mut opened, end - last.len() as u64, end)? == last
+        {
+            same = Some(copy);
+        }
+    }
+    let is_next = |it: &&Part| match same {
+        Some(same) => it.follows(same),
+        None => it.is_current() || it.modified > modified,
+    };
+    let (mut later, mut skipped) = (Vec::new(), Vec::new());
+    for it in parts.iter().filter(is_next) {
+        let is_part = match same {
+            Some(same) if !it.is_current() && !it.is_named_like(same) => {
+                // The way of rotating may have changed, but hardly from access.log.1 to access.1.log.
+                let is_added = |part: &Part| {
+                    part.path
+                        .to_string_lossy()
+                        .starts_with(&*file.to_string_lossy())
+                };
+                is_added(it) == is_added(same) && !is_copy(it, &parts)?
+            }
+            _ => true,
+        };
+        match is_part && it.is_readable() {
+            true => later.push(it.clone()),
+            false => skipped.push(it.clone()),
+        }
+    }
+    let next = earliest(later.into_iter());
+    skipped.retain(|it| next.as_ref().is_some_and(|next| next.follows(it)));
+    Ok((next, skipped))
+}
+
+/// Returns whether a file that is named otherwise begins with the bytes of this one, as the original of a backup does.
+fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
+    let Some(mut copy) = part.open()?.filter(|_| part.bytes > 0) else {
+        return Ok(false);
+    };
+    let may_be_original =
+        |it: &&Part| !it.is_named_like(part) && it.modified + SLACK >= part.modified;
+    for other in parts.iter().filter(may_be_original) {
+        if let Some(mut other) = other.open()?
+            && begins_with(&mut other, &mut copy)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the file itself, if it exists, and its older parts, the latest first.
+fn all(file: &Path) -> io::Result<Vec<Part>> {
+    // A rotation renames one part after the other. A list made meanwhile can lack one.
+    let names = |parts: &[Part]| -> Vec<(PathBuf, Identity)> {
+        let names = parts.iter().map(|part| (part.path.clone(), part.identity));
+        names.collect()
+    };
+    let mut parts = list(file)?;
+    loop {
+        let again = list(file)?;
+        if names(&again) == names(&parts) {
+            return Ok(again);
+        }
+        parts = again;
+    }
+}
+
+fn list(file: &Path) -> io::Result<Vec<Part>> {
+    // A link may lead to another file each day. Then the files beside that one are the older parts.
+    let is_link = fs::symlink_metadata(file).is_ok_and(|found| found.is_symlink());
+    let target = if is_link {
+        fs::canonicalize(file)?
+    } else {
+        file.to_owned()
+    };
+    let mut parts: Vec<Part> = Part::at(file)?.into_iter().collect();
+    if let (Some(directory), Some(name)) = (target.parent(), target.file_name()) {
+        let name = name.to_string_lossy();
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let other = entry.file_name();
+            let other = other.to_string_lossy();
+            let rank =
+                rank(&other, &name).or_else(|| rank_beside(&other, &name).filter(|_| is_link));
+            // The part may have been renamed or removed meanwhile, or be a directory.
+            if let (Some(rank), Ok(Some(part))) = (rank, Part::at(&entry.path())) {
+                parts.push(Part { rank, ..part });
+            }
+        }
+    }
+    // While a part is being compressed, it is there twice. The name of the whole one is shorter.
+    parts.sort_by(|a, b| (b.rank, &a.path).cmp(&(a.rank, &b.path)));
+    let plain = |part: &Part| without_compression(&part.path.to_string_lossy()).to_owned();
+    parts.dedup_by(|next, part| plain(next) == plain(part));
+    Ok(parts)
+}
+
+/// Returns `None` unless a file has the name of an older part: the name with a number or a time at its end, or before its
+/// extension. Otherwise returns its rank.
+fn rank(part: &str, name: &str) -> Option<i128> {
+    let part = without_compression(part);
+    let before_extension = || {
+        let (stem, extension) = name.rsplit_once('.')?;
+        part.strip_prefix(stem)?
+            .strip_suffix(extension)?
+            .strip_suffix('.')
+            // access-10.0.0.12.log is a file of its own.
+            .filter(|it| {
+                it.trim_start_matches(['-', '_', '.'])
+                    .parse::<Ipv4Addr>()
+                    .is_err()
+            })
+    };
+    let added = part.strip_prefix(name).or_else(before_extension)?;
+    if added == ".old" {
+        return Some(0);
+    }
+    let is_of_time = |c: char| c.is_ascii_digit() || "-_.:+TZ".contains(c);
+    let number = number(added).filter(|_| added.chars().all(is_of_time))?;
+    // Times grow, but the numbers of parts begin with the latest. worker2.log and worker-2.log are files of their own.
+    match number {
+        100_000.. => Some(number),
+        _ => added.starts_with('.').then_some(-number - 1),
+    }
+}
+
+/// Returns the rank of a file whose name has a lower number or time than `name`, and is the same otherwise.
+fn rank_beside(part: &str, name: &str) -> Option<i128> {
+    let part = without_compression(part);
+    let is_same = differ_in_numbers(part, name);
+    number(part).filter(|&rank| is_same && Some(rank) < number(name))
+}
+
+/// Returns whether two names are the same apart from their digits.
+fn differ_in_numbers(one: &str, other: &str) -> bool {
+    let words = |name| str::split(name, is_digit).filter(|it| !it.is_empty());
+    words(one).eq(words(other))
+}
+
+fn without_compression(name: &str) -> &str {
+    let mut ends = COMPRESSED.iter().chain(&UNREADABLE);
+    ends.find_map(|end| name.strip_suffix(end)).unwrap_or(name)
+}
+
+fn is_digit(character: char) -> bool {
+    character.is_ascii_digit()
+}
+
+/// Returns the digits of a text as one number.
+fn number(text: &str) -> Option<i128> {
+    text.chars()
+        .filter(|&c| is_digit(c))
+        .collect::<String>()
+        .parse()
+        .ok()
+}
+
+impl Known {
+    /// Returns whether a file has the lines in their places.
+    fn is_in(&self, file: &mut File) -> io::Result<bool> {
+        let bytes = file.metadata()?.len();
+        // The last line may have ended without a newline.
+        if self.end > bytes + 1 {
+            return Ok(false);
+        }
+        for (end, line) in &self.lines {
+            let Some(start) = end.checked_sub(line.len() as u64 + 1) else {
+                return Ok(false);
+            };
+            let found = read_at(file, start, line.len() as u64 + 1)?;
+            let rest = found.strip_prefix(&line[..]);
+            if !rest.is_some_and(|rest| rest.is_empty() || rest == [self.delimiter]) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Reads as many bytes as there are from a position on, up to `bytes_max`.
+pub(super) fn read_at(file: &mut File, position: u64, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.seek(SeekFrom::Start(position))?;
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{rank, rank_beside};
+
+    #[test]
+    fn knows_the_names_of_older_parts() {
+        for (earlier, later) in [
+            ("access.log.12.gz", "access.log.2"),
+            ("access.log-20261130", "access.log-20261201.zst"),
+            (
+                "access.log-20261231-1798700000",
+                "access.log-20261231-1798700001",
+            ),
+            (
+                "access.log.2026-12-31T23:00:00Z",
+                "access.log.2027-01-01T00:00:00Z",
+            ),
+            ("access-2026-12-30.log", "access-2026-12-31.log"),
+            ("access-26-12-30.log", "access-26-12-31.log"),
+            ("access.2.log.xz", "access.1.log"),
+        ] {
+            let ranks = [earlier, later].map(|part| rank(part, "access.log").unwrap());
+            assert!(ranks[0] < ranks[1], "{earlier} {later}");
+        }
+        assert!(rank("access.log.old", "access.log").is_some());
+        for other in [
+            "access.log",
+            "access.log.gz",
+            "access-ssl.log",
+            "access2.log",
+            "access-2.log",
+            "access-10.0.0.12.log",
+            "access.log.swp",
+            "access.log.1.tmp",
+            "error.log.1",
+            "access.log.-",
+            "accesslog.1",
+        ] {
+            assert_eq!(rank(other, "access.log"), None, "{other}");
+        }
+        assert!(rank("syslog.1", "syslog").is_some());
+        let (today, yesterday) = ("app-2026-12-31.log", "app-2026-12-30.log.gz");
+        assert!(rank_beside(yesterday, today).is_some());
+        assert_eq!(rank_beside(today, today), None);
+        assert_eq!(rank_beside("other-2026-12-30.log", today), None);
+        assert_eq!(rank("syslog-ng.1", "syslog"), None);
+    }
+}

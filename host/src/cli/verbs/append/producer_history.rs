@@ -1,0 +1,128 @@
+//! Finds the records that a producer has already appended, so that an append can be repeated.
+
+use proglog::{Offset, ProducerLast, Record};
+use proglog_host::{Engine, Result};
+
+use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::SkipDamaged};
+
+/// The records of a producer. They must be requested in the order of their sequences.
+pub(super) struct ProducerHistory<'a> {
+    id: &'a [u8],
+    records: SkipDamaged<'a>,
+    /// A record that was already read, but whose sequence was not requested yet.
+    next: Option<Record>,
+    /// The producer's last record.
+    pub(super) last: ProducerLast,
+}
+
+impl<'a> ProducerHistory<'a> {
+    /// Finds the producer's records from `sequence` on. Returns `None` if there are none. To find the first of them, this
+    /// reads the segments from the last one backwards.
+    pub(super) fn find(
+        log: &'a dyn Engine,
+        id: &'a [u8],
+        sequence: u64,
+        stopped: &Stopped,
+    ) -> Result<Option<Self>> {
+        let last = last_of(log, id, stopped)?;
+        let Some(last) = last.filter(|last| last.sequence >= sequence) else {
+            return Ok(None);
+        };
+        let mut start = last.offset;
+        search_back(
+            log,
+            last.offset.next(),
+            stopped,
+            |record| match sequence_of(record, id) {
+                Some(found) => {
+                    // Within a segment, this takes the last of the records that may come first.
+                    if record.offset() < start || found <= sequence {
+                        start = record.offset();
+                    }
+                    found <= sequence
+                }
+                None => false,
+            },
+        )?;
+        Ok(Some(Self {
+            id,
+            records: SkipDamaged::new(log, start..last.offset.next()),
+            next: None,
+            last,
+        }))
+    }
+
+    /// Returns the record with a sequence, or `None` if it was removed, is damaged or never existed.
+    pub(super) fn record(&mut self, sequence: u64) -> Result<Option<Record>> {
+        while let Some(record) = self.next.take().map(Ok).or_else(|| self.records.next()) {
+            let record = record?;
+            match sequence_of(&record, self.id) {
+                Some(found) if found == sequence => return Ok(Some(record)),
+                Some(found) if found > sequence => {
+                    self.next = Some(record);
+                    break;
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the last record of a producer. The log remembers that of recent producers. For another one, this reads the
+/// segments from the last one backwards.
+pub(super) fn last_of(
+    log: &dyn Engine,
+    id: &[u8],
+    stopped: &Stopped,
+) -> Result<Option<ProducerLast>> {
+    let remembered = log.producer_last(id)?;
+    if remembered.is_some() {
+        return Ok(remembered);
+    }
+    let mut last = None;
+    search_back(log, log.next_offset()?, stopped, |record| {
+        if let Some(sequence) = sequence_of(record, id) {
+            last = Some(ProducerLast::new(sequence, record.offset()));
+        }
+        last.is_some()
+    })?;
+    if last.is_some() {
+        // The caller reports these records as acknowledged, so they must be durable. For a producer that it remembers,
+        // the log ensures this itself.
+        log.sync()?;
+    }
+    Ok(last)
+}
+
+/// Shows the records before `end` to `look`, a segment at a time, the last segment first. Stops after the segment in
+/// which `look` returned true.
+fn search_back(
+    log: &dyn Engine,
+    mut end: Offset,
+    stopped: &Stopped,
+    mut look: impl FnMut(&Record) -> bool,
+) -> Result<()> {
+    let segments = log.segments()?;
+    let bytes = || segments.iter().map(|segment| segment.store_bytes).sum();
+    let mut progress = Progress::of_log(false, || Some(bytes()));
+    for segment in segments.iter().rev() {
+        let mut is_found = false;
+        for record in SkipDamaged::new(log, segment.base..end) {
+            let record = record?;
+            progress.advance(record.frame().len() as u64);
+            is_found |= look(&record);
+        }
+        if is_found || stopped.exit().is_some() {
+            break;
+        }
+        end = end.min(segment.base);
+    }
+    progress.clear();
+    Ok(())
+}
+
+fn sequence_of(record: &Record, id: &[u8]) -> Option<u64> {
+    let producer = record.producer().filter(|producer| producer.id == id);
+    producer.map(|producer| producer.sequence)
+}

@@ -1,0 +1,148 @@
+//! `proglog compact`
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::Args;
+use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason, Options};
+use proglog_host::Engine;
+
+use crate::cli::{
+    failure::{Done, exit},
+    open::{engine::EngineArgs, open_natively_to_write, open_to_remove, require_log},
+    options::{parse_bytes, parse_duration},
+    output::{note, progress::Progress},
+    text::{bytes, count},
+};
+
+/// Keep only the latest record of each key
+///
+/// A record with a key and an empty value is a tombstone: it deletes the key, and is removed later itself. Records
+/// without a key are kept, and so are all records in the active segment, which takes appends. Offsets do not change.
+/// Removed records leave gaps, which are not damage.
+///
+/// The segments are rewritten one after the other. If the command is interrupted, those that were finished stay
+/// compacted. Other processes may read the log in the meantime, but no other writer may have it open.
+///
+/// Damaged segments are not changed, and the exit code is then 1. If a segment could not be written, it is 4. The
+/// compaction always runs as native code; --engine selects the engine that checks whether there is a log.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog compact ./log
+  proglog compact ./log --tombstones-kept 7d --verbose
+  proglog compact ./log --json | jq .bytes_removed")]
+pub(crate) struct Compact {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Keep records that delete a key (tombstones) for this long
+    ///
+    /// Readers that follow the log need tombstones to see the deletion. The time starts when the log gets the
+    /// tombstone. With 0s, tombstones are removed at once.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration, allow_hyphen_values = true)]
+    tombstones_kept: Duration,
+    /// Memory for keys
+    ///
+    /// If the keys need more memory, the log is read several times.
+    #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes, allow_hyphen_values = true)]
+    memory_bytes_max: u64,
+    /// Also print how much was removed from each segment
+    #[arg(long, short)]
+    verbose: bool,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"records_removed":2,"bytes_removed":93,"store_bytes_before":300,"store_bytes_after":230,
+    /// "segments":[…],"left_alone":[{"base":7,"reason":"damaged"}]}.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+impl Compact {
+    pub(crate) fn run(&self) -> Done {
+        require_log(&self.engine, &self.dir)?;
+        let log: Box<dyn Engine> = match self.engine.is_remote(&self.dir) {
+            true => open_to_remove(&self.engine, &self.dir)?,
+            false => Box::new(open_natively_to_write(&self.dir, Options::new())?),
+        };
+        let compaction = Compaction::new()
+            .tombstones_kept(self.tombstones_kept)
+            .memory_bytes_max(self.memory_bytes_max);
+        let segments = log.segments()?.len();
+        let compacted = Progress::of_work(|| log.compact(&compaction));
+        let closed = log.close();
+        let compacted = compacted?;
+        self.tell(&compacted, segments)?;
+        closed?;
+        Ok(exit_code(&compacted.left_alone))
+    }
+
+    fn tell(&self, compacted: &Compacted, segments: usize) -> io::Result<()> {
+        for LeftAlone { base, reason, .. } in &compacted.left_alone {
+            note(&match reason {
+                LeftAloneReason::Damaged => format!(
+                    "segment {base} is damaged and was left as it is; `proglog verify {}` lists what is damaged",
+                    self.dir.display()
+                ),
+                LeftAloneReason::Failed(what) => {
+                    format!("segment {base} could not be rewritten: {what}")
+                }
+                _ => format!(
+                    "segment {base} was left as it is: the log was truncated in the meantime"
+                ),
+            });
+        }
+        let mut out = io::stdout().lock();
+        if self.json {
+            let told = serde_json::to_string(compacted).map_err(io::Error::from)?;
+            return writeln!(out, "{told}");
+        }
+        if self.verbose {
+            for segment in &compacted.segments {
+                writeln!(
+                    out,
+                    "segment {}: removed {}; {} of {} left",
+                    segment.base,
+                    count(segment.records_removed, "record"),
+                    segment.store_bytes_after,
+                    bytes(segment.store_bytes_before),
+                )?;
+            }
+        }
+        if compacted.segments.is_empty() {
+            let why = match segments {
+                0 | 1 => {
+                    "there is only the active segment, which takes appends and is not compacted"
+                }
+                _ => {
+                    "before the active segment, no record is outdated by a later one with its key, and no tombstone is \
+                     old enough"
+                }
+            };
+            return writeln!(out, "removed nothing: {why}");
+        }
+        writeln!(
+            out,
+            "removed {}, {}; {} rewritten",
+            count(compacted.records_removed, "record"),
+            bytes(compacted.bytes_removed),
+            count(compacted.segments.len() as u64, "segment"),
+        )
+    }
+}
+
+/// Returns the exit code of a damaged log if damage is the only reason why segments were left as they are.
+fn exit_code(left_alone: &[LeftAlone]) -> ExitCode {
+    let is_damage = |left: &LeftAlone| matches!(left.reason, LeftAloneReason::Damaged);
+    match left_alone {
+        [] => ExitCode::SUCCESS,
+        all if all.iter().all(is_damage) => ExitCode::from(exit::DAMAGED),
+        _ => ExitCode::from(exit::FAILED),
+    }
+}

@@ -1,0 +1,429 @@
+//! `proglog export`
+
+use std::{
+    fs::File,
+    io::{self, BufWriter, Write},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::Args;
+use proglog::{Gap, Location, Offset, Report};
+use proglog_host::{Engine, ErrorKind};
+use serde_json::json;
+
+use crate::cli::{
+    exchange::{Encoder, Format},
+    failure::{Done, Failure},
+    offsets::Stretch,
+    open::{engine::EngineArgs, open_to_read},
+    options::parse_offset,
+    output::{note, progress::Progress, records::with_advice},
+    text::count,
+};
+
+/// The size of the write buffer, in bytes.
+const WRITE_BYTES: usize = 256 << 10;
+
+/// Write the records of a log to a file or to standard output, for `proglog import`
+///
+/// The export holds everything about the records. In JSON, a record is a line like this:
+///
+/// {"offset":0,"timestamp_ms":1,"key":"…","value":"…","headers":[{"name":"…","value":"…"}],
+/// "producer":{"id":"…","sequence":7},"batch_remaining":2}
+///
+/// Keys, values, header values and producer ids are base64. Fields that a record does not have are left out.
+/// batch_remaining is the number of records that follow in the same batch. The last record of a batch has batch_records
+/// instead, the size of the batch. appended_ms is the time when the log got the record, if that is not timestamp_ms.
+///
+/// Offsets that were compacted, lost or skipped are exported as a gap. In JSON, a gap is a line like this:
+///
+/// {"gap":{"first":3,"last":4,"cause":"compacted"}}
+///
+/// The first line also has the key export_end, the offset after the last one of the export. With it, `proglog import`
+/// detects an export that failed or was cut short. A failed binary export ends with one extra byte, which an import
+/// rejects.
+///
+/// If the log is empty because its records were removed, the only line is {"export_begin":42,"export_end":42}, so that
+/// the copy continues at the same offset, 42. The binary format has nothing for this.
+///
+/// Records that are appended while the export runs are not included. If another process removes records before they are
+/// exported, the exit code is 3.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog export ./log > log.ndjson
+  proglog export ./log --from 1000 --to 1999 | gzip > part.ndjson.gz
+  proglog export ./log --format binary | ssh host proglog import ./copy --format binary
+  proglog export ./log | jq -r '.value | @base64d'")]
+pub(crate) struct Export {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// New file to write, or - for standard output (the default)
+    file: Option<PathBuf>,
+    /// Format of the export
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+    /// Export from this offset on [default: the lowest]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    from: Option<Offset>,
+    /// Export up to and including this offset [default: the last]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    to: Option<Offset>,
+    /// Leave out damaged records instead of stopping at them
+    ///
+    /// The offsets that were left out are printed on standard error. In JSON, the line {"damaged":{"first":3,"last":4}}
+    /// is in their place; the binary format has nothing there. Without this option, the export stops before a damaged
+    /// record, with exit code 1.
+    #[arg(long)]
+    skip_damaged: bool,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"first":0,"last":41,"records":42,"absent":0,"damaged":[]}, where absent is the number of offsets
+    /// in gaps. The summary goes to standard error if the records go to standard output.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+impl Export {
+    pub(crate) fn run(&self) -> Done {
+        let log = open_to_read(&self.engine, &self.dir)?;
+        let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
+        let from = self.from.unwrap_or(lowest);
+        // If the log does not have the offset, this returns the right error.
+        if from < lowest || from > next {
+            log.read(from)?;
+        }
+        if let Some(to) = self.to {
+            if to < from {
+                return Err(Failure::usage(format!(
+                    "--to {to} is below {from}, where the export begins; give a higher one"
+                )));
+            }
+            if to >= next {
+                log.read(to)?;
+            }
+        }
+        let end = self.to.map_or(next, Offset::next);
+        let out = Output::open(self.file.as_deref())?;
+        let mut exporter = Exporter {
+            export: self,
+            log: &*log,
+            progress: Progress::of_log(out.path.is_none(), || frame_bytes(&*log, from, end)),
+            out,
+            encoder: Encoder::new(self.format, end),
+            next: from,
+            records: 0,
+            absent: 0,
+            last_remaining: 0,
+            damaged: Vec::new(),
+            verified: None,
+        };
+        exporter.tell_cut_beginning(from, lowest);
+        let done = exporter.export(end);
+        exporter.progress.clear();
+        let done = done.and_then(|()| exporter.tell_empty(lowest, next));
+        if done.is_err() {
+            // The export has failed already, so a second failure does not matter.
+            let _ = exporter.encoder.break_off(&mut exporter.out);
+        }
+        // Write what was exported, even after a failure.
+        let finished = exporter.out.finish();
+        let summary = exporter.summary(from);
+        done.map_err(|failure| with_advice(failure, &self.dir))?;
+        finished?;
+        exporter.tell_cut_end();
+        if exporter.out.path.is_none() {
+            // The records are written, so a failure to print the summary does not matter.
+            let _ = writeln!(io::stderr(), "{summary}");
+        } else {
+            writeln!(io::stdout(), "{summary}")?;
+        }
+        log.close()?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+struct Exporter<'a> {
+    export: &'a Export,
+    log: &'a dyn Engine,
+    progress: Progress,
+    out: Output<'a>,
+    encoder: Encoder,
+    next: Offset,
+    records: u64,
+    /// How many offsets are in gaps.
+    absent: u64,
+    /// How many records follow the last exported one in its batch.
+    last_remaining: u32,
+    damaged: Vec<Stretch>,
+    /// The report of all damage. It is made only when damage is found, because it requires reading the whole log.
+    verified: Option<Report>,
+}
+
+impl Exporter<'_> {
+    fn export(&mut self, end: Offset) -> Result<(), Failure> {
+        while self.next < end {
+            let mut records = self.log.scan(self.next);
+            let met_damage = loop {
+                if self.next >= end {
+                    return Ok(());
+                }
+                match records.next() {
+                    Some(Ok(record)) if self.may_come(record.offset())? => {
+                        self.tell_gaps(record.offset().min(end))?;
+                        if record.offset() >= end {
+                            return Ok(());
+                        }
+                        let written = self.encoder.write_record(&mut self.out, &record);
+                        written.map_err(|error| self.out.failed("write", &error))?;
+                        self.last_remaining = record.batch_remaining();
+                        self.records += 1;
+                        self.progress.advance(record.frame().len() as u64);
+                        self.next = record.offset().next();
+                    }
+                    // There are only gaps up to the end.
+                    None if self.log.next_offset()? >= end => return self.tell_gaps(end),
+                    Some(Err(error)) if error.kind() == ErrorKind::Corrupt => break error.into(),
+                    Some(Err(error)) if error.kind() != ErrorKind::OffsetOutOfRange => {
+                        return Err(error.into());
+                    }
+                    _ => return Err(self.removed()),
+                }
+            };
+            drop(records);
+            self.tell_gaps_to_damage(end)?;
+            if self.next < end {
+                self.skip(met_damage, end)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the record at `offset` follows the last one. It does not if another process has removed the
+    /// records between them.
+    fn may_come(&self, offset: Offset) -> Result<bool, Failure> {
+        let is_next = offset == self.next;
+        Ok(is_next || (offset > self.next && self.log.lowest_offset()? <= self.next))
+    }
+
+    /// Exports the gaps between the next offset and `end`. Fails if some of these offsets are not in a gap, because
+    /// another process has removed their records.
+    fn tell_gaps(&mut self, end: Offset) -> Result<(), Failure> {
+        while self.next < end {
+            let Some(gap) = self.log.locate(self.next)?.gap else {
+                return Err(self.removed());
+            };
+            self.tell_gap(gap, end)?;
+        }
+        Ok(())
+    }
+
+    /// Exports the gaps from the next offset on, up to a damaged record or to `end`.
+    fn tell_gaps_to_damage(&mut self, end: Offset) -> Result<(), Failure> {
+        while self.next < end
+            && let Ok(Location { gap: Some(gap), .. }) = self.log.locate(self.next)
+        {
+            self.tell_gap(gap, end)?;
+        }
+        Ok(())
+    }
+
+    fn tell_gap(&mut self, gap: Gap, end: Offset) -> Result<(), Failure> {
+        let last = gap.last.min(Offset(end.0 - 1));
+        if let Some(gap) = Gap::of(self.next..=last, gap.cause) {
+            let written = self.encoder.write_gap(&mut self.out, gap);
+            written.map_err(|error| self.out.failed("write", &error))?;
+            self.absent += gap.offsets();
+        }
+        self.next = last.next();
+        Ok(())
+    }
+
+    /// Skips the damage at the next offset. Without `--skip-damaged`, returns `failure`.
+    fn skip(&mut self, failure: Failure, end: Offset) -> Result<(), Failure> {
+        if !self.export.skip_damaged {
+            let exported = match self.records {
+                0 => "nothing was exported".to_owned(),
+                _ => format!("the records before {} were exported", self.next),
+            };
+            let advice = format!("{exported}; --skip-damaged leaves out damaged records");
+            return Err(failure.context(&advice));
+        }
+        if self.verified.is_none() {
+            self.verified = match self.log.verify() {
+                Err(error) if error.kind() == ErrorKind::Unsupported => None,
+                verified => Some(verified?),
+            };
+        }
+        let next = self.next;
+        let known = self.verified.iter().flat_map(Report::damage);
+        let damage = known
+            .filter(|damage| damage.contains(next))
+            .max_by_key(|damage| damage.last);
+        // If there is no damage, the record was sound when the log was verified. Then another process is writing, or
+        // the disk is failing.
+        let last = damage.map_or(next, |damage| damage.last.min(Offset(end.0 - 1)));
+        let reason = match damage {
+            Some(damage) => damage.reason.to_string(),
+            None if self.verified.is_none() => failure.message().to_owned(),
+            None => "it could not be read, but was sound when it was checked again".to_owned(),
+        };
+        let skipped = Stretch { first: next, last };
+        let left_out = format!("left out {}: {reason}", skipped.describe());
+        self.progress.note(&left_out);
+        let marked = self.encoder.write_damaged(&mut self.out, skipped);
+        marked.map_err(|error| self.out.failed("write", &error))?;
+        self.damaged.push(skipped);
+        self.next = last.next();
+        Ok(())
+    }
+
+    /// If the log is empty, exports its next offset. A new log has nothing to export.
+    fn tell_empty(&mut self, lowest: Offset, next: Offset) -> Result<(), Failure> {
+        if lowest < next || next == Offset(0) {
+            return Ok(());
+        }
+        let written = self.encoder.write_empty(&mut self.out, next);
+        written.map_err(|error| self.out.failed("write", &error))
+    }
+
+    /// Returns the failure to report if another process removed the next record before it was exported.
+    fn removed(&self) -> Failure {
+        let next = self.next;
+        Failure::out_of_range(format!(
+            "record {next} was removed before it was exported; the records before it were exported: export the rest \
+             separately"
+        ))
+    }
+
+    /// Prints a note if the first record is not the first of its batch.
+    fn tell_cut_beginning(&self, from: Offset, lowest: Offset) {
+        if from <= lowest {
+            return;
+        }
+        let read = |offset| self.log.read(offset).ok();
+        if let (Some(before), Some(first)) = (read(Offset(from.0 - 1)), read(from))
+            && before.batch_last() == first.batch_last()
+        {
+            note(&format!(
+                "record {from} is not the first of its batch; an import makes the rest a batch of its own"
+            ));
+        }
+    }
+
+    /// Prints a note if the last record is not the last of its batch.
+    fn tell_cut_end(&self) {
+        if self.last_remaining > 0 {
+            note(
+                "the last record is not the last of its batch; import this export with --cut-batch",
+            );
+        }
+    }
+
+    fn summary(&self, first: Offset) -> String {
+        let last = Offset(self.next.0.saturating_sub(1));
+        let is_empty = self.next == first;
+        if self.export.json {
+            let (first, last) = ((!is_empty).then_some(first), (!is_empty).then_some(last));
+            return json!({
+                "first": first, "last": last, "records": self.records, "absent": self.absent,
+                "damaged": self.damaged,
+            })
+            .to_string();
+        }
+        if is_empty {
+            return "exported nothing: there are no records".to_owned();
+        }
+        let records = count(self.records, "record");
+        let absent = match self.absent {
+            0 => String::new(),
+            offsets => format!("; {} in gaps", count(offsets, "offset")),
+        };
+        format!("exported {first}..={last} ({records}{absent})")
+    }
+}
+
+/// Returns the size of the frames with the offsets `from..end`, in bytes, or `None` if it cannot be determined.
+fn frame_bytes(log: &dyn Engine, from: Offset, end: Offset) -> Option<u64> {
+    let (segments, next) = (log.segments().ok()?, log.next_offset().ok()?);
+    let before = |offset: Offset| {
+        let (segment, position) = if offset >= next {
+            (next, 0)
+        } else {
+            let location = log.locate(offset).ok()?;
+            (location.segment, location.position)
+        };
+        let whole = segments.iter().take_while(|found| found.base < segment);
+        Some(whole.map(|found| found.store_bytes).sum::<u64>() + position)
+    };
+    before(end)?.checked_sub(before(from)?)
+}
+
+/// The file that an export is written to, or standard output.
+struct Output<'a> {
+    out: BufWriter<Box<dyn Write>>,
+    /// The path of the file, and a second handle to sync it. `None` for standard output.
+    path: Option<(&'a Path, File)>,
+}
+
+impl<'a> Output<'a> {
+    fn open(path: Option<&'a Path>) -> Result<Self, Failure> {
+        let Some(path) = path.filter(|path| *path != Path::new("-")) else {
+            return Ok(Self {
+                out: BufWriter::with_capacity(WRITE_BYTES, Box::new(io::stdout())),
+                path: None,
+            });
+        };
+        let opened = File::create_new(path).and_then(|file| Ok((file.try_clone()?, file)));
+        let (file, to_sync) = opened.map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => Failure::new(
+                "exists",
+                format!(
+                    "{} already exists; give another name, or remove it",
+                    path.display()
+                ),
+            ),
+            _ => Failure::io("create", path, &error),
+        })?;
+        Ok(Self {
+            out: BufWriter::with_capacity(WRITE_BYTES, Box::new(file)),
+            path: Some((path, to_sync)),
+        })
+    }
+
+    /// Writes the rest of the buffer. If the output is a file, also syncs it to stable storage.
+    fn finish(&mut self) -> Result<(), Failure> {
+        let flushed = self.out.flush();
+        flushed.map_err(|error| self.failed("write", &error))?;
+        if let Some((_, file)) = &self.path {
+            let synced = file.sync_all();
+            synced.map_err(|error| self.failed("sync", &error))?;
+        }
+        Ok(())
+    }
+
+    fn failed(&self, action: &str, error: &io::Error) -> Failure {
+        match self.path {
+            Some((path, _)) => Failure::io(action, path, error),
+            None => Failure::of_output(error),
+        }
+    }
+}
+
+impl Write for Output<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.out.write(bytes)
+    }
+
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.out.write_all(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+}

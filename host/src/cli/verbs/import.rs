@@ -1,0 +1,644 @@
+//! `proglog import`
+
+mod opening;
+mod overlap;
+mod summary;
+
+use std::{collections::HashMap, path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset, Options};
+use proglog_host::{Engine, Streams};
+
+use self::{
+    overlap::{Mismatch, Overlap},
+    summary::Summary,
+};
+use crate::cli::{
+    exchange::{Bad, Carried, Decoder, Format, Item, goes_on_with},
+    failure::{Done, Failure},
+    input::{Coded, Input, Piece},
+    offsets::Stretch,
+    open::{Place, engine::EngineArgs, open_to_read},
+    options::SizeArgs,
+    output::{note, progress::Progress},
+    signals::Stopped,
+    text::count,
+};
+
+/// How many bytes are appended between two syncs.
+const SYNC_BYTES: u64 = 8 << 20;
+/// The size of the largest batch that a log accepts, in bytes.
+const BATCH_BYTES_MAX: u64 = 1 << 30;
+/// The highest offset that the wasm engine supports.
+const WASM_OFFSET_LAST: u64 = i64::MAX as u64 - 1;
+/// How many bytes a gap adds to the count of unsynced bytes: about the size of its frame.
+const GAP_BYTES: u64 = 32;
+
+/// Create a log from an export, with the same records at the same offsets
+///
+/// Timestamps, keys, headers, producers, batches and gaps are the same too. A new log begins at the first offset of the
+/// input. When the command ends, all imported records are on stable storage.
+///
+/// Compressed input (gzip, zstd, xz) is decompressed, and UTF-16 converted.
+///
+/// Each batch is imported as a whole or not at all. If there is an error in the input, everything before it stays
+/// imported. Correct the input, then continue with --resume.
+///
+/// A JSON export says in its first line where it ends. If the input ends earlier, because the export failed or was cut
+/// short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with --to.
+/// With --format binary, the import detects an export that failed, but not one that was cut exactly between two frames.
+///
+/// Offsets never change. If the input skips some without a gap, or marks them as damaged, the import stops with exit
+/// code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with exit code 3, and
+/// `proglog verify` shows how many there are.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog import ./copy log.ndjson
+  proglog export ./log | proglog import ./copy
+  proglog import ./copy log.ndjson --resume    # continue after an interruption or an error
+  proglog import ./all other.ndjson --renumber  # after the records of an existing log
+  echo '{\"offset\":7,\"value\":\"aGVsbG8=\"}' | proglog import ./from-seven")]
+pub(crate) struct Import {
+    /// Log directory or the URL of a log, created if missing
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// File to import, or - for standard input (the default)
+    file: Option<PathBuf>,
+    /// Format of the input
+    ///
+    /// The lines of `proglog read --json` can be imported too.
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+    /// Add to an existing log, if the input begins at its next offset
+    #[arg(long)]
+    append: bool,
+    /// Give the records new offsets, after those of an existing log
+    ///
+    /// Gaps of the input are left out, and so are the headers in which a stream keeps its producers and its closure. A
+    /// record loses its producer if the log already has that sequence or a later one.
+    #[arg(long, conflicts_with_all = ["append", "resume", "keep_gaps"])]
+    renumber: bool,
+    /// Skip records that the log already has, and append the rest
+    ///
+    /// The records, batches and gaps in the log must match the input. Records that were compacted since are skipped
+    /// too. Records below the log's lowest offset cannot be compared; the summary says how many there were.
+    #[arg(long, conflicts_with = "append")]
+    resume: bool,
+    /// Make gaps of offsets that are missing from the input or marked as damaged
+    ///
+    /// By default, the import stops at them. With --resume, records that the log already has at these offsets are kept.
+    #[arg(long)]
+    keep_gaps: bool,
+    /// If the input ends in the middle of a batch, import the part that is there
+    ///
+    /// With --resume, this also accepts a batch that was imported in parts before.
+    #[arg(long)]
+    cut_batch: bool,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"first":0,"last":41,"records":42,"absent":0,"passed_over":0,"not_compared":0}. absent is the
+    /// number of offsets in gaps. passed_over is the number of skipped records, and not_compared the number of those
+    /// that could not be compared with the log.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    sizes: SizeArgs,
+}
+
+impl Import {
+    pub(crate) fn run(&self) -> Done {
+        // Check the options before reading anything, because the decoder uses the limit on the size of records.
+        let options = self.options(Offset(0)).validate();
+        options.map_err(|error| Failure::of_options(error.into()))?;
+        let input = Input::open(self.file.as_slice(), Coded::Decode)?;
+        input.tell_typist("type lines as `proglog export` writes them; Ctrl-D ends the input");
+        let stopped = input.listen_for_stop()?;
+        let place = Place::before(&self.dir);
+        let mut importer = Importer {
+            import: self,
+            input: &input,
+            sequences: HashMap::new(),
+            decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
+            log: None,
+            is_begun: false,
+            is_new: false,
+            expected: None,
+            read_to: Offset(0),
+            overlap: None,
+            batch: Vec::new(),
+            batch_bytes: 0,
+            gap: None,
+            left_out: None,
+            is_after_gap: false,
+            next: Offset(0),
+            summary: Summary::default(),
+            unsynced_bytes: 0,
+            synced: Default::default(),
+            progress: input.progress(),
+        };
+        let done = importer.import_all(&stopped);
+        importer.progress.clear();
+        // Closing the log makes all imported records durable.
+        let closed = importer.close();
+        if done.is_err() || closed.is_err() {
+            // If the log cannot be read now, keep the counts. The error message says that they may be too high.
+            let _ = importer.count_again();
+        }
+        if done.is_err() {
+            place.restore();
+        }
+        let told = importer.tell_summary();
+        let exit = done?;
+        closed?;
+        told?;
+        Ok(exit)
+    }
+
+    fn options(&self, initial_offset: Offset) -> Options {
+        // The import itself syncs the log, at intervals and at the end.
+        let options = self.sizes.options().durability(Durability::Buffered);
+        options.initial_offset(initial_offset)
+    }
+}
+
+/// The state of a running import.
+struct Importer<'a> {
+    import: &'a Import,
+    input: &'a Input,
+    decoder: Decoder,
+    /// An existing log is opened when the first offset of the input is known. A new log is created just before
+    /// something is written to it.
+    log: Option<Box<dyn Engine>>,
+    /// Whether [`Importer::begin`] has handled the first offset of the input.
+    is_begun: bool,
+    /// Whether this import has created the log.
+    is_new: bool,
+    /// The offset after the last item of the input. `None` before the first item.
+    expected: Option<Offset>,
+    /// The offset after the last item as the input gives it.
+    read_to: Offset,
+    /// With `--resume`, compares the input with what the log already had.
+    overlap: Option<Overlap>,
+    /// With `--renumber`, the last sequence that the log had of each producer of the input.
+    sequences: HashMap<Vec<u8>, Option<u64>>,
+    /// The records of the current batch, which is not complete yet.
+    batch: Vec<Carried>,
+    batch_bytes: u64,
+    /// The gap before the next record. It is not in the log yet.
+    gap: Option<Gap>,
+    /// The offsets in `gap` that are missing from the input, or damaged. `None` if the exported log had this gap
+    /// itself.
+    left_out: Option<Stretch>,
+    /// Whether the current batch follows a gap of the exported log. The gap may hold the first records of the batch.
+    is_after_gap: bool,
+    /// The log's next offset.
+    next: Offset,
+    /// What was imported so far.
+    summary: Summary,
+    unsynced_bytes: u64,
+    /// The summary and the log's next offset at the time of the last sync.
+    synced: (Summary, Offset),
+    progress: Progress,
+}
+
+impl Importer<'_> {
+    fn import_all(&mut self, stopped: &Stopped) -> Done {
+        loop {
+            if let Some(exit) = stopped.exit() {
+                return Ok(exit);
+            }
+            match self.input.next(self.unsynced_bytes > 0) {
+                Piece::Bytes(bytes) => {
+                    self.progress.advance(bytes.len() as u64);
+                    self.decoder.push(&bytes);
+                    self.take_all()?;
+                }
+                Piece::Pause => self.sync()?,
+                Piece::Stop | Piece::NextFile => {}
+                Piece::End => {
+                    self.decoder.end();
+                    self.take_all()?;
+                    self.finish()?;
+                    return Ok(ExitCode::SUCCESS);
+                }
+                Piece::Failed(failure) => return Err(self.with_advice(failure)),
+            }
+        }
+    }
+
+    fn take_all(&mut self) -> Result<(), Failure> {
+        while let Some(item) = self.decoder.next() {
+            match item {
+                Ok(item) => self.take(item)?,
+                Err(Bad::Malformed(what)) => return Err(self.bad(&what)),
+                Err(Bad::TooLarge(what)) => {
+                    return Err(self.refuse(
+                        "too_large",
+                        &format!("is too large: {what}; raise that limit if it is a record, or give another --format"),
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, item: Item) -> Result<(), Failure> {
+        let held = match &item {
+            Item::Record(record) => Stretch {
+                first: record.offset,
+                last: record.offset,
+            },
+            Item::Gap(gap) => Stretch {
+                first: gap.first,
+                last: gap.last,
+            },
+            Item::Damaged(damaged) => *damaged,
+            Item::Empty(next) => Stretch {
+                first: *next,
+                last: Offset(next.0 - 1),
+            },
+        };
+        if held.last == Offset(u64::MAX) {
+            return Err(self.bad("no record can have the offset 18446744073709551615"));
+        }
+        self.read_to = held.last.next();
+        if self.import.renumber {
+            return self.take_renumbered(item);
+        }
+        let is_wasm = || self.import.engine.name(&self.import.dir) == "wasm";
+        if held.last.0 > WASM_OFFSET_LAST && is_wasm() {
+            let what = format!(
+                "has the offset {}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native",
+                held.last
+            );
+            return Err(self.refuse("invalid_argument", &what));
+        }
+        if let Some(expected) = self.expected
+            && held.first < expected
+        {
+            let (first, last) = (held.first, expected.0 - 1);
+            return Err(self.bad(&format!(
+                "its offset is {first}, which is not above the previous one, {last}"
+            )));
+        }
+        self.begin(held.first)?;
+        if let Some(expected) = self.expected
+            && expected < held.first
+        {
+            self.leave_out(expected, held.first)?;
+        }
+        match item {
+            Item::Record(record) => self.take_record(record),
+            Item::Gap(gap) => self.take_gap(gap),
+            Item::Damaged(_) => self.leave_out(held.first, held.last.next()),
+            Item::Empty(next) => self.take_empty(next),
+        }?;
+        self.expected = Some(held.last.next());
+        Ok(())
+    }
+
+    /// Takes a record at the next offset of the log, whatever its own was.
+    fn take_renumbered(&mut self, item: Item) -> Result<(), Failure> {
+        let Item::Record(mut record) = item else {
+            self.append_batch(Cut::ByGap)?;
+            self.is_after_gap = true;
+            return Ok(());
+        };
+        // They would close the stream that gets the record, or make it drop the appends of its own producers.
+        record
+            .headers
+            .retain(|it| !Streams::is_state_header(&it.name));
+        record.offset = match self.expected {
+            Some(next) => next,
+            None => self.next_of_log()?,
+        };
+        self.begin(record.offset)?;
+        self.expected = Some(record.offset.next());
+        if let Some((id, sequence)) = &record.producer
+            && self.sequence_before(id)? >= Some(*sequence)
+        {
+            // The producer would go back to this record, and send the later ones again.
+            record.producer = None;
+        }
+        self.take_record(record)
+    }
+
+    /// Returns the last sequence that the log remembered of a producer before this import.
+    fn sequence_before(&mut self, id: &[u8]) -> Result<Option<u64>, Failure> {
+        let Some(log) = self.log.as_ref().filter(|_| !self.is_new) else {
+            return Ok(None);
+        };
+        if let Some(&known) = self.sequences.get(id) {
+            return Ok(known);
+        }
+        let last = log.producer_last(id).map_err(|it| self.not_appended(it))?;
+        let last = last.map(|last| last.sequence);
+        self.sequences.insert(id.to_owned(), last);
+        Ok(last)
+    }
+
+    /// With `--resume`, compares a part of the input with the log. Returns `None` if there is nothing to compare it
+    /// with.
+    fn pass<T>(
+        &mut self,
+        compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Mismatch>,
+    ) -> Result<Option<T>, Failure> {
+        let (Some(overlap), Some(log)) = (&mut self.overlap, &self.log) else {
+            return Ok(None);
+        };
+        match compare(overlap, &**log) {
+            Ok(passed) => Ok(Some(passed)),
+            Err(Mismatch::Failed(failure)) => Err(failure),
+            Err(Mismatch::NotComparable(lowest)) => Err(self.refuse(
+                "out_of_place",
+                &format!(
+                    "and everything before it cannot be compared with the log, which now begins at {lowest}; give an \
+                     input that goes beyond that offset, or use --append with one that continues the log"
+                ),
+            )),
+            Err(Mismatch::Differs(what)) => Err(self.refuse(
+                "out_of_place",
+                &format!("does not match the log: {what}; give the input that the log was imported from"),
+            )),
+        }
+    }
+
+    /// Handles the offsets `from..to`, which are missing from the input or marked as damaged.
+    fn leave_out(&mut self, from: Offset, to: Offset) -> Result<(), Failure> {
+        let held = self.pass(|overlap, log| overlap.pass_left_out(log, from, to))?;
+        if let Some(held) = held.flatten() {
+            let held = held.describe();
+            if !self.import.keep_gaps {
+                return Err(self.refuse(
+                    "gap",
+                    &format!(
+                        "comes after {held}, which the log has and the input does not; give an input that has them, or \
+                         --keep-gaps to keep those of the log"
+                    ),
+                ));
+            }
+            self.progress.note(&format!(
+                "{held}: missing from the input, and kept in the log"
+            ));
+        }
+        let from = from.max(self.next);
+        if from >= to {
+            return Ok(());
+        }
+        let left_out = Stretch {
+            first: self.left_out.map_or(from, |before| before.first),
+            last: Offset(to.0 - 1),
+        };
+        // Fail before appending an incomplete batch, because it may be complete once the input is corrected.
+        if !self.import.keep_gaps {
+            return Err(self.refuse(
+                "gap",
+                &format!(
+                    "comes after {}, which the input does not have; give an input that has them, or --keep-gaps to \
+                     leave a gap in the log",
+                    left_out.describe()
+                ),
+            ));
+        }
+        self.append_batch(Cut::No)?;
+        self.widen_gap(Gap::of(from..=left_out.last, GapCause::Skipped))?;
+        self.left_out = Some(left_out);
+        Ok(())
+    }
+
+    /// Handles a gap of the exported log.
+    fn take_gap(&mut self, gap: Gap) -> Result<(), Failure> {
+        self.append_batch(Cut::ByGap)?;
+        self.pass(|overlap, log| overlap.pass_gap(log, gap))?;
+        self.widen_gap(Gap::of(gap.first.max(self.next)..=gap.last, gap.cause))
+    }
+
+    /// Handles the export of an empty log: the log that is imported into continues at the same offset.
+    fn take_empty(&mut self, next: Offset) -> Result<(), Failure> {
+        self.append_batch(Cut::No)?;
+        self.end_gap()?;
+        self.make_log()?;
+        self.progress.note(&format!(
+            "the exported log was empty; the next record will be {next}"
+        ));
+        Ok(())
+    }
+
+    /// Adds offsets to the gap before the next record.
+    fn widen_gap(&mut self, gap: Option<Gap>) -> Result<(), Failure> {
+        let Some(mut gap) = gap else { return Ok(()) };
+        match self.gap {
+            Some(before) if before.cause == gap.cause => gap.first = before.first,
+            Some(_) => self.end_gap()?,
+            None => {}
+        }
+        self.gap = Some(gap);
+        Ok(())
+    }
+
+    fn take_record(&mut self, record: Carried) -> Result<(), Failure> {
+        let reaches = |overlap: &Overlap| overlap.reaches(record.offset);
+        if self.overlap.as_ref().is_some_and(reaches) {
+            self.pass(|overlap, log| overlap.pass_record(log, &record))?;
+            return Ok(());
+        }
+        if !goes_on_with(&self.batch, &record) {
+            self.append_batch(Cut::No)?;
+        }
+        self.end_gap()?;
+        let is_last = record.batch_remaining == 0;
+        self.batch_bytes += record.bytes();
+        self.batch.push(record);
+        let records_max = self.import.sizes.batch_records_max();
+        if self.batch_bytes > BATCH_BYTES_MAX || self.batch.len() as u64 > records_max {
+            return Err(self.refuse(
+                "too_large",
+                "belongs to a batch that is too large: it has over 1 GiB, or its index entries (12 bytes per record) \
+                 exceed --index-bytes-max",
+            ));
+        }
+        if is_last {
+            self.append_batch(Cut::No)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Appends the records of the current batch, even if it is incomplete.
+    fn append_batch(&mut self, cut: Cut) -> Result<(), Failure> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        self.pass(|overlap, _| overlap.finish())?;
+        self.make_log()?;
+        self.keep_synced();
+        let (Some(log), Some(last)) = (&self.log, self.batch.last()) else {
+            return Ok(());
+        };
+        let records: Vec<NewRecord<'_>> = self.batch.iter().map(Carried::to_append).collect();
+        let how = AppendOptions::from(Durability::Buffered).copied();
+        let offsets = match log.append_batch_with(&records, how) {
+            Ok(offsets) => offsets,
+            Err(error) => return Err(self.not_appended(error)),
+        };
+        let count = self.batch.len() as u64;
+        let is_cut_by_gap = std::mem::take(&mut self.is_after_gap) || cut == Cut::ByGap;
+        if is_cut_by_gap {
+            // The gap explains why records are missing from the batch.
+        } else if last.batch_remaining > 0 || u64::from(last.batch_records.max(1)) != count {
+            let (first, last) = (offsets.start, Offset(offsets.end.0 - 1));
+            self.progress.note(&format!(
+                "{}: the input has only a part of this batch, which is now a batch of its own",
+                Stretch { first, last }.describe()
+            ));
+        }
+        self.summary.imported.add(&offsets);
+        self.next = offsets.end;
+        self.unsynced_bytes += self.batch_bytes;
+        self.batch.clear();
+        self.batch_bytes = 0;
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.sync()?;
+        }
+        Ok(())
+    }
+
+    /// Writes the gap before the next record to the log, if there is one. Creates the log if necessary.
+    fn end_gap(&mut self) -> Result<(), Failure> {
+        if self.gap.is_some() {
+            self.pass(|overlap, _| overlap.finish())?;
+            self.make_log()?;
+        }
+        self.make_gap()
+    }
+
+    /// Writes the gap before the next record to the open log.
+    fn make_gap(&mut self) -> Result<(), Failure> {
+        let Some(gap) = self.gap.take() else {
+            return Ok(());
+        };
+        let to = gap.last.next();
+        self.keep_synced();
+        if let Some(log) = &self.log {
+            let skipped = log.skip_to_because(to, gap.cause);
+            skipped.map_err(|error| self.not_appended(error))?;
+            self.unsynced_bytes += GAP_BYTES;
+        }
+        match self.left_out.take() {
+            Some(left_out) => self.progress.note(&format!(
+                "{}: missing from the input, and now a gap in the log",
+                left_out.describe()
+            )),
+            None => self.is_after_gap = true,
+        }
+        self.summary.absent += gap.offsets();
+        self.next = to;
+        Ok(())
+    }
+
+    /// Ends the import at the end of the input: appends an incomplete batch or fails, writes the last gap and syncs.
+    fn finish(&mut self) -> Result<(), Failure> {
+        if let (Some(first), Some(last)) = (self.batch.first(), self.batch.last()) {
+            if !self.import.cut_batch {
+                let waiting = Stretch {
+                    first: first.offset,
+                    last: last.offset,
+                };
+                return Err(self.with_advice(Failure::new(
+                    "bad_input",
+                    format!(
+                        "the input ends in the middle of a batch: {} should follow {}; --cut-batch imports the batch \
+                         without them",
+                        count(last.batch_remaining.into(), "more record"),
+                        waiting.describe()
+                    ),
+                )));
+            }
+            self.append_batch(Cut::No)?;
+        }
+        self.pass(|overlap, _| overlap.finish())?;
+        self.end_gap()?;
+        self.sync()?;
+        self.check_end()
+    }
+
+    /// Fails if the input ends before the offset that its first line gives as the end.
+    fn check_end(&self) -> Result<(), Failure> {
+        let (next, end) = (self.read_to, self.decoder.said_end());
+        if next >= end {
+            return Ok(());
+        }
+        let stop = match next.0.checked_sub(1) {
+            Some(last) => format!("after record {last}"),
+            None => "before its first record".to_owned(),
+        };
+        let message = format!(
+            "the input ends {stop}, but its first line says that it goes on to {}: the export failed or was cut short; \
+             export again",
+            end.0 - 1
+        );
+        Err(self.with_advice(Failure::new("bad_input", message)))
+    }
+
+    fn sync(&mut self) -> Result<(), Failure> {
+        if let Some(log) = &self.log
+            && self.unsynced_bytes > 0
+        {
+            log.sync().map_err(|error| self.not_appended(error))?;
+            self.unsynced_bytes = 0;
+        }
+        Ok(())
+    }
+
+    /// Called before each append. If everything is synced, keeps the counts for [`Importer::count_again`].
+    fn keep_synced(&mut self) {
+        if self.unsynced_bytes == 0 {
+            self.synced = (self.summary, self.next);
+        }
+    }
+
+    /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
+    /// the last sync, and adds what the log has after that.
+    fn count_again(&mut self) -> Result<(), Failure> {
+        let log = open_to_read(&self.import.engine, &self.import.dir)?;
+        let (next, buffered_next) = (log.next_offset()?, self.next);
+        if next >= buffered_next {
+            return Ok(());
+        }
+        (self.summary, self.next) = self.synced;
+        for record in log.scan(self.next) {
+            let offset = record?.offset();
+            self.summary.absent += offset.since(self.next);
+            self.summary.imported.add(&(offset..offset.next()));
+            self.next = offset.next();
+        }
+        self.summary.absent += next.since(self.next);
+        let lost = Stretch {
+            first: next,
+            last: Offset(buffered_next.0 - 1),
+        };
+        let lost = lost.describe();
+        note(&format!("{lost}: not written; {}", self.how_to_continue()));
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), Failure> {
+        match self.log.take() {
+            Some(log) => log.close().map_err(|error| self.not_appended(error)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Whether a gap explains why the last records of a batch are missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cut {
+    /// The batch is complete, or is incomplete without a gap after it.
+    No,
+    /// A gap follows the batch.
+    ByGap,
+}

@@ -1,0 +1,302 @@
+//! Compares the input of `proglog import --resume` with the log. Records and gaps that the log already has must match,
+//! and are skipped.
+
+use proglog::{Gap, GapCause, Offset};
+use proglog_host::{Engine, Error, ErrorKind};
+
+use crate::cli::{
+    exchange::{Carried, continues},
+    failure::Failure,
+    offsets::Stretch,
+};
+
+/// The comparison of the input with the log, up to the offset where the log ended when the import began.
+pub(super) struct Overlap {
+    /// The lowest offset of the log. Anything below it cannot be compared.
+    lowest: Offset,
+    /// The next offset of the log when the import began.
+    end: Offset,
+    /// Whether one batch of the input may be several batches in the log. Imports with `--cut-batch` cause this.
+    takes_parts: bool,
+    /// The current batch of the input.
+    batch: Option<Batch>,
+    /// How many records of the input were skipped.
+    pub(super) passed_over: u64,
+    /// How many of the skipped records are below the log's lowest offset.
+    pub(super) not_compared: u64,
+    /// Whether any of the input is below the log's lowest offset.
+    begins_below: bool,
+    /// Whether anything was found in both the input and the log.
+    is_compared: bool,
+}
+
+/// Why the import cannot continue.
+pub(super) enum Mismatch {
+    /// The log differs from the input. The text says how.
+    Differs(String),
+    /// The log now begins at this offset, and has nothing that could be compared with the input.
+    NotComparable(Offset),
+    Failed(Failure),
+}
+
+impl Overlap {
+    pub(super) fn new(lowest: Offset, end: Offset, takes_parts: bool) -> Self {
+        Self {
+            lowest,
+            end,
+            takes_parts,
+            batch: None,
+            passed_over: 0,
+            not_compared: 0,
+            begins_below: false,
+            is_compared: false,
+        }
+    }
+
+    /// Returns whether the offset was in use in the log when the import began.
+    pub(super) fn reaches(&self, offset: Offset) -> bool {
+        offset < self.end
+    }
+
+    /// Compares a record with the log, and skips it.
+    pub(super) fn pass_record(
+        &mut self,
+        log: &dyn Engine,
+        record: &Carried,
+    ) -> Result<(), Mismatch> {
+        self.passed_over += 1;
+        let found = if record.offset < self.lowest {
+            self.not_compared += 1;
+            self.begins_below = true;
+            None
+        } else {
+            self.compare(log, record)?
+        };
+        let goes_on = |batch: &Batch| continues(&batch.last, batch.records, record);
+        if !self.batch.as_ref().is_some_and(goes_on) {
+            self.end_batch()?;
+        }
+        let batch = self.batch.get_or_insert_with(Batch::default);
+        batch.add(record, found);
+        if record.batch_remaining == 0 {
+            self.end_batch()?;
+        }
+        Ok(())
+    }
+
+    /// Compares a record with the one in the log. Returns the `batch_remaining` and `batch_records` of that one, or
+    /// `None` if it was compacted.
+    fn compare(
+        &mut self,
+        log: &dyn Engine,
+        record: &Carried,
+    ) -> Result<Option<(u32, u32)>, Mismatch> {
+        let offset = record.offset;
+        let found = match log.read(offset) {
+            Ok(found) => found,
+            Err(error) if error.kind() == ErrorKind::Gap => {
+                return match log.locate(offset)?.gap {
+                    // If there is no gap here any more, there is nothing to compare the record with.
+                    None => Ok(None),
+                    Some(gap) if gap.cause == GapCause::Compacted => Ok(None),
+                    Some(gap) => Err(Mismatch::Differs(format!(
+                        "record {offset} {} in the log",
+                        was(gap.cause)
+                    ))),
+                };
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if let Some(what) = record.difference(&found) {
+            let what = format!("record {offset} has a different {what} in the log");
+            return Err(Mismatch::Differs(what));
+        }
+        self.is_compared = true;
+        Ok(Some((found.batch_remaining(), found.batch_records())))
+    }
+
+    /// Compares a gap with the log, which must have a gap with the same cause at these offsets.
+    pub(super) fn pass_gap(&mut self, log: &dyn Engine, gap: Gap) -> Result<(), Mismatch> {
+        self.end_batch()?;
+        self.begins_below |= gap.first < self.lowest;
+        let mut at = gap.first.max(self.lowest);
+        while at <= gap.last && at < self.end {
+            let Some(found) = log.locate(at)?.gap else {
+                // If the record is damaged, this returns that error instead.
+                log.read(at)?;
+                let was = was(gap.cause);
+                let what = format!("the log has record {at}, which {was} in the input");
+                return Err(Mismatch::Differs(what));
+            };
+            if found.cause != gap.cause {
+                let (there, here) = (was(found.cause), was(gap.cause));
+                let what = format!("record {at} {there} in the log, but {here} in the input");
+                return Err(Mismatch::Differs(what));
+            }
+            self.is_compared = true;
+            at = found.next();
+        }
+        Ok(())
+    }
+
+    /// Searches the log for records with the offsets `from..to`, which are missing from the input. If the log has such
+    /// records, returns the offsets from the first of them on. Otherwise returns `None`.
+    pub(super) fn pass_left_out(
+        &mut self,
+        log: &dyn Engine,
+        from: Offset,
+        to: Offset,
+    ) -> Result<Option<Stretch>, Mismatch> {
+        self.end_batch()?;
+        let (mut at, to) = (from.max(self.lowest), to.min(self.end));
+        while at < to {
+            match log.read(at) {
+                Ok(_) => {
+                    let last = Offset(to.0 - 1);
+                    return Ok(Some(Stretch { first: at, last }));
+                }
+                Err(error) if error.kind() == ErrorKind::Gap => {
+                    at = log.locate(at)?.gap.map_or(at.next(), |gap| gap.next());
+                }
+                // The log cannot read this record either.
+                Err(error) if error.kind() == ErrorKind::Corrupt => at = at.next(),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Ends the comparison. Fails if the last batch differs, or if nothing could be compared. Called before anything is
+    /// imported, and at the end of the input.
+    pub(super) fn finish(&mut self) -> Result<(), Mismatch> {
+        self.end_batch()?;
+        if self.begins_below && !self.is_compared {
+            return Err(Mismatch::NotComparable(self.lowest));
+        }
+        Ok(())
+    }
+
+    fn end_batch(&mut self) -> Result<(), Mismatch> {
+        let batch = self.batch.take();
+        batch.map_or(Ok(()), |batch| batch.end(self.takes_parts))
+    }
+}
+
+/// A batch of the input, compared with the log. Its end may be missing, because the comparison stops where the log
+/// ended.
+#[derive(Default)]
+struct Batch {
+    /// How many records of the batch were compared so far.
+    records: u64,
+    /// The last of these records, without its key, value, headers and times.
+    last: Carried,
+    /// The first difference between the batch fields in the input and in the log.
+    difference: Option<String>,
+    parts: Parts,
+}
+
+impl Batch {
+    /// Adds a record. `found` has the `batch_remaining` and `batch_records` of the log's record, or is `None` if the
+    /// log does not have it.
+    fn add(&mut self, record: &Carried, found: Option<(u32, u32)>) {
+        if let Some((remaining, records)) = found {
+            self.parts.add(self.records, remaining, records);
+            if found != Some((record.batch_remaining, record.batch_records)) {
+                self.difference.get_or_insert_with(|| {
+                    format!(
+                        "record {} has batch_remaining {} and batch_records {}, but {remaining} and {records} in the \
+                         log",
+                        record.offset, record.batch_remaining, record.batch_records
+                    )
+                });
+            }
+        }
+        self.records += 1;
+        self.last = Carried {
+            offset: record.offset,
+            producer: record.producer.clone(),
+            batch_remaining: record.batch_remaining,
+            batch_records: record.batch_records,
+            ..Carried::default()
+        };
+    }
+
+    /// Fails if the batch in the log differs from the batch in the input, unless an import of an incomplete batch
+    /// explains the difference.
+    fn end(self, takes_parts: bool) -> Result<(), Mismatch> {
+        let Some(what) = self.difference else {
+            return Ok(());
+        };
+        let parts = self.parts;
+        let is_within = parts.are_batches && parts.end < self.records;
+        let is_made =
+            is_within && parts.count == 1 && parts.is_whole && parts.end + 1 == self.records;
+        if is_made || (is_within && takes_parts) {
+            return Ok(());
+        }
+        Err(Mismatch::Differs(if is_within && parts.count > 1 {
+            format!("{what}; if it was imported with --cut-batch, use that option again")
+        } else {
+            what
+        }))
+    }
+}
+
+/// The batches of the log that hold the records of one batch of the input. The records are numbered from 0.
+struct Parts {
+    count: u64,
+    /// The number of the first record in the current batch of the log.
+    start: u64,
+    /// The number of the last record in the current batch of the log.
+    end: u64,
+    /// Whether these are valid batches: all records of a batch agree on where it ends, and no batch has more records
+    /// than it should.
+    are_batches: bool,
+    /// Whether every batch that has ended has all of its records. If not, some were compacted.
+    is_whole: bool,
+}
+
+impl Default for Parts {
+    fn default() -> Self {
+        Self {
+            count: 0,
+            start: 0,
+            end: 0,
+            are_batches: true,
+            is_whole: true,
+        }
+    }
+}
+
+impl Parts {
+    fn add(&mut self, at: u64, remaining: u32, records: u32) {
+        let end = at + u64::from(remaining);
+        if self.count == 0 || at > self.end {
+            self.start = if self.count == 0 { 0 } else { self.end + 1 };
+            self.count += 1;
+            self.end = end;
+        }
+        self.are_batches &= end == self.end;
+        if remaining == 0 {
+            let (found, said) = (at - self.start + 1, u64::from(records));
+            self.are_batches &= said.max(1) <= found;
+            self.is_whole &= said == if found == 1 { 0 } else { found };
+        }
+    }
+}
+
+/// Returns the words for what happened to a record in a gap.
+fn was(cause: GapCause) -> String {
+    match cause {
+        GapCause::Compacted => "was compacted".to_owned(),
+        GapCause::Lost => "was lost".to_owned(),
+        GapCause::Skipped => "was left out".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+impl From<Error> for Mismatch {
+    fn from(error: Error) -> Self {
+        Self::Failed(error.into())
+    }
+}

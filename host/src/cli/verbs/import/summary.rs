@@ -1,0 +1,122 @@
+//! The summary and the error messages of `proglog import`.
+
+use proglog_host::{Error, ErrorKind, http::kind_name};
+use serde_json::json;
+
+use super::Importer;
+use crate::cli::{
+    failure::{Failure, in_flags},
+    offsets::{Appended, Stretch},
+    output::{print_json, print_report},
+    text::count,
+};
+
+/// Counts what was imported.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Summary {
+    pub(super) imported: Appended,
+    /// How many offsets are in gaps.
+    pub(super) absent: u64,
+}
+
+impl Importer<'_> {
+    /// Converts an error of the log. If the log refused an item of the input, the message names that item.
+    pub(super) fn not_appended(&self, error: Error) -> Failure {
+        match error.kind() {
+            ErrorKind::TooLarge | ErrorKind::InvalidArgument => {
+                let kind = kind_name(error.kind());
+                self.refuse(kind, &format!("cannot be imported: {}", in_flags(&error)))
+            }
+            _ if self.import.renumber => Failure::from(error).context(
+                "the summary says how many records are in the log; import only the rest of the input",
+            ),
+            _ => Failure::from(error).context(&format!(
+                "some of the {} imported so far may not be in the log; --resume continues after those that are",
+                count(self.summary.imported.records, "record")
+            )),
+        }
+    }
+
+    /// Returns the failure of a line or frame that is invalid.
+    pub(super) fn bad(&self, what: &str) -> Failure {
+        self.refuse("bad_input", &format!("is invalid: {what}"))
+    }
+
+    /// Returns a failure that names the last line or frame of the input.
+    pub(super) fn refuse(&self, kind: &'static str, what: &str) -> Failure {
+        let (noun, number) = (self.import.format.noun(), self.decoder.number());
+        let after = self.expected.and_then(|next| next.0.checked_sub(1));
+        let after = after.map_or(String::new(), |last| format!(", after record {last},"));
+        let coding = self
+            .input
+            .coding()
+            .map(|it| format!(" ({})", it.describe()));
+        let coding = coding.unwrap_or_default();
+        let message = format!("{noun} {number} of the input{coding}{after} {what}");
+        self.with_advice(Failure::new(kind, message))
+    }
+
+    /// Adds to a failure what was imported, and how to continue.
+    pub(super) fn with_advice(&self, failure: Failure) -> Failure {
+        match self.summary.imported.offsets {
+            None => failure.context("nothing was imported"),
+            Some(Stretch { first, last }) => failure.context(&format!(
+                "records {first}..={last} were imported; {}",
+                self.how_to_continue()
+            )),
+        }
+    }
+
+    pub(super) fn how_to_continue(&self) -> String {
+        if !self.import.renumber {
+            return format!("--resume continues at {}", self.next);
+        }
+        let done = count(self.summary.imported.records, "record");
+        format!("to continue, import the input without its first {done}")
+    }
+
+    pub(super) fn tell_summary(&self) -> Result<(), Failure> {
+        let overlap = self.overlap.as_ref();
+        let passed_over = overlap.map_or(0, |overlap| overlap.passed_over);
+        let not_compared = overlap.map_or(0, |overlap| overlap.not_compared);
+        if self.import.json {
+            return print_json(&json!({
+                "first": self.summary.imported.offsets.map(|imported| imported.first),
+                "last": self.summary.imported.offsets.map(|imported| imported.last),
+                "records": self.summary.imported.records,
+                "absent": self.summary.absent,
+                "passed_over": passed_over,
+                "not_compared": not_compared,
+            }));
+        }
+        let imported = match self.summary.imported.offsets {
+            None => "imported nothing".to_owned(),
+            Some(Stretch { first, last }) => format!(
+                "imported {first}..={last} ({})",
+                count(self.summary.imported.records, "record")
+            ),
+        };
+        let absent = match self.summary.absent {
+            0 => String::new(),
+            offsets => format!("; {} in gaps", count(offsets, "offset")),
+        };
+        let had = match passed_over - not_compared {
+            0 => String::new(),
+            records => format!("; skipped {} already in the log", count(records, "record")),
+        };
+        let below = match not_compared {
+            0 => String::new(),
+            records => format!(
+                "; skipped {} below the log's lowest offset, without comparing",
+                count(records, "record")
+            ),
+        };
+        let was_to_exist = self.import.append || self.import.renumber;
+        let to = if was_to_exist && self.is_new {
+            " to a new log"
+        } else {
+            ""
+        };
+        print_report(&format!("{imported}{to}{absent}{had}{below}\n"))
+    }
+}

@@ -1,0 +1,168 @@
+//! `proglog info`
+
+use std::{
+    fs,
+    io::{self, Write},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::Args;
+use proglog::{Offset, Report, SegmentSummary};
+use proglog_host::Engine;
+use serde::Serialize;
+
+use crate::cli::{
+    failure::Done,
+    offsets::Stretch,
+    open::{engine::EngineArgs, open_to_read},
+    output::findings::print_findings,
+    text::{bytes, offsets, visible},
+};
+
+/// Summarize a log: offsets, segments, sizes, and whether it needs recovery
+///
+/// The command checks only as much as opening the log does. After a clean stop, that is at most the last record, and
+/// the records are not counted. `proglog verify` checks every byte.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog info ./log
+  proglog info ./log --json | jq .next_offset")]
+pub(crate) struct Info {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Print the summary as JSON
+    ///
+    /// `records` is null if the records were not verified.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+#[derive(Serialize)]
+struct Summary<'a> {
+    directory: String,
+    engine: String,
+    lowest_offset: Offset,
+    next_offset: Offset,
+    /// `None` if opening the log did not check all records.
+    records: Option<u64>,
+    segments: &'a [SegmentSummary],
+    /// Offsets between segments that are neither records nor gaps.
+    missing: Vec<Stretch>,
+    store_bytes: u64,
+    index_bytes: u64,
+    /// Whether opening the log for appending has to check or repair anything. This is not needed after a clean stop, or
+    /// after another stop that left the files in the same state.
+    needs_recovery: bool,
+    #[serde(skip)]
+    is_remote: bool,
+    /// The report on the segments that opening the log has scanned.
+    scanned: &'a Report,
+}
+
+impl Info {
+    pub(crate) fn run(&self) -> Done {
+        let log = open_to_read(&self.engine, &self.dir)?;
+        let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
+        let (segments, scanned) = (log.segments()?, log.recovery_report()?);
+        let missing = missing(&*log, &segments);
+        log.close()?;
+        let is_remote = self.engine.is_remote(&self.dir);
+        let summary = Summary {
+            directory: self.dir.display().to_string(),
+            engine: self.engine.name(&self.dir).to_owned(),
+            lowest_offset: lowest,
+            next_offset: next,
+            records: is_verified(&segments, &scanned).then(|| scanned.records()),
+            segments: &segments,
+            missing,
+            store_bytes: segments.iter().map(|segment| segment.store_bytes).sum(),
+            index_bytes: segments
+                .iter()
+                .filter(|_| !is_remote)
+                .map(|segment| index_bytes(&self.dir, segment))
+                .sum(),
+            needs_recovery: !scanned.segments.is_empty(),
+            scanned: &scanned,
+            is_remote,
+        };
+        let mut out = io::stdout().lock();
+        if self.json {
+            writeln!(
+                out,
+                "{}",
+                serde_json::to_string(&summary).map_err(io::Error::from)?
+            )?;
+        } else {
+            print(&mut out, &summary)?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Returns the offsets between segments that are neither records nor gaps.
+fn missing(log: &dyn Engine, segments: &[SegmentSummary]) -> Vec<Stretch> {
+    let between = segments.windows(2).filter_map(|pair| {
+        let (first, after) = (pair[0].next, pair[1].base);
+        let is_told = || log.locate(first).is_ok_and(|place| place.gap.is_some());
+        (first < after && !is_told()).then(|| Stretch {
+            first,
+            last: Offset(after.0 - 1),
+        })
+    });
+    between.collect()
+}
+
+/// Returns whether opening the log checked all records. This is true for an empty log.
+fn is_verified(segments: &[SegmentSummary], scanned: &Report) -> bool {
+    segments.iter().all(|segment| {
+        segment.store_bytes == 0
+            || scanned
+                .segments
+                .iter()
+                .any(|seen| seen.base == segment.base)
+    })
+}
+
+fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
+    // A missing index has no bytes.
+    fs::metadata(directory.join(format!("{}.index", segment.base))).map_or(0, |found| found.len())
+}
+
+fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
+    writeln!(out, "log        {}", visible(summary.directory.as_bytes()))?;
+    writeln!(out, "engine     {}", summary.engine)?;
+    writeln!(
+        out,
+        "offsets    {}",
+        offsets(summary.lowest_offset, summary.next_offset)
+    )?;
+    match summary.records {
+        Some(records) => writeln!(out, "records    {records}")?,
+        None if summary.is_remote => {}
+        None => writeln!(
+            out,
+            "records    up to {}",
+            summary.next_offset.since(summary.lowest_offset)
+        )?,
+    }
+    writeln!(out, "segments   {}", summary.segments.len())?;
+    writeln!(out, "stores     {}", bytes(summary.store_bytes))?;
+    if summary.is_remote {
+        return Ok(());
+    }
+    writeln!(out, "indexes    {}", bytes(summary.index_bytes))?;
+    for stretch in &summary.missing {
+        let offsets = offsets(stretch.first, stretch.last.next());
+        writeln!(out, "DAMAGED    offsets {offsets} are in no segment")?;
+    }
+    if !summary.needs_recovery {
+        return writeln!(out, "recovery   not needed");
+    }
+    writeln!(out, "recovery   needed, unless a writer has the log open")?;
+    print_findings(out, summary.scanned)
+}

@@ -1,0 +1,156 @@
+//! `proglog mirror`
+
+use std::{
+    ops::ControlFlow,
+    path::PathBuf,
+    process::ExitCode,
+    thread,
+    time::{Duration, Instant},
+};
+
+use clap::{ArgGroup, Args};
+use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
+
+use super::serve::raise_file_limit;
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{
+        engine::EngineArgs,
+        nats::{NatsArgs, split_url},
+        require_files, require_log,
+    },
+    options::SizeArgs,
+    output::{note, print_json, print_report},
+    signals::Stopped,
+    text::count,
+};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const TELL_EVERY: Duration = Duration::from_secs(2);
+
+/// Copy a log to NATS JetStream or back, and keep the copy up to date
+///
+/// The copy has the same records, offsets, batches and gaps, byte for byte. A server's streams and the positions of its
+/// readers are copied too. The original may be in use. If the command is stopped or killed, run it again: it continues
+/// where the copy ends. While it copies, it prints its progress and lag on standard error every two seconds.
+///
+/// Records and streams that are removed from the original after they were copied stay in the copy.
+/// If the copy is not the beginning of the original, the exit code is 6.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("direction").required(true)), after_help = "\
+Examples:
+  proglog mirror ./log --to nats://10.0.0.7/log --nats-assume-synced
+  proglog mirror ./copy --from nats://10.0.0.7/log --follow")]
+pub(crate) struct Mirror {
+    /// Log directory
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Copy the directory to this log: nats://HOST:PORT/NAME, or a name with --nats-url
+    #[arg(long, value_name = "URL", group = "direction")]
+    to: Option<String>,
+    /// Copy this log to the directory
+    #[arg(long, value_name = "URL", group = "direction")]
+    from: Option<String>,
+    /// Keep copying new records, until Ctrl-C or SIGTERM
+    ///
+    /// The command waits while NATS is unavailable. After the signal it catches up once more.
+    #[arg(short, long)]
+    follow: bool,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"logs":1,"records":42,"lag":0}, where lag is the number of offsets that are not copied yet.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    sizes: SizeArgs,
+    #[command(flatten)]
+    nats: NatsArgs,
+}
+
+impl Mirror {
+    pub(crate) fn run(&self) -> Done {
+        raise_file_limit();
+        let mut mirror = self.open()?;
+        let stopped = Stopped::listen(|| ())?;
+        let mut told = (Instant::now(), None);
+        let mut tell = |progress: Mirrored| {
+            if told.0.elapsed() >= TELL_EVERY && told.1 != Some(progress) {
+                note(&describe(progress));
+                told = (Instant::now(), Some(progress));
+            }
+            match stopped.exit() {
+                Some(_) if !self.follow => ControlFlow::Break(()),
+                _ => ControlFlow::Continue(()),
+            }
+        };
+        let mut is_failing = false;
+        loop {
+            let is_last = !self.follow || stopped.exit().is_some();
+            match mirror.catch_up(&mut tell) {
+                Ok(()) if is_last => break,
+                Ok(()) => {
+                    is_failing = false;
+                    let _ = tell(mirror.progress());
+                }
+                Err(error) if is_last && (is_failing || !self.follow) => return Err(error.into()),
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    if !std::mem::replace(&mut is_failing, true) {
+                        note(&format!("{error}; trying again until it works"));
+                    }
+                }
+                Err(error) if is_failing => return Err(error.into()),
+                // A log may have been compacted or truncated while it was read, so try once more.
+                Err(_) => is_failing = true,
+            }
+            thread::sleep(LOOK_EVERY);
+        }
+        for name in mirror.left_over()? {
+            note(&format!(
+                "only the copy has the stream {name}; delete it there if it is not needed"
+            ));
+        }
+        match self.json {
+            true => print_json(&mirror.progress())?,
+            false => print_report(&format!("{}\n", describe(mirror.progress())))?,
+        }
+        Ok(stopped
+            .exit()
+            .filter(|_| !self.follow)
+            .unwrap_or(ExitCode::SUCCESS))
+    }
+
+    fn open(&self) -> Result<proglog_host::Mirror, Failure> {
+        let url = self.to.as_deref().or(self.from.as_deref());
+        let named = self
+            .nats
+            .nats_url
+            .as_deref()
+            .zip(url.filter(|it| !it.contains("://")));
+        let (servers, name) = url.and_then(split_url).or(named).ok_or_else(|| {
+            Failure::usage("--to and --from take a log on NATS; give nats://HOST:PORT/NAME, or a name with --nats-url")
+        })?;
+        require_files(&EngineArgs::native(), &self.dir)?;
+        if self.to.is_some() {
+            require_log(&EngineArgs::native(), &self.dir)?;
+        }
+        let here = Home::directory(EngineKind::Native, &self.dir);
+        let there = self.nats.home(servers, name)?;
+        let (from, to) = match self.to {
+            Some(_) => (here, there),
+            None => (there, here),
+        };
+        Ok(proglog_host::Mirror::new(from, to, self.sizes.options()))
+    }
+}
+
+fn describe(progress: Mirrored) -> String {
+    let lag = match progress.lag {
+        0 => "up to date".to_owned(),
+        lag => format!("{} behind", count(lag, "offset")),
+    };
+    let (records, logs) = (
+        count(progress.records, "record"),
+        count(progress.logs, "log"),
+    );
+    format!("mirrored {records} of {logs}; {lag}")
+}

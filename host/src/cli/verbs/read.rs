@@ -1,0 +1,80 @@
+//! `proglog read`
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use proglog::Offset;
+use proglog_host::ErrorKind;
+
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{engine::EngineArgs, open_to_read},
+    options::{parse_number, parse_offset, parse_time},
+    output::records::{OutputArgs, RecordWriter, with_advice},
+};
+
+/// Print the record at an offset, or several records from there on
+///
+/// The command stops at the end of the log. It also stops before a damaged record, with exit code 1.
+///
+/// If the record at the offset was compacted, given up or skipped, a single read fails with exit code 3. With a larger
+/// --count, the command starts at the next record instead.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog read ./log 41
+  proglog read ./log --since 1h --count 20 --times
+  proglog read ./log 0 --count 100 --json | jq -r '.value | @base64d'")]
+pub(crate) struct Read {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Offset of the first record to print
+    #[arg(
+        value_parser = parse_offset,
+        allow_negative_numbers = true,
+        required_unless_present = "since",
+        conflicts_with = "since"
+    )]
+    offset: Option<Offset>,
+    /// Begin at the first record since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<u64>,
+    /// Print at most this many records
+    #[arg(short = 'n', long, default_value = "1", value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    count: u64,
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+impl Read {
+    pub(crate) fn run(&self) -> Done {
+        let log = open_to_read(&self.engine, &self.dir)?;
+        let mut next = match (self.offset, self.since) {
+            (Some(offset), _) => offset,
+            (None, since) => log.first_since(since.unwrap_or_default())?,
+        };
+        if self.offset.is_none() && next >= log.next_offset()? {
+            return Err(Failure::out_of_range(
+                "the log has no record since that time; give an earlier one",
+            ));
+        }
+        // A scan may start at the end of the log, but here a record was requested. Reading it returns the right error.
+        if next < log.lowest_offset()? || next >= log.next_offset()? {
+            log.read(next)?;
+        }
+        if self.count == 1
+            && let Err(error) = log.read(next)
+            && error.kind() == ErrorKind::Gap
+        {
+            return Err(error.into());
+        }
+        RecordWriter::new(self.output)
+            .copy(&*log, &mut next, self.count)
+            .map_err(|failure| with_advice(failure, &self.dir))?;
+        log.close()?;
+        Ok(ExitCode::SUCCESS)
+    }
+}

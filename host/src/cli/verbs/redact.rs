@@ -1,0 +1,86 @@
+//! `proglog redact`
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use proglog::Offset;
+use serde_json::json;
+
+use crate::cli::{
+    failure::Done,
+    open::{engine::EngineArgs, open_to_remove, require_log},
+    options::parse_offset,
+    output::{note, print_json, print_report},
+};
+
+/// Remove one record for good, such as one with personal data
+///
+/// No file of the log has the record's bytes afterwards. Its offset becomes a gap, and all other records keep theirs.
+/// The record's segment is copied without it, which needs as much free space.
+///
+/// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. The command
+/// says if a snapshot shares the file; redact the record there too. The disk may hold the bytes until it needs the space
+/// for other files.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog redact ./log 41
+  proglog redact http://localhost:8080/v1/stream/orders 41")]
+pub(crate) struct Redact {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Offset of the record
+    #[arg(value_parser = parse_offset, allow_negative_numbers = true)]
+    offset: Offset,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, copies_in lists them.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+impl Redact {
+    pub(crate) fn run(&self) -> Done {
+        require_log(&self.engine, &self.dir)?;
+        let log = open_to_remove(&self.engine, &self.dir)?;
+        let record = log.read(self.offset).ok();
+        let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
+        let redacted = log.redact_and_list(self.offset);
+        let closed = log.close();
+        let copies = redacted?;
+        closed?;
+        if last.is_some_and(|last| last.offset == self.offset) {
+            note(
+                "this was the last record of its producer, which can now append it again; remove it there too, such as \
+                 from a file that is followed",
+            );
+        }
+        if self.dir.join("stream.json").exists() {
+            note(
+                "forks of this stream keep the record; redact it in each, or next time give the stream's URL",
+            );
+        }
+        if !copies.streams.is_empty() {
+            let streams = copies.streams.join(", ");
+            note(&format!(
+                "other streams still have the record; redact it in {streams} too"
+            ));
+        } else if copies.are_left {
+            note(
+                "a copy of the log shares the old file, such as a snapshot, and still has the record; redact it there \
+                 too",
+            );
+        }
+        if self.json {
+            let mut summary = json!(copies);
+            summary["redacted"] = json!(self.offset);
+            print_json(&summary)?;
+        } else {
+            print_report(&format!("redacted {}\n", self.offset))?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

@@ -1,0 +1,442 @@
+//! `proglog serve`
+
+mod log_format;
+mod retention;
+
+use std::{
+    io::{self, Write},
+    net::SocketAddr,
+    path::PathBuf,
+    process::ExitCode,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::http::{HeaderValue, Uri, uri::Authority};
+use clap::Args;
+use proglog::Retention;
+#[cfg(feature = "tls")]
+use proglog_host::http::{Tls, TlsFiles, serve_tls};
+use proglog_host::{
+    Engine, ErrorKind, StreamLimits, Streams, Tokens,
+    http::{GRACE, Guards, HttpOptions, app_with_streams, serve},
+};
+use tokio::{
+    net::TcpListener,
+    runtime::Builder,
+    sync::oneshot,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use self::{
+    log_format::{LogFormat, LogLevel, log_to_stderr},
+    retention::{RetentionArgs, retain},
+};
+use crate::cli::{
+    failure::{Done, Failure, exit},
+    open::{engine::EngineArgs, open_to_serve},
+    options::{StorageArgs, parse_bytes},
+    output::note,
+    signals::Signals,
+    text::visible,
+};
+
+/// How long running requests, which have [`GRACE`], and closing the logs may take together. Docker kills a container
+/// after ten seconds.
+const STOPPING_MAX: Duration = Duration::from_secs(9);
+
+/// How often unused streams are closed, expired ones removed, and the tokens read again.
+const TIDY_EVERY: Duration = Duration::from_secs(5);
+
+/// Serve a log over HTTP: REST for programs, a page for browsers
+///
+/// Each PUT to /v1/stream/NAME creates another log, which any client of the protocol Durable Streams can use. These logs
+/// are kept in the directory `streams` of the log directory. --retain-bytes and --retain-age do not apply to them.
+///
+/// On Ctrl-C or SIGTERM, the server syncs the log at once, gives running requests up to 6 seconds to finish, closes the
+/// log and exits with 0. The whole log is then on stable storage. This takes less than the 10 seconds that Docker
+/// waits. A second signal ends the server at once; --durability says what acknowledged records survive.
+///
+/// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. An option on the command line counts
+/// more.
+///
+/// After a failed write or sync, the next append opens the log again. The server prints a line on standard error for
+/// the failure and for the recovery.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog serve --dir ./log
+  proglog serve --dir ./log --retain-bytes 10G --retain-age 7d
+  proglog serve --dir ./log --allow-origin https://app.example
+  proglog serve --dir ./log --listen 10.0.0.7:8080 --tokens tokens    # see `proglog help token`
+  curl -X POST localhost:8080 -d '{\"record\":{\"value\":\"TGV0J3MgR28gIzEK\"}}'    # {\"offset\":0}
+  curl -X GET localhost:8080 -d '{\"offset\":0}'
+  curl 'localhost:8080/?offset=0'
+  curl localhost:8080/healthz
+  curl -X PUT localhost:8080/v1/stream/orders -H 'Content-Type: application/json'")]
+pub(crate) struct Serve {
+    /// Log directory, created if missing
+    #[arg(long, value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Address to listen on; everyone who can reach it can read and append
+    ///
+    /// With --tokens, only those who have a token can. Port 0 selects a free port.
+    #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
+    listen: String,
+    /// Reject larger request bodies [default: 4/3 of --record-bytes-max, plus 64K]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
+    body_bytes_max: Option<u64>,
+    /// Let web pages of this origin read and append; may be repeated
+    ///
+    /// By default only the server's own page may do so. This does not restrict programs other than browsers.
+    #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
+    allowed_origins: Vec<HeaderValue>,
+    /// Answer only requests with a token of this file
+    ///
+    /// `proglog token` adds tokens. The file is read again when it changes. GET /healthz needs no token.
+    #[arg(long, value_name = "FILE")]
+    tokens: Option<PathBuf>,
+    /// Answer only requests for this host name; may be repeated
+    ///
+    /// This stops web pages whose own host name was made to point to this machine.
+    #[arg(long = "allow-host", value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
+    hosts: Vec<String>,
+    /// Encrypt connections with this certificate, a PEM file
+    ///
+    /// Certificate and key are read again when they change.
+    #[cfg(feature = "tls")]
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Key of the certificate, a PEM file
+    #[cfg(feature = "tls")]
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Answer only clients with a certificate of one of these authorities, a PEM file
+    #[cfg(feature = "tls")]
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_client_ca: Option<PathBuf>,
+    /// Format of what is logged on standard error
+    #[arg(long, value_enum, default_value_t)]
+    log_format: LogFormat,
+    /// What is logged
+    #[arg(long, value_enum, default_value_t)]
+    log_level: LogLevel,
+    /// Maximum size of each stream
+    ///
+    /// An append that would exceed it is refused. Records of the log at / have no such limit.
+    #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
+    stream_bytes_max: u64,
+    /// Let streams leave this much of the disk free
+    ///
+    /// The log at / can use all of it.
+    #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
+    disk_reserve: u64,
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    storage: StorageArgs,
+    #[command(flatten)]
+    retention: RetentionArgs,
+}
+
+impl Serve {
+    pub(crate) fn run(&self) -> Done {
+        let runtime = Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| Failure::new("io", format!("could not start threads: {error}")))?;
+        let done = runtime.block_on(self.serve());
+        // Do not wait for calls that are stuck. Everything else has ended by now.
+        runtime.shutdown_background();
+        done
+    }
+
+    async fn serve(&self) -> Done {
+        log_to_stderr(self.log_format, self.log_level);
+        raise_file_limit();
+        // Listen first, so that the log is not touched if the port is taken.
+        let listener = TcpListener::bind(&self.listen).await.map_err(|error| {
+            Failure::new(
+                "io",
+                format!(
+                    "could not listen on {}: {error}; choose another --listen HOST:PORT",
+                    self.listen
+                ),
+            )
+        })?;
+        let tokens = self.tokens.clone().map(Tokens::open).transpose();
+        let tokens = tokens.map_err(|error| Failure::new("invalid_argument", error))?;
+        let guards = Guards {
+            tokens: tokens.map(Arc::new),
+            hosts: self.hosts.clone(),
+        };
+        let tls = self.tls()?;
+        let retention = self.retention.retention();
+        // With this option, the native engine also removes expired segments whenever a segment is full.
+        let options = self.storage.options().retention(retention.clone());
+        let (log, home) = open_to_serve(&self.engine, &self.dir, options)?;
+        let log = Arc::new(log);
+        let limits = StreamLimits {
+            bytes_max: Some(self.stream_bytes_max),
+            disk_reserve_bytes: self.disk_reserve,
+        };
+        let streams = Streams::open_in(home, self.storage.options(), limits)?;
+        streams.unreadable().iter().for_each(|error| note(error));
+        let streams = Arc::new(streams);
+        let mut signals = Signals::take()?;
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (to_sync, to_stop) = (Arc::clone(&log), Arc::clone(&streams));
+        tokio::spawn(async move {
+            signals.next().await;
+            to_stop.stop();
+            // Sync before the clients are done, because the process may be killed while it waits for them. The engine
+            // reports a failure itself.
+            spawn_blocking(move || to_sync.sync_from_now_on());
+            drop(stop);
+            std::process::exit(signals.next().await.into());
+        });
+
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        self.tell_listening(&listener, scheme);
+        if let Ok(address) = listener.local_addr() {
+            warning(address, self.is_guarded(), tls.is_some())
+                .into_iter()
+                .for_each(note);
+        }
+        if retention != Retention::new() {
+            tokio::spawn(retain(Arc::downgrade(&log)));
+        }
+        let read_again = ReadAgain {
+            tokens: guards.tokens.clone(),
+            #[cfg(feature = "tls")]
+            tls: tls.clone(),
+        };
+        // Each has its own task, so that tokens are taken back even while streams hang.
+        tokio::spawn(repeat(move || read_again.read()));
+        let to_tidy = Arc::clone(&streams);
+        tokio::spawn(repeat(move || tidy(&to_tidy)));
+        let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
+        let app = app_with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let mut signalled = Instant::now();
+        let stopped = async {
+            // This ends with an error when the sender is dropped, which means that a signal arrived.
+            let _ = stopped.await;
+            signalled = Instant::now();
+        };
+        let finished = match tls {
+            #[cfg(feature = "tls")]
+            Some(tls) => serve_tls(listener, tls, app, stopped, GRACE).await,
+            _ => serve(listener, app, stopped, GRACE).await,
+        };
+        if !finished {
+            note("some requests did not finish in time and were cut off");
+        }
+        let left = STOPPING_MAX.saturating_sub(signalled.elapsed());
+        close(log, streams, left).await
+    }
+
+    /// Returns whether clients have to show who they are.
+    fn is_guarded(&self) -> bool {
+        #[cfg(feature = "tls")]
+        if self.tls_client_ca.is_some() {
+            return true;
+        }
+        self.tokens.is_some()
+    }
+
+    /// Reads the certificate, if there is one.
+    fn tls(&self) -> Result<Option<Arc<Tls>>, Failure> {
+        #[cfg(feature = "tls")]
+        if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
+            let files = TlsFiles {
+                certificate: certificate.clone(),
+                key: key.clone(),
+                client_authorities: self.tls_client_ca.clone(),
+            };
+            let tls = Tls::open(files);
+            return match tls {
+                Ok(tls) => Ok(Some(Arc::new(tls))),
+                Err(error) => Err(Failure::new("invalid_argument", error)),
+            };
+        }
+        Ok(None)
+    }
+
+    fn http_options(&self) -> HttpOptions {
+        let mut options = HttpOptions::for_records(self.storage.sizes.record_bytes_max);
+        if let Some(bytes) = self.body_bytes_max {
+            options.body_bytes_max = usize::try_from(bytes).unwrap_or(usize::MAX);
+        }
+        options.allowed_origins.clone_from(&self.allowed_origins);
+        options
+    }
+
+    /// Prints the server's URL, which is not known in advance if the port is 0. A failed write does not stop the
+    /// server.
+    fn tell_listening(&self, listener: &TcpListener, scheme: &str) {
+        let Ok(address) = listener.local_addr() else {
+            return;
+        };
+        let _ = writeln!(
+            io::stdout(),
+            "proglog serves {} at {scheme}://{address} with the {} engine",
+            visible(self.dir.display().to_string().as_bytes()),
+            self.engine.name(&self.dir),
+        );
+    }
+}
+
+/// There are no certificates without the feature `tls`.
+#[cfg(not(feature = "tls"))]
+enum Tls {}
+
+/// Returns what to tell the operator if other machines may reach the server.
+fn warning(address: SocketAddr, is_guarded: bool, is_encrypted: bool) -> Option<&'static str> {
+    match (address.ip().is_loopback(), is_guarded, is_encrypted) {
+        (true, ..) | (false, true, true) => None,
+        (false, false, _) => Some(
+            "everyone who can reach this address can read and append; give --tokens FILE, or listen on 127.0.0.1",
+        ),
+        (false, true, false) => Some(
+            "tokens and records cross the network unencrypted; give --tls-cert and --tls-key, or put a proxy with TLS in \
+             front of this address",
+        ),
+    }
+}
+
+/// Files that are read again when they change.
+#[derive(Clone)]
+struct ReadAgain {
+    tokens: Option<Arc<Tokens>>,
+    #[cfg(feature = "tls")]
+    tls: Option<Arc<Tls>>,
+}
+
+impl ReadAgain {
+    fn read(&self) {
+        let tokens = self.tokens.as_ref().and_then(|tokens| tokens.reload());
+        tokens.into_iter().for_each(|what| note(&what));
+        #[cfg(feature = "tls")]
+        if let Some(what) = self.tls.as_ref().and_then(|tls| tls.reload()) {
+            note(&what);
+        }
+    }
+}
+
+/// Lets this process have as many open files and connections as the system allows. Many systems start a program with
+/// 1,024, which old programs need.
+pub(super) fn raise_file_limit() {
+    #[cfg(unix)]
+    {
+        use rustix::process::{Resource, getrlimit, setrlimit};
+        let mut limit = getrlimit(Resource::Nofile);
+        limit.current = limit.maximum;
+        // Some systems refuse it. The server then has fewer connections.
+        let _ = setrlimit(Resource::Nofile, limit);
+    }
+}
+
+/// Does some work in the background at intervals, as long as the server runs.
+async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
+    loop {
+        // Ignore errors: a panic is printed, and the next call goes on.
+        let _ = spawn_blocking(work.clone()).await;
+        sleep(TIDY_EVERY).await;
+    }
+}
+
+/// Closes and removes streams. Ends the process if another server has taken over.
+fn tidy(streams: &Streams) {
+    match streams.check_in_charge() {
+        Ok(()) => streams.tidy(),
+        // All that was acknowledged as written or synced is in the cluster.
+        Err(error) if error.kind() == ErrorKind::Locked => {
+            note(&error.to_string());
+            std::process::exit(exit::LOCKED.into());
+        }
+        Err(_) => {}
+    }
+}
+
+/// Checks the form of an address, without looking up its host.
+fn parse_address(text: &str) -> Result<String, String> {
+    let Some((_, port)) = text.rsplit_once(':').filter(|(host, _)| !host.is_empty()) else {
+        return Err("give HOST:PORT, such as 127.0.0.1:8080".to_owned());
+    };
+    match port.parse::<u16>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("give a port of 0 to 65535, such as 127.0.0.1:8080".to_owned()),
+    }
+}
+
+/// Parses a host name, without a port.
+fn parse_host(text: &str) -> Result<String, String> {
+    let host = text.parse::<Authority>().ok();
+    match host.filter(|host| host.host() == text && !text.contains('*')) {
+        Some(_) => Ok(text.to_owned()),
+        None => Err(
+            "give a host name without scheme and port, such as log.example, 10.0.0.7 or [::1]"
+                .to_owned(),
+        ),
+    }
+}
+
+/// Parses an origin. It must be written exactly as browsers send it, because it is compared byte by byte.
+fn parse_origin(text: &str) -> Result<HeaderValue, String> {
+    let advice = "give SCHEME://HOST or SCHEME://HOST:PORT, such as https://app.example";
+    let uri: Uri = text.parse().map_err(|_| advice.to_owned())?;
+    let is_origin = match (uri.scheme_str(), uri.authority()) {
+        (Some(scheme @ ("http" | "https")), Some(authority)) => {
+            let default_port = match scheme {
+                "http" => 80,
+                _ => 443,
+            };
+            uri.port_u16() != Some(default_port)
+                && !text.contains('@')
+                && text == format!("{scheme}://{authority}").to_ascii_lowercase()
+        }
+        _ => false,
+    };
+    match HeaderValue::from_str(text) {
+        Ok(origin) if is_origin => Ok(origin),
+        _ => Err(format!(
+            "{advice}: in lower case, without a path, and without the scheme's default port"
+        )),
+    }
+}
+
+/// Closes the log and the streams, even if a request that was cut off still uses them.
+async fn close(log: Arc<Box<dyn Engine>>, streams: Arc<Streams>, within: Duration) -> Done {
+    let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
+    match timeout(within, closing).await {
+        Ok(Ok(closed)) => {
+            closed?;
+            Ok(ExitCode::SUCCESS)
+        }
+        _ => Err(Failure::new(
+            "io",
+            "the log is still busy and was not closed; records acknowledged as synced are safe, and the next start \
+             checks the rest",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::warning;
+
+    #[test]
+    fn who_listens_to_other_machines_is_warned() {
+        for local in ["127.0.0.1:8080", "[::1]:8080"] {
+            assert_eq!(warning(local.parse().unwrap(), false, false), None);
+        }
+        for other in ["0.0.0.0:8080", "10.0.0.7:8080", "[::]:8080"] {
+            let address = other.parse().unwrap();
+            let warned = |has_tokens| warning(address, has_tokens, false).unwrap();
+            assert_eq!(warning(address, true, true), None);
+            assert!(warned(false).contains("--tokens"));
+            assert!(warned(true).contains("TLS"));
+        }
+    }
+}

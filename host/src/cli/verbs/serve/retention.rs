@@ -1,0 +1,81 @@
+//! Removes old segments from a log that is being served, with either engine.
+
+use std::{fmt::Display, sync::Weak, time::Duration};
+
+use clap::Args;
+use proglog::Retention;
+use proglog_host::{Engine, Error};
+use tokio::time::interval;
+
+use crate::cli::{
+    options::{parse_bytes, parse_duration},
+    output::note,
+    text::count,
+};
+
+/// How often the server removes expired segments.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+
+/// Options that limit how much a server keeps.
+#[derive(Clone, Copy, Debug, Args)]
+#[command(next_help_heading = "Storage")]
+pub(crate) struct RetentionArgs {
+    /// Remove the oldest segments while the log is larger than this
+    ///
+    /// Only the stores count. The active segment, which takes appends, is never removed. The server checks this every
+    /// ten seconds.
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
+    retain_bytes: Option<u64>,
+    /// Remove records once the log has had them for this long, such as 36h or 7d
+    ///
+    /// Records are removed in whole segments, so some stay up to a quarter longer. Their own timestamps do not matter.
+    /// The server checks this every ten seconds.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, allow_hyphen_values = true)]
+    retain_age: Option<Duration>,
+}
+
+impl RetentionArgs {
+    pub(crate) fn retention(self) -> Retention {
+        let mut retention = Retention::new();
+        retention.bytes_max = self.retain_bytes;
+        retention.age_max = self.retain_age;
+        retention
+    }
+}
+
+/// Removes expired segments at regular intervals, as long as the log is open. Prints a note if that fails or if the
+/// clock may be wrong, but not the same note twice in a row.
+pub(crate) async fn retain(log: Weak<Box<dyn Engine>>) {
+    let mut told = String::new();
+    let mut ticks = interval(LOOK_EVERY);
+    loop {
+        ticks.tick().await;
+        let Some(log) = log.upgrade() else { return };
+        let done = tokio::task::spawn_blocking(move || {
+            log.enforce_retention()?;
+            Ok::<_, Error>(log.clock_ahead())
+        });
+        let to_tell = match done.await {
+            Ok(Ok(ahead)) => ahead.map_or(String::new(), doubt),
+            Ok(Err(error)) => not_removed(&error),
+            Err(error) => not_removed(&error),
+        };
+        if !to_tell.is_empty() && to_tell != told {
+            note(&to_tell);
+        }
+        told = to_tell;
+    }
+}
+
+fn not_removed(error: &impl Display) -> String {
+    format!("old segments could not be removed: {error}")
+}
+
+/// Returns the note about a clock that is further ahead than the log expects.
+fn doubt(ahead: Duration) -> String {
+    let days = count(ahead.as_secs() / (24 * 60 * 60), "day");
+    format!(
+        "the clock is {days} ahead of what this log expects; in case it is wrong, the server waits for an hour before \
+         it removes records by age"
+    )
+}

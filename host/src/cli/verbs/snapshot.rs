@@ -1,0 +1,84 @@
+//! `proglog snapshot`
+
+use std::{
+    io::{self, Write},
+    path::PathBuf,
+    process::ExitCode,
+};
+
+use clap::Args;
+use proglog_host::snapshot_streams;
+use serde_json::json;
+
+use crate::cli::{
+    failure::Done,
+    open::{engine::EngineArgs, open_to_read, require_files, require_log, snapshot},
+    text::{bytes, count, offsets},
+};
+
+/// Copy a log, as it is at one moment, to another directory
+///
+/// Another process may write to the log in the meantime: the copy then ends at some record, and never in the middle of
+/// a batch. The copy is a log of its own, to which you can append. It is on stable storage when the command ends.
+///
+/// If the file system has hard links, both logs share the stores of sealed segments, so the copy takes little space.
+/// Later changes to one log do not affect the other, but if the disk damages a shared store, both are damaged.
+///
+/// If a server has other logs in the directory, its streams, they are copied too, each as it is at one moment.
+///
+/// The copy is always made by native code; --engine selects the engine that opens the copy afterwards.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog snapshot ./log ./log-today
+  proglog snapshot ./log ./copy && tar c ./copy | ssh host tar x && rm -r ./copy")]
+pub(crate) struct Snapshot {
+    /// Log directory
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Directory for the copy, which must be missing or empty
+    dest: PathBuf,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"lowest_offset":0,"next_offset":42,"segments":1,"store_bytes":1300,"streams":0}.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+impl Snapshot {
+    pub(crate) fn run(&self) -> Done {
+        require_files(&self.engine, &self.dir)?;
+        require_files(&self.engine, &self.dest)?;
+        require_log(&self.engine, &self.dir)?;
+        snapshot(&self.dir, &self.dest)?;
+        let streams = snapshot_streams(&self.dir, &self.dest)?;
+        let copy = open_to_read(&self.engine, &self.dest)?;
+        let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);
+        let segments = copy.segments()?;
+        copy.close()?;
+        let store_bytes: u64 = segments.iter().map(|segment| segment.store_bytes).sum();
+        let mut out = io::stdout();
+        if self.json {
+            let told = json!({
+                "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
+                "store_bytes": store_bytes, "streams": streams,
+            });
+            writeln!(out, "{told}")?;
+        } else {
+            writeln!(
+                out,
+                "copied {} (in {}, {}){}",
+                offsets(lowest, next),
+                count(segments.len() as u64, "segment"),
+                bytes(store_bytes),
+                match streams {
+                    0 => String::new(),
+                    streams => format!(", and {}", count(streams, "stream")),
+                },
+            )?;
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}

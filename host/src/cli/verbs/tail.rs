@@ -1,0 +1,239 @@
+//! `proglog tail`
+
+use std::{
+    fs, io,
+    path::PathBuf,
+    process::ExitCode,
+    sync::mpsc::{TryRecvError, channel},
+    thread,
+    time::Duration,
+};
+
+use clap::Args;
+use proglog::{Next, Offset};
+use proglog_host::{Engine, ErrorKind, Records};
+
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{Identity, engine::EngineArgs, identity, open_to_read},
+    options::{parse_number, parse_offset, parse_time},
+    output::{
+        note,
+        records::{OutputArgs, RecordWriter, note_removed, with_advice},
+    },
+    signals::on_stop,
+    skip_damaged::SkipDamaged,
+};
+
+/// How often `--follow` checks whether the output is still open and the directory still exists.
+const CHECK: Duration = Duration::from_millis(100);
+
+/// The most records that `--follow` prints between two such checks.
+const RECORDS_UNCHECKED_MAX: u32 = 4096;
+
+/// Print the last records; with --follow, also new ones as they arrive
+///
+/// The command stops before a damaged record, with exit code 1.
+///
+/// With --follow, it continues when another process truncates or resets the log. If the next records are gone, it says
+/// so on standard error and continues at the log's new end, or at its lowest offset if that is higher. It notices a
+/// truncation within a tenth of a second. If new records replace truncated ones before that, the new records are not
+/// printed.
+///
+/// With --follow, the exit code is 4 if the directory is removed or replaced.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog tail ./log -n 3
+  proglog tail ./log --from 0 > all.txt
+  proglog tail ./log -n 0 --follow --json
+  proglog tail http://localhost:8080/v1/stream/orders --since 1h --follow")]
+pub(crate) struct Tail {
+    /// Log directory, or the URL of a log
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Number of records to print
+    #[arg(
+        short = 'n',
+        long,
+        default_value = "10",
+        value_name = "N",
+        value_parser = parse_number,
+        allow_negative_numbers = true,
+        conflicts_with = "from"
+    )]
+    count: u64,
+    /// Print all records from this offset on
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    from: Option<Offset>,
+    /// Print all records since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
+    ///
+    /// It is the records' own timestamp that counts. The command begins at the first record that is not older.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from", "count"])]
+    since: Option<u64>,
+    /// Keep printing new records as they arrive
+    ///
+    /// Ctrl-C, SIGTERM or a closed output end the command, with exit code 0.
+    #[arg(short, long)]
+    follow: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+impl Tail {
+    pub(crate) fn run(&self) -> Done {
+        let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
+        let log = open_to_read(&self.engine, &self.dir)?;
+        let from = match (self.from, self.since) {
+            (Some(offset), _) => offset,
+            (None, Some(time_ms)) => log.first_since(time_ms)?,
+            (None, None) => first_of_last(&*log, self.count, self.output.skip_damaged)?,
+        };
+        let mut writer = RecordWriter::new(self.output);
+        let mut next = from;
+        writer
+            .copy(&*log, &mut next, u64::MAX)
+            .map_err(|failure| with_advice(failure, &self.dir))?;
+        if self.follow {
+            self.follow(&*log, next, &mut writer, directory)?;
+        }
+        log.close()?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Prints new records until a signal arrives, the output is closed or the log is gone.
+    fn follow(
+        &self,
+        log: &dyn Engine,
+        next: Offset,
+        writer: &mut RecordWriter,
+        directory: Option<Identity>,
+    ) -> Result<(), Failure> {
+        let (stop, stopped) = channel::<()>();
+        // The loop below may be busy and miss the first signal for a while. A second one ends the process.
+        on_stop(move |_| drop(stop))?;
+        let check_there = || {
+            if self.engine.is_remote(&self.dir)
+                || fs::metadata(&self.dir).ok().as_ref().map(identity) == directory
+            {
+                return Ok(());
+            }
+            let name = self.dir.display();
+            let message = format!("{name} was removed or replaced; run the command again");
+            Err(Failure::new("not_found", message))
+        };
+        let mut subscription = log.subscribe(next);
+        while stopped.try_recv() == Err(TryRecvError::Empty) && !is_closed(&io::stdout()) {
+            let mut found = subscription.next_timeout(CHECK);
+            // The engine may still have the files of a removed directory open, and report no error.
+            check_there()?;
+            let mut records = 0;
+            while let Ok(Next::Record(record)) = &found {
+                writer.write(record)?;
+                records += 1;
+                let timeout = Duration::ZERO;
+                found = if records < RECORDS_UNCHECKED_MAX {
+                    subscription.next_timeout(timeout)
+                } else {
+                    Ok(Next::NotYet)
+                };
+            }
+            writer.flush()?;
+            match found {
+                Ok(Next::Ended) => break,
+                Ok(_) => {}
+                Err(e) => {
+                    check_there()?;
+                    if e.kind() == ErrorKind::Corrupt && self.output.skip_damaged {
+                        let mut next = subscription.offset();
+                        writer.copy(log, &mut next, u64::MAX)?;
+                        subscription.seek(next);
+                        continue;
+                    }
+                    if e.kind() != ErrorKind::OffsetOutOfRange {
+                        return Err(with_advice(e.into(), &self.dir));
+                    }
+                    let next = still_there(log, subscription.offset());
+                    check_there()?;
+                    subscription.seek(next?);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the offset of the first of the last `count` records. There may be gaps between them.
+fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Offset, Failure> {
+    let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
+    let scan = |from| -> Records<'_> {
+        match skip_damaged {
+            true => Box::new(SkipDamaged::new(log, from..next)),
+            false => log.scan(from),
+        }
+    };
+    let mut offsets = count;
+    loop {
+        let from = Offset(next.0.saturating_sub(offsets)).max(lowest);
+        if from == next {
+            return Ok(next);
+        }
+        // Count up to the first damaged record only. It is reported when the records are printed.
+        let read = |record: &proglog_host::Result<_>| record.is_ok();
+        let found = scan(from).take_while(read).count() as u64;
+        if found >= count || from == lowest || found == next.since(from) {
+            let passed = usize::try_from(found.saturating_sub(count)).unwrap_or(usize::MAX);
+            let first = scan(from).nth(passed).and_then(Result::ok);
+            return Ok(first.map_or(from, |record| record.offset()));
+        }
+        if scan(from).any(|record| record.is_err()) {
+            return Ok(from);
+        }
+        offsets = offsets.saturating_mul(2);
+    }
+}
+
+/// Returns where to continue in a log that no longer has the offset `next`, because records before or after it were
+/// removed.
+fn still_there(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
+    let mut end = log.next_offset()?;
+    if next > end {
+        // A truncation may still be running: it removes one segment at a time. Wait, then look again.
+        thread::sleep(CHECK);
+        log.refresh()?;
+        end = end.min(log.next_offset()?);
+    }
+    let lowest = log.lowest_offset()?;
+    if next > end {
+        note(&format!(
+            "the log was truncated to offset {end} before record {next} was read; continuing at {end}"
+        ));
+        return Ok(end.max(lowest));
+    }
+    if next < lowest {
+        note_removed(next, lowest);
+    }
+    Ok(next.max(lowest))
+}
+
+/// Returns whether the reader of the output is gone. A write would fail then, but there may be nothing to write.
+#[cfg(unix)]
+fn is_closed(output: &impl std::os::fd::AsFd) -> bool {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let mut output = [PollFd::new(output, PollFlags::empty())];
+    let at_once = Timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    poll(&mut output, Some(&at_once)).is_ok()
+        && output[0]
+            .revents()
+            .intersects(PollFlags::ERR | PollFlags::HUP)
+}
+
+#[cfg(not(unix))]
+fn is_closed<T>(_output: &T) -> bool {
+    false
+}

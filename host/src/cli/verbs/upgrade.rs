@@ -1,0 +1,431 @@
+//! `proglog upgrade`
+
+mod book;
+
+use std::{
+    fmt::{self, Write},
+    path::PathBuf,
+    process::ExitCode,
+};
+
+use clap::Args;
+use proglog::{
+    AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
+    Options, Record, TornTail, Unfinished,
+};
+use serde::Serialize;
+
+use self::book::{BookLog, FoundIndex, Missing, Orphan};
+use crate::cli::{
+    exchange::{Carried, Item, goes_on_with},
+    failure::{Done, Failure, exit},
+    open::{
+        base_in_name, begin_copy, engine::EngineArgs, files_to_read, files_to_write, open_to_read,
+        require_files,
+    },
+    output::{findings::damage_note, print_json, print_report, progress::Progress},
+    signals::Stopped,
+    text::{count, offsets},
+};
+
+/// The limit for records and for indexes of the copy, in bytes. It is high enough for every batch of the source.
+const BYTES_MAX: u64 = 1 << 30;
+
+/// Copy a log of the book's Go program, and add a checksum to each record
+///
+/// Records keep their offsets and values. Records that already have a checksum also keep their timestamps, keys,
+/// headers, producers and batches.
+///
+/// Bugs and unclean stops of that program leave traces: incomplete records, records whose offsets were already in use,
+/// empty segments and stray files. The command reports them and leaves them out, and it builds new indexes. Lost
+/// records become gaps: reading one fails with exit code 3, and its offset is not used again.
+///
+/// The source is never changed, and no program may write to it in the meantime. At the end, the copy is compared with
+/// the source. It is kept only if they match, and is then on stable storage. If records were lost or left out, the copy
+/// is kept too, but the exit code is 1. The upgrade always runs as native code; --engine selects the engine that checks
+/// the copy.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog upgrade ./book ./log
+  proglog upgrade ./book ./log --json | jq '.lost[], .orphans[]'")]
+pub(crate) struct Upgrade {
+    /// Directory of the book's program
+    #[arg(value_name = "SRC", value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Directory for the copy, which must be missing or empty
+    dest: PathBuf,
+    /// Print the report as JSON
+    ///
+    /// The format is {"lowest_offset":0,"next_offset":42,"records":42,"unchecked_records":42,"lost":[],"orphans":[],
+    /// "torn_tails":[],"empty_segments":[],"indexes":[],"records_with_other_fields":0,"other_files":[]}.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+/// The result of an upgrade: what was copied, and what was wrong in the source.
+#[derive(Serialize)]
+struct Outcome<'a> {
+    lowest_offset: Offset,
+    next_offset: Offset,
+    records: u64,
+    /// How many records of the source had no checksum.
+    unchecked_records: u64,
+    /// Lost records: damage, as `proglog verify` reports it for the source, and missing segments.
+    lost: Vec<Lost<'a>>,
+    /// Whole records whose offset belongs to another record, or to none.
+    orphans: Vec<Orphan>,
+    /// Other bytes at the ends of stores: incomplete records and batches, and anything after space that was never
+    /// written.
+    torn_tails: Vec<&'a TornTail>,
+    /// Segments without records, whose offsets are in other segments.
+    empty_segments: &'a [Offset],
+    /// The indexes of the source that were missing, incomplete or wrong. The copy has new ones.
+    indexes: &'a [FoundIndex],
+    /// How many records had a term or a type. These fields are not copied.
+    records_with_other_fields: u64,
+    /// Names of files that do not belong to the log.
+    other_files: Vec<String>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Lost<'a> {
+    Damaged(&'a Damage),
+    Missing(Missing),
+}
+
+impl Outcome<'_> {
+    /// Returns whether no record was lost or left out.
+    fn has_all_records(&self) -> bool {
+        let mut tails = self.torn_tails.iter();
+        self.lost.is_empty() && self.orphans.is_empty() && tails.all(|tail| tail.records == 0)
+    }
+}
+
+impl Upgrade {
+    pub(crate) fn run(&self) -> Done {
+        require_files(&self.engine, &self.dir)?;
+        let source = BookLog::open(&self.dir)?;
+        let found = &source.found;
+        let copy = begin_copy(&self.dir, &self.dest)?;
+        let stopped = Stopped::listen(|| {})?;
+        let store_bytes = found.segments.iter().map(|segment| segment.store_bytes);
+        // The stores are read twice: once to copy them, once to compare the copy.
+        let bytes_total = store_bytes.sum::<u64>().saturating_mul(2);
+        let mut copier = Copier {
+            source: &source,
+            stopped: &stopped,
+            batch: Vec::new(),
+            next: source.log.lowest_offset(),
+            records: 0,
+            records_with_other_fields: 0,
+            progress: Progress::of_log(false, || Some(bytes_total)),
+        };
+        let done = copier.copy_and_compare(&copy);
+        copier.progress.clear();
+        done?;
+        if let Some(exit) = stopped.exit() {
+            return Ok(exit);
+        }
+        self.check(&copy)?;
+        let outcome = Outcome {
+            lowest_offset: source.log.lowest_offset(),
+            next_offset: copier.next,
+            records: copier.records,
+            unchecked_records: found.segments.iter().map(|s| s.unchecked_records).sum(),
+            lost: found
+                .damage()
+                .filter(|damage| !damage.bytes_only)
+                .map(Lost::Damaged)
+                .chain(source.missing.map(Lost::Missing))
+                .collect(),
+            orphans: source.orphans()?,
+            torn_tails: found.torn_tails().collect(),
+            empty_segments: &source.in_the_way,
+            indexes: &source.indexes,
+            records_with_other_fields: copier.records_with_other_fields,
+            other_files: source.other_names()?,
+        };
+        copy.finish().map_err(of_log)?;
+        self.tell(&outcome)?;
+        let is_whole = outcome.has_all_records();
+        Ok(ExitCode::from(if is_whole { 0 } else { exit::DAMAGED }))
+    }
+
+    /// Verifies the copy with the chosen engine, and checks that all records have a checksum.
+    fn check(&self, copy: &Unfinished) -> Result<(), Failure> {
+        let log = open_to_read(&self.engine, copy.path())?;
+        let report = log.verify()?;
+        log.close()?;
+        let mut segments = report.segments.iter();
+        if segments.all(|segment| segment.unchecked_records == 0) {
+            Ok(())
+        } else {
+            let message = "the copy has records without a checksum, so it was not kept; try again";
+            Err(Failure::new("copy_differs", message))
+        }
+    }
+
+    fn tell(&self, outcome: &Outcome<'_>) -> Result<(), Failure> {
+        if self.json {
+            return print_json(outcome);
+        }
+        let mut told = String::new();
+        // Writing to a string cannot fail.
+        let _ = outcome.write(&mut told);
+        print_report(&told)
+    }
+}
+
+impl Outcome<'_> {
+    /// Writes the report for people.
+    fn write(&self, out: &mut String) -> fmt::Result {
+        for lost in &self.lost {
+            let what = match lost {
+                Lost::Damaged(damage) => damage_note(damage),
+                Lost::Missing(missing) => format!(
+                    "segment {}, offsets {}..={}: the next segments are missing, except for an empty one at {}",
+                    missing.segment,
+                    missing.first,
+                    missing.last,
+                    missing.last.next()
+                ),
+            };
+            writeln!(out, "LOST       {what}")?;
+        }
+        for orphan in &self.orphans {
+            let Orphan {
+                segment,
+                position,
+                offset,
+            } = orphan;
+            let why = match *offset {
+                Offset(u64::MAX) => "no record can have",
+                _ => "another record has",
+            };
+            writeln!(
+                out,
+                "LEFT OUT   segment {segment}, position {position}: a record with offset {offset}, which {why}"
+            )?;
+        }
+        for tail in &self.torn_tails {
+            let (segment, bytes, position) = (tail.segment, tail.bytes, tail.position);
+            let (mark, with) = match (tail.zeros, tail.records) {
+                (true, _) => ("note    ", ", all zeros,".to_owned()),
+                (false, 0) => ("note    ", String::new()),
+                // These records follow space that was never written, or belong to an incomplete batch.
+                (false, whole) => (
+                    "LEFT OUT",
+                    format!(", with {},", count(whole, "whole record")),
+                ),
+            };
+            writeln!(
+                out,
+                "{mark}   segment {segment}: {} at its end{with} do not belong to the log (from position {position})",
+                count(bytes, "byte")
+            )?;
+        }
+        for base in self.empty_segments {
+            writeln!(
+                out,
+                "note       segment {base}: it is empty, and its offsets are in the segment before it"
+            )?;
+        }
+        for FoundIndex { segment, state } in self.indexes {
+            let state = match state {
+                IndexState::Unfinished => "is incomplete",
+                IndexState::Missing => "is missing",
+                _ => "does not match its store",
+            };
+            writeln!(
+                out,
+                "note       segment {segment}: its index {state}; the copy has a new one"
+            )?;
+        }
+        if self.records_with_other_fields > 0 {
+            let records = count(self.records_with_other_fields, "record");
+            writeln!(
+                out,
+                "note       {records} with a term or a type, which were not copied"
+            )?;
+        }
+        for name in &self.other_files {
+            let what = match base_in_name(name, ".index") {
+                Some(_) => "belongs to a missing store",
+                None => "does not belong to the log",
+            };
+            writeln!(out, "note       {name:?} {what}")?;
+        }
+        let held = offsets(self.lowest_offset, self.next_offset);
+        let records = count(self.records, "record");
+        writeln!(out, "upgraded   {held} ({records})")
+    }
+}
+
+/// The state of a running upgrade.
+struct Copier<'a> {
+    source: &'a BookLog,
+    stopped: &'a Stopped,
+    /// The records of the current batch, which is not complete yet.
+    batch: Vec<Carried>,
+    /// The copy's next offset.
+    next: Offset,
+    records: u64,
+    records_with_other_fields: u64,
+    progress: Progress,
+}
+
+impl Copier<'_> {
+    /// Copies all records, then compares the copy with the source. If a signal arrives, returns early without an error.
+    fn copy_and_compare(&mut self, copy: &Unfinished) -> Result<(), Failure> {
+        let options = Options::new()
+            .initial_offset(self.next)
+            // Closing the log makes it durable.
+            .durability(Durability::Buffered)
+            .record_bytes_max(BYTES_MAX)
+            .index_bytes_max(BYTES_MAX);
+        let log = files_to_write(copy.path()).and_then(|files| Log::open_files(files, options));
+        let log = log.map_err(of_log)?;
+        let copied = self.copy_all(&log);
+        let closed = log.close().map_err(of_log);
+        copied?;
+        closed?;
+        let log = files_to_read(copy.path())
+            .and_then(|files| Log::open_read_only_on(files, Options::new()));
+        self.compare(&log.map_err(of_log)?)
+    }
+
+    fn copy_all(&mut self, log: &Log) -> Result<(), Failure> {
+        let source = self.source;
+        for record in sound(&source.log) {
+            if self.stopped.exit().is_some() {
+                return Ok(());
+            }
+            let record = record?;
+            self.progress.advance(record.frame().len() as u64);
+            self.records += 1;
+            self.records_with_other_fields += u64::from(has_other_fields(&record));
+            let expected = self.next.plus(self.batch.len() as u64);
+            let carried = Carried::from(&record);
+            if record.offset() != expected || !goes_on_with(&self.batch, &carried) {
+                self.append_batch(log)?;
+            }
+            self.skip_to(log, record.offset())?;
+            let is_last = record.batch_remaining() == 0;
+            self.batch.push(carried);
+            if is_last {
+                self.append_batch(log)?;
+            }
+        }
+        self.append_batch(log)?;
+        self.skip_to(log, source.next_offset())
+    }
+
+    fn append_batch(&mut self, log: &Log) -> Result<(), Failure> {
+        let (Some(first), Some(last)) = (self.batch.first(), self.batch.last()) else {
+            return Ok(());
+        };
+        if last.batch_remaining > 0
+            || u64::from(last.batch_records.max(1)) != self.batch.len() as u64
+        {
+            let (first, last) = (first.offset, last.offset);
+            self.progress.note(&format!(
+                "records {first}..={last} are only a part of a batch; in the copy they are a batch of their own"
+            ));
+        }
+        let records: Vec<NewRecord<'_>> = self.batch.iter().map(Carried::to_append).collect();
+        let appended =
+            log.append_batch_with(records, AppendOptions::from(Durability::Buffered).copied());
+        self.next = appended.map_err(of_log)?.end;
+        self.batch.clear();
+        Ok(())
+    }
+
+    /// Adds gaps to the copy up to the offset `to`, unless the current batch has records. The gaps of the source keep
+    /// their cause, and lost records become gaps with the cause `Lost`.
+    fn skip_to(&mut self, log: &Log, to: Offset) -> Result<(), Failure> {
+        while self.batch.is_empty() && to > self.next {
+            let next = self.next;
+            let place = self.source.log.locate(next);
+            let (end, cause) = match place.ok().and_then(|place| place.gap) {
+                Some(gap) => (gap.next(), gap.cause),
+                None => {
+                    let mut lost = self.source.found.damage();
+                    let lost = lost.find(|lost| lost.contains(next));
+                    (lost.map_or(to, |lost| lost.last.next()), GapCause::Lost)
+                }
+            };
+            let end = end.min(to);
+            log.skip_to_because(end, cause).map_err(of_log)?;
+            self.next = end;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the copy has exactly the sound records of the source.
+    fn compare(&mut self, copy: &Log) -> Result<(), Failure> {
+        let mut copied = sound(copy);
+        for record in sound(&self.source.log) {
+            if self.stopped.exit().is_some() {
+                return Ok(());
+            }
+            let record = record?;
+            self.progress.advance(record.frame().len() as u64);
+            let is_same = match copied.next() {
+                Some(copied) => is_same(&record, &copied?),
+                None => false,
+            };
+            if !is_same {
+                return Err(changed(record.offset()));
+            }
+        }
+        match copied.next() {
+            Some(more) => Err(changed(more?.offset())),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the sound records of a log.
+fn sound<B: proglog::Backend>(log: &Log<B>) -> impl Iterator<Item = Result<Record, Failure>> + '_ {
+    log.scan(..).filter_map(|record| match record {
+        Err(Error::Corrupt { .. }) => None,
+        record => Some(record.map_err(of_log)),
+    })
+}
+
+fn is_same(record: &Record, copied: &Record) -> bool {
+    Carried::from(record).difference(copied).is_none() && copied.is_checked()
+}
+
+fn changed(offset: Offset) -> Failure {
+    let message = format!(
+        "record {offset} is not the same in the copy and in the source, so the copy was not kept; stop any program \
+         that writes to the source, and try again"
+    );
+    Failure::new("copy_differs", message)
+}
+
+/// Returns whether a record of the book's program has other fields than a value and an offset. Its frame is then longer
+/// than these two need.
+fn has_other_fields(record: &Record) -> bool {
+    let number_bytes =
+        |number: u64| u64::from((u64::BITS - (number | 1).leading_zeros()).div_ceil(7));
+    let value_bytes = record.value().len() as u64;
+    let value = match value_bytes {
+        0 => 0,
+        bytes => 1 + number_bytes(bytes) + bytes,
+    };
+    let offset = match record.offset() {
+        Offset(0) => 0,
+        Offset(offset) => 1 + number_bytes(offset),
+    };
+    !record.is_checked() && record.frame().len() as u64 != 8 + value + offset
+}
+
+fn of_log(error: Error) -> Failure {
+    proglog_host::Error::from(error).into()
+}

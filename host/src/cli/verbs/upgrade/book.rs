@@ -1,0 +1,329 @@
+//! Reads a log that the book's program has written, with the traces of its bugs and unclean stops. Never writes to it.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufReader, Read, Seek, SeekFrom},
+    num::NonZero,
+    path::{Path, PathBuf},
+    thread,
+};
+
+use bytes::Bytes;
+use proglog::{
+    Access, Backend, FsBackend, FsFile, IndexState, Log, Offset, Options, Record, Report,
+    SegmentReport,
+};
+use proglog_host::ErrorKind;
+use serde::Serialize;
+
+use crate::cli::{
+    failure::Failure,
+    open::{base_in_name, files_to_read, require_directory},
+};
+
+/// The files of a directory, without those that are hidden from the log.
+#[derive(Debug)]
+pub(crate) struct BookFiles {
+    files: FsBackend,
+    hidden: Vec<String>,
+}
+
+/// A log that the book's program has written.
+pub(crate) struct BookLog {
+    pub(crate) log: Log<BookFiles>,
+    /// The report of verifying the log.
+    pub(crate) found: Report,
+    /// The indexes that are missing, incomplete or wrong.
+    pub(crate) indexes: Vec<FoundIndex>,
+    /// The base offsets of empty segments that lie within an earlier segment. These segments are hidden from the log.
+    pub(crate) in_the_way: Vec<Offset>,
+    /// The offsets of missing segments after the last record. An empty segment after them shows that they existed.
+    pub(crate) missing: Option<Missing>,
+    /// The base offsets of all empty segments.
+    empty: Vec<Offset>,
+    directory: PathBuf,
+}
+
+/// Missing offsets that the log itself does not report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Missing {
+    /// The segment before the missing offsets.
+    pub(crate) segment: Offset,
+    pub(crate) first: Offset,
+    pub(crate) last: Offset,
+    position: u64,
+    bytes: u64,
+    reason: &'static str,
+}
+
+/// The highest number, which no record can have as its offset. A segment with this base offset has no valid records.
+const BASE_OF_NONE: Offset = Offset(u64::MAX);
+
+/// An index that is missing, incomplete or wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct FoundIndex {
+    pub(crate) segment: Offset,
+    pub(crate) state: IndexState,
+}
+
+/// A whole record with an offset that it cannot have: the offset belongs to another record, or is [`BASE_OF_NONE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct Orphan {
+    pub(crate) segment: Offset,
+    pub(crate) position: u64,
+    pub(crate) offset: Offset,
+}
+
+impl BookLog {
+    /// Opens the log and verifies all of it.
+    ///
+    /// Empty segments are hidden from the log if their base offset lies within an earlier segment. The book's program
+    /// creates them when it takes the zeros at the end of an index for entries. An empty last segment after all records
+    /// is not hidden, because it holds the log's next offset.
+    ///
+    /// Indexes that do not match their store are hidden too. If the book's program created an index again after it was
+    /// missing, that index does not have the earlier records.
+    pub(crate) fn open(directory: &Path) -> Result<Self, Failure> {
+        require_directory(directory).map_err(|failure| failure.of_work_on(directory))?;
+        let (mut empty, mut lowest, mut has_none) = (Vec::new(), Offset(u64::MAX), false);
+        for (name, bytes) in names(directory)? {
+            match (base_in_name(&name, ".store"), bytes) {
+                (Some(BASE_OF_NONE), Some(_)) => has_none = true,
+                (Some(base), Some(0)) => empty.push(base),
+                (Some(base), Some(_)) => lowest = lowest.min(base),
+                _ => {}
+            }
+        }
+        empty.sort_unstable();
+        if has_none && empty.is_empty() && lowest == BASE_OF_NONE {
+            let message = format!(
+                "the only store in {} is {BASE_OF_NONE}.store, and no record can have that offset; there is nothing to \
+                 upgrade",
+                directory.display()
+            );
+            return Err(Failure::new("invalid_argument", message));
+        }
+        let all_empty = empty.clone();
+        empty.retain(|&base| base > lowest);
+        let without = |empty: &[Offset]| {
+            let mut hidden = store_names(empty);
+            hidden.extend(store_names(&[BASE_OF_NONE]));
+            hidden
+        };
+        let next = open_without(directory, without(&empty))?.next_offset();
+        empty.retain(|&base| base < next);
+        let mut hidden = without(&empty);
+
+        let mut log = open_without(directory, hidden.clone())?;
+        let mut found = verify(&log)?;
+        let not_in_order = |segment: &SegmentReport| segment.index != IndexState::Sound;
+        let indexes = found
+            .segments
+            .iter()
+            .filter(|segment| not_in_order(segment));
+        let indexes: Vec<FoundIndex> = indexes
+            .map(|segment| FoundIndex {
+                segment: segment.base,
+                state: segment.index,
+            })
+            .collect();
+        let disagree = indexes
+            .iter()
+            .filter(|index| index.state == IndexState::Disagrees);
+        let hidden_before = hidden.len();
+        hidden.extend(disagree.map(|index| format!("{}.index", index.segment)));
+        if hidden.len() > hidden_before {
+            log = open_without(directory, hidden)?;
+            found = verify(&log)?;
+        }
+        Ok(Self {
+            missing: missing_after(&log, &all_empty),
+            log,
+            found,
+            indexes,
+            in_the_way: empty,
+            empty: all_empty,
+            directory: directory.to_owned(),
+        })
+    }
+
+    /// Returns the next offset that the copy must have.
+    pub(crate) fn next_offset(&self) -> Offset {
+        let missing = self.missing.map(|missing| missing.last.next());
+        missing.unwrap_or(self.log.next_offset())
+    }
+
+    /// Returns the sorted names of everything in the directory that does not belong to the log.
+    pub(crate) fn other_names(&self) -> Result<Vec<String>, Failure> {
+        let bases: Vec<Offset> = self.log.segments().iter().map(|found| found.base).collect();
+        let is_ours = |(name, bytes): &(String, Option<u64>)| {
+            let base = base_in_name(name, ".store").or_else(|| base_in_name(name, ".index"));
+            let is_segments = |base| bases.contains(&base) || self.empty.contains(&base);
+            bytes.is_some() && base.is_some_and(is_segments)
+        };
+        let mut names = names(&self.directory)?;
+        names.retain(|found| !is_ours(found));
+        names.sort();
+        Ok(names.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// Returns the whole records with offsets that they cannot have.
+    pub(crate) fn orphans(&self) -> Result<Vec<Orphan>, Failure> {
+        let mut orphans = Vec::new();
+        for segment in &self.found.segments {
+            let damage = segment.damage.iter();
+            let damage = damage.map(|damage| (damage.position, damage.bytes, damage.first));
+            let tail = segment.torn_tail.iter();
+            let tail = tail.map(|tail| (tail.position, tail.bytes, segment.next));
+            for (position, bytes, expected) in damage.chain(tail) {
+                let path = self.directory.join(format!("{}.store", segment.base));
+                let whole = whole_records(&path, segment.base, position, bytes);
+                let whole = whole.map_err(|error| Failure::io("read", &path, &error))?;
+                // Records with other offsets belong to an incomplete batch, or follow damage.
+                orphans.extend(whole.into_iter().filter(|whole| whole.offset < expected));
+            }
+        }
+        orphans.extend(self.records_of_none()?);
+        Ok(orphans)
+    }
+
+    /// Returns the records with the offset [`BASE_OF_NONE`]. They follow all others, or are in a segment of their own.
+    fn records_of_none(&self) -> Result<Vec<Orphan>, Failure> {
+        let last = Offset(u64::MAX - 1);
+        let after_all = self.log.read(last).ok().and_then(|record| {
+            let place = self.log.locate(last).ok()?;
+            let frame_bytes = record.frame().len() as u64;
+            Some((place.segment, place.position + frame_bytes))
+        });
+        let mut found = Vec::new();
+        for (segment, position) in after_all.into_iter().chain([(BASE_OF_NONE, 0)]) {
+            let path = self.directory.join(format!("{segment}.store"));
+            match whole_records(&path, segment, position, u64::MAX) {
+                Ok(whole) => found.extend(whole),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(Failure::io("read", &path, &error)),
+            }
+        }
+        found.retain(|record| record.offset == BASE_OF_NONE);
+        Ok(found)
+    }
+}
+
+/// Returns the offsets that are missing between the last record and the last empty segment. The log ignores that
+/// segment: its index is empty too, so it looks as if it had never held acknowledged records.
+fn missing_after(log: &Log<BookFiles>, empty: &[Offset]) -> Option<Missing> {
+    let (first, last) = (log.next_offset(), empty.last()?.0.checked_sub(1)?);
+    let before = log.segments().pop()?;
+    (first.0 <= last).then_some(Missing {
+        segment: before.base,
+        first,
+        last: Offset(last),
+        position: before.store_bytes,
+        bytes: 0,
+        reason: "missing",
+    })
+}
+
+/// Returns the whole records at the beginning of a part of a store.
+fn whole_records(
+    path: &Path,
+    segment: Offset,
+    mut position: u64,
+    bytes: u64,
+) -> io::Result<Vec<Orphan>> {
+    let file = File::open(path)?;
+    let bytes = bytes.min(file.metadata()?.len().saturating_sub(position));
+    let mut store = BufReader::new(file);
+    store.seek(SeekFrom::Start(position))?;
+    let mut store = store.take(bytes);
+    let mut records = Vec::new();
+    loop {
+        let mut frame = Vec::new();
+        store.by_ref().take(8).read_to_end(&mut frame)?;
+        let length = frame.first_chunk();
+        let length = length.map_or(0, |&length| u64::from_be_bytes(length));
+        // Stop at zeros, and at a length beyond the end of this part.
+        if length == 0 || length > store.limit() {
+            return Ok(records);
+        }
+        store.by_ref().take(length).read_to_end(&mut frame)?;
+        let bytes = frame.len() as u64;
+        let Ok(record) = Record::from_frame(Bytes::from(frame)) else {
+            return Ok(records);
+        };
+        records.push(Orphan {
+            segment,
+            position,
+            offset: record.offset(),
+        });
+        position += bytes;
+    }
+}
+
+fn verify(log: &Log<BookFiles>) -> Result<Report, Failure> {
+    let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
+    let found = log.verify_with(threads, |_| {});
+    found.map_err(|error| proglog_host::Error::from(error).into())
+}
+
+fn store_names(bases: &[Offset]) -> Vec<String> {
+    bases.iter().map(|base| format!("{base}.store")).collect()
+}
+
+fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>, Failure> {
+    let opened = files_to_read(directory)
+        .and_then(|files| Log::open_read_only_on(BookFiles { files, hidden }, Options::new()));
+    opened.map_err(|error| match proglog_host::Error::from(error) {
+        // The options are valid, so this error means that the directory has no log.
+        error if error.kind() == ErrorKind::InvalidArgument => {
+            Failure::no_log(directory).of_work_on(directory)
+        }
+        error => error.into(),
+    })
+}
+
+/// Lists a directory: the names, and the sizes of regular files in bytes.
+fn names(directory: &Path) -> Result<Vec<(String, Option<u64>)>, Failure> {
+    let listed: io::Result<_> = (|| {
+        let entries = fs::read_dir(directory)?.map(|entry| {
+            let entry = entry?;
+            let (name, found) = (entry.file_name(), entry.metadata()?);
+            let bytes = found.is_file().then_some(found.len());
+            Ok((name.to_string_lossy().into_owned(), bytes))
+        });
+        entries.collect()
+    })();
+    listed.map_err(|error| Failure::io("list", directory, &error))
+}
+
+impl Backend for BookFiles {
+    type File = FsFile;
+
+    fn name(&self) -> String {
+        self.files.name()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        let mut names = self.files.list()?;
+        names.retain(|name| !self.hidden.contains(name));
+        Ok(names)
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<FsFile> {
+        match access {
+            _ if self.hidden.iter().any(|hidden| hidden == name) => {
+                Err(io::ErrorKind::NotFound.into())
+            }
+            Access::Read => self.files.open(name, access),
+            _ => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
+        }
+    }
+
+    fn remove(&self, _name: &str) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    }
+}

@@ -1,0 +1,178 @@
+//! `proglog verify`
+
+use std::{
+    fs,
+    io::{self, Write},
+    num::NonZero,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    thread,
+};
+
+use clap::Args;
+use proglog::{Report, TornTail};
+use serde::Serialize;
+
+use crate::cli::{
+    failure::{Done, exit},
+    open::{engine::EngineArgs, indexes_without_store, open_to_read, require_files},
+    output::{
+        findings::{print_findings, tail_note},
+        progress::Progress,
+    },
+    text::{bytes, count},
+};
+
+/// Check every byte of a log; exit with 1 if it is damaged
+///
+/// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
+/// lost, and the next append repairs it.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog verify ./log
+  proglog verify ./log --engine native --threads 4
+  proglog verify ./log --json | jq '.segments[].damage[]'")]
+pub(crate) struct Verify {
+    /// Log directory
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Number of segments to check in parallel [default: number of processors]
+    ///
+    /// The wasm engine checks one segment at a time.
+    #[arg(long, value_name = "N", value_parser = parse_threads, allow_negative_numbers = true)]
+    threads: Option<NonZero<usize>>,
+    /// Print the report as JSON
+    ///
+    /// The report says whether the log is sound. For each segment, it has the number of records, the state of the index
+    /// and the damage.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+}
+
+#[derive(Serialize)]
+struct Verdict<'a> {
+    sound: bool,
+    records: u64,
+    damaged_records: u64,
+    /// Segments that are not part of the log, because an earlier one is not complete. The next append removes them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    left_out: Vec<TornTail>,
+    #[serde(flatten)]
+    report: &'a Report,
+}
+
+impl Verify {
+    pub(crate) fn run(&self) -> Done {
+        require_files(&self.engine, &self.dir)?;
+        let log = open_to_read(&self.engine, &self.dir)?;
+        let threads = self
+            .threads
+            .or_else(|| thread::available_parallelism().ok())
+            .unwrap_or(NonZero::<usize>::MIN);
+        let mut progress = Progress::of_log(false, || store_bytes(&self.dir));
+        let report = match log.bytes_read() {
+            // This engine reports all segments at the end, so watch how much it reads instead.
+            Some(before) => {
+                let bytes_read = || log.bytes_read().unwrap_or(before) - before;
+                progress.meanwhile(bytes_read, || log.verify())
+            }
+            None => log.verify_with(threads, &mut |segment| {
+                progress.advance(segment.store_bytes);
+            }),
+        };
+        progress.clear();
+        let report = report?;
+        let opened = log.recovery_report()?;
+        log.close()?;
+        let is_verified = |base| report.segments.iter().any(|segment| segment.base == base);
+        let left_out = opened
+            .torn_tails()
+            .filter(|tail| !is_verified(tail.segment) && tail.bytes > 0);
+        let verdict = Verdict {
+            sound: report.is_sound(),
+            records: report.records(),
+            damaged_records: report
+                .damage()
+                .map(proglog::Damage::offsets)
+                .fold(0, u64::saturating_add),
+            left_out: left_out.cloned().collect(),
+            report: &report,
+        };
+        let mut out = io::stdout().lock();
+        if self.json {
+            writeln!(
+                out,
+                "{}",
+                serde_json::to_string(&verdict).map_err(io::Error::from)?
+            )?;
+        } else {
+            for base in indexes_without_store(&self.dir) {
+                let missing = "if that file got lost, its records are missing";
+                writeln!(
+                    out,
+                    "note       {base}.index has no {base}.store; {missing}"
+                )?;
+            }
+            print(&mut out, &verdict)?;
+        }
+        Ok(if verdict.sound {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(exit::DAMAGED)
+        })
+    }
+}
+
+/// Returns the size of all stores in bytes, or `None` if the directory cannot be read.
+fn store_bytes(directory: &Path) -> Option<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory).ok()? {
+        let entry = entry.ok()?;
+        if Path::new(&entry.file_name()).extension() == Some("store".as_ref()) {
+            bytes += entry.metadata().ok()?.len();
+        }
+    }
+    Some(bytes)
+}
+
+/// Parses the number of threads.
+fn parse_threads(text: &str) -> Result<NonZero<usize>, String> {
+    let number = text.parse();
+    number.map_err(|_| "give a whole number, 1 or more".to_owned())
+}
+
+fn print(out: &mut impl Write, verdict: &Verdict<'_>) -> io::Result<()> {
+    let segments = &verdict.report.segments;
+    print_findings(out, verdict.report)?;
+    for tail in &verdict.left_out {
+        writeln!(out, "note       {}", tail_note(tail))?;
+    }
+    let unchecked: u64 = segments
+        .iter()
+        .map(|segment| segment.unchecked_records)
+        .sum();
+    if unchecked > 0 {
+        writeln!(
+            out,
+            "note       {} without a checksum",
+            count(unchecked, "record")
+        )?;
+    }
+    let stores = segments.iter().map(|segment| segment.store_bytes).sum();
+    let place = format!(
+        "in {}, {}",
+        count(segments.len() as u64, "segment"),
+        bytes(stores)
+    );
+    if verdict.sound {
+        let records = count(verdict.records, "record");
+        writeln!(out, "sound      {records} {place}")
+    } else {
+        let lost = count(verdict.damaged_records, "record");
+        let left = count(verdict.records, "sound record");
+        writeln!(out, "damaged    {lost} lost; {left} {place}")
+    }
+}
