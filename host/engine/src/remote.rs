@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use base64::{Engine as _, prelude::BASE64_STANDARD, prelude::BASE64_URL_SAFE_NO_PAD};
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use proglog::{
     AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
     Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
@@ -28,7 +28,8 @@ use super::{
     scan::{READ_BYTES, damaged, scan_batches},
 };
 use crate::{
-    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription, wire::kind_name,
+    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription,
+    wire::{RecordView, kind_name},
 };
 
 /// How long a server may take to begin an answer. A large compaction takes long.
@@ -316,32 +317,6 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
     Error::new(kind, message).with_conflict(conflict)
 }
 
-/// Writes a record as a line of JSON.
-fn line(record: &NewRecord<'_>, line: &mut Vec<u8>) {
-    let headers = record.headers.iter();
-    let headers =
-        headers.map(|it| json!({"name": it.name, "value": BASE64_STANDARD.encode(&it.value)}));
-    let mut told = json!({ "value": BASE64_STANDARD.encode(record.value) });
-    if !record.key.is_empty() {
-        told["key"] = BASE64_STANDARD.encode(record.key).into();
-    }
-    if !record.headers.is_empty() {
-        told["headers"] = headers.collect();
-    }
-    if let Some(ms) = record.timestamp_ms {
-        told["timestamp_ms"] = ms.into();
-    }
-    if let Some(ms) = record.appended_ms {
-        told["appended_ms"] = ms.into();
-    }
-    if let Some(producer) = record.producer {
-        let id = BASE64_STANDARD.encode(producer.id);
-        told["producer"] = json!({ "id": id, "sequence": producer.sequence });
-    }
-    line.extend_from_slice(told.to_string().as_bytes());
-    line.push(b'\n');
-}
-
 impl Engine for RemoteLog {
     fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
         self.append_batch_with(records, AppendOptions::new())
@@ -370,7 +345,11 @@ impl Engine for RemoteLog {
             query += "&copied=true";
         }
         let mut lines = Vec::new();
-        records.iter().for_each(|record| line(record, &mut lines));
+        for record in records {
+            serde_json::to_writer(&mut lines, &RecordView::posted(record))
+                .map_err(|error| invalid(error.to_string()))?;
+            lines.push(b'\n');
+        }
         let appended: Appended = parsed(&self.records(Method::POST, &query, lines)?)?;
         Ok(appended.offset..appended.next_offset)
     }

@@ -2,15 +2,19 @@
 
 mod error;
 #[doc(hidden)]
+pub mod fields;
+#[doc(hidden)]
 pub mod posted;
 mod record;
 mod time;
 
 pub use error::{ConflictJson, kind_name};
 pub use record::RecordJson;
+#[doc(hidden)]
+pub use record::RecordView;
 pub use time::{parse_since, time_of};
 
-/// Returns the cryptography of all TLS connections.
+/// Returns the cryptography provider for all TLS connections.
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 #[expect(

@@ -1,26 +1,22 @@
-//! Records that clients send as JSON.
+//! A record read from JSON, and the types with which requests are parsed.
 
 use std::{fmt, marker::PhantomData};
 
-use base64::{
-    DecodeError, Engine as _, alphabet,
-    engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig},
-};
-use proglog::{Header, NewRecord, Producer};
+use proglog::{Header, NewRecord};
 use serde::{
     Deserialize, Deserializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
 /// A record to append: `"<base64>"` or an object.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct PostedRecord {
     pub value: Vec<u8>,
     pub key: Vec<u8>,
     pub headers: Vec<Header>,
     pub timestamp_ms: Option<u64>,
     pub producer: Option<(Vec<u8>, u64)>,
-    /// When another log got the record that this is a copy of.
+    /// For a copy: the time when the original was appended.
     pub appended_ms: Option<u64>,
 }
 
@@ -47,93 +43,7 @@ impl PostedRecord {
     }
 }
 
-impl<'de> Deserialize<'de> for PostedRecord {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct TextOrObject;
-        impl<'de> Visitor<'de> for TextOrObject {
-            type Value = PostedRecord;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a record: an object with `value`, or the value alone as base64")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<PostedRecord, E> {
-                Ok(PostedRecord {
-                    value: decode(text)?,
-                    ..PostedRecord::default()
-                })
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<PostedRecord, A::Error> {
-                let fields = RecordFields::deserialize(MapAccessDeserializer::new(map))?;
-                let headers = fields.headers.unwrap_or_default().into_iter();
-                if let Some(Object(ProducerFields { id, .. })) = &fields.producer
-                    && !(1..=Producer::ID_BYTES_MAX).contains(&id.0.len())
-                {
-                    return Err(de::Error::custom(format_args!(
-                        "the `id` of a `producer` has {} bytes; it must have 1 to {}",
-                        id.0.len(),
-                        Producer::ID_BYTES_MAX
-                    )));
-                }
-                Ok(PostedRecord {
-                    value: fields.value.0,
-                    key: fields.key.0,
-                    headers: headers
-                        .map(|Object(h)| Header::new(h.name, h.value.0))
-                        .collect(),
-                    timestamp_ms: fields.timestamp_ms.map(|ms| ms.0),
-                    producer: fields.producer.map(|Object(p)| (p.id.0, p.sequence.0)),
-                    appended_ms: fields.appended_ms.map(|ms| ms.0),
-                })
-            }
-        }
-        deserializer.deserialize_any(TextOrObject)
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RecordFields {
-    value: Base64,
-    #[serde(default)]
-    key: Base64,
-    headers: Option<Vec<Object<HeaderFields>>>,
-    timestamp_ms: Option<WholeNumber>,
-    producer: Option<Object<ProducerFields>>,
-    /// Ignored, because the log assigns offsets. Programs that use the book's `Record` send it, and the book's log
-    /// ignores it too.
-    #[serde(rename = "offset")]
-    _offset: Option<WholeNumber>,
-    /// Counts only for copies. Accepted always, so that a record can be posted in the form in which the server returned
-    /// it.
-    appended_ms: Option<WholeNumber>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct HeaderFields {
-    name: String,
-    #[serde(default)]
-    value: Base64,
-}
-
-impl Fields for HeaderFields {
-    const EXPECTED: &'static str = "a header: an object with `name` and `value`";
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ProducerFields {
-    id: Base64,
-    sequence: WholeNumber,
-}
-
-impl Fields for ProducerFields {
-    const EXPECTED: &'static str = "a producer: an object with `id` and `sequence`";
-}
-
-/// Describes the object that a type is read from.
+/// Describes the expected object in error messages.
 pub trait Fields {
     const EXPECTED: &'static str;
 }
@@ -157,61 +67,6 @@ impl<'de, T: Deserialize<'de> + Fields> Deserialize<'de> for Object<T> {
         }
         deserializer.deserialize_map(ObjectOnly(PhantomData))
     }
-}
-
-/// Bytes in base64. `null` means no bytes, because Go encodes a nil slice as `null`.
-#[derive(Default)]
-struct Base64(Vec<u8>);
-
-impl<'de> Deserialize<'de> for Base64 {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Text;
-        impl Visitor<'_> for Text {
-            type Value = Base64;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string of base64")
-            }
-
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Base64, E> {
-                decode(text).map(Base64)
-            }
-
-            fn visit_unit<E: de::Error>(self) -> Result<Base64, E> {
-                Ok(Base64::default())
-            }
-        }
-        deserializer.deserialize_any(Text)
-    }
-}
-
-/// Decodes base64 like Go's `base64.StdEncoding`: requires padding, ignores spare bits at the end, and skips line
-/// breaks.
-fn decode<E: de::Error>(text: &str) -> Result<Vec<u8>, E> {
-    const GO_STANDARD: GeneralPurpose = GeneralPurpose::new(
-        &alphabet::STANDARD,
-        GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
-    );
-    let decoded = if text.contains(['\r', '\n']) {
-        GO_STANDARD.decode(text.replace(['\r', '\n'], ""))
-    } else {
-        GO_STANDARD.decode(text)
-    };
-    decoded.map_err(|error| {
-        let what = match error {
-            DecodeError::InvalidByte(at, byte) => {
-                format!("unexpected '{}' at character {at}", byte.escape_ascii())
-            }
-            DecodeError::InvalidPadding => "the = padding is missing or wrong".to_owned(),
-            DecodeError::InvalidLength(length) => {
-                format!("a length of {length} characters is not possible")
-            }
-            DecodeError::InvalidLastSymbol { .. } => error.to_string(),
-        };
-        E::custom(format_args!(
-            "not standard base64 (A-Z a-z 0-9 + / padded with = to a multiple of 4): {what}"
-        ))
-    })
 }
 
 pub const WHOLE_NUMBER: &str = "a whole number from 0 to 18446744073709551615";

@@ -1,64 +1,120 @@
-//! Records as JSON.
+//! Writes records as JSON: in responses, in exports and in requests to append.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use proglog::{Offset, Producer, Record};
-use serde::Serialize;
+use base64::{display::Base64Display, engine::general_purpose::STANDARD};
+use proglog::{NewRecord, Offset, Producer, Record};
+use serde::{Serialize, Serializer};
 
 /// A record as the REST server returns it and `proglog read --json` prints it: the book's `value` and `offset`, then
 /// the other fields of the record that are set. Bytes are in standard base64.
-#[derive(Clone, Debug, Serialize)]
-pub struct RecordJson {
-    value: String,
-    offset: Offset,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    timestamp_ms: Option<u64>,
-    /// `None` if it equals the timestamp.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    appended_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    headers: Vec<HeaderJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    producer: Option<ProducerJson>,
-}
-
-#[derive(Clone, Debug, Serialize)]
-struct ProducerJson {
-    id: String,
-    sequence: u64,
-}
-
-#[derive(Clone, Debug, Serialize)]
-struct HeaderJson {
-    name: String,
-    value: String,
-}
+#[derive(Clone, Debug)]
+pub struct RecordJson(Box<Record>);
 
 impl From<&Record> for RecordJson {
     fn from(record: &Record) -> Self {
-        let headers = record.headers().map(|(name, value)| HeaderJson {
-            name: name.to_owned(),
-            value: STANDARD.encode(value),
-        });
-        let appended_ms = record.appended_ms();
+        Self(Box::new(record.clone()))
+    }
+}
+
+impl Serialize for RecordJson {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        RecordView::served(&self.0).serialize(serializer)
+    }
+}
+
+/// The JSON form of a borrowed record. Fields that are not set are omitted.
+#[derive(Default, Serialize)]
+pub struct RecordView<'a> {
+    /// The value comes first, as in the book, except in exports.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Base64<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<Offset>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timestamp_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    appended_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<Base64<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none", rename = "value")]
+    exported_value: Option<Base64<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<HeaderView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer: Option<ProducerView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    batch_remaining: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    batch_records: Option<u32>,
+}
+
+impl<'a> RecordView<'a> {
+    /// Returns the form of [`RecordJson`]. `appended_ms` is omitted if it equals the timestamp.
+    pub fn served(record: &'a Record) -> Self {
+        let timestamp_ms = record.timestamp_ms();
         Self {
-            value: STANDARD.encode(record.value()),
-            offset: record.offset(),
-            timestamp_ms: record.timestamp_ms(),
-            appended_ms: appended_ms.filter(|_| appended_ms != record.timestamp_ms()),
-            key: record.key().map(|key| STANDARD.encode(key)),
-            headers: headers.collect(),
-            producer: record.producer().map(ProducerJson::from),
+            value: Some(Base64(record.value())),
+            offset: Some(record.offset()),
+            timestamp_ms,
+            appended_ms: record.appended_ms().filter(|&ms| Some(ms) != timestamp_ms),
+            key: record.key().map(Base64),
+            headers: record.headers().map(header).collect(),
+            producer: record.producer().map(producer),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the form of a line of `proglog export`, which adds the record's place in its batch.
+    pub fn exported(record: &'a Record) -> Self {
+        Self {
+            value: None,
+            exported_value: Some(Base64(record.value())),
+            batch_remaining: Some(record.batch_remaining()).filter(|&count| count > 0),
+            batch_records: Some(record.batch_records()).filter(|&count| count > 0),
+            ..Self::served(record)
+        }
+    }
+
+    /// Returns the form of a request to append.
+    pub fn posted(record: &NewRecord<'a>) -> Self {
+        let headers = record.headers.iter();
+        Self {
+            value: Some(Base64(record.value)),
+            timestamp_ms: record.timestamp_ms,
+            appended_ms: record.appended_ms,
+            key: (!record.key.is_empty()).then_some(Base64(record.key)),
+            headers: headers.map(|it| header((&it.name, &it.value))).collect(),
+            producer: record.producer.map(producer),
+            ..Self::default()
         }
     }
 }
 
-impl From<Producer<'_>> for ProducerJson {
-    fn from(producer: Producer<'_>) -> Self {
-        Self {
-            id: STANDARD.encode(producer.id),
-            sequence: producer.sequence,
-        }
+#[derive(Serialize)]
+struct HeaderView<'a> {
+    name: &'a str,
+    value: Base64<'a>,
+}
+
+fn header<'a>((name, value): (&'a str, &'a [u8])) -> HeaderView<'a> {
+    let value = Base64(value);
+    HeaderView { name, value }
+}
+
+#[derive(Serialize)]
+struct ProducerView<'a> {
+    id: Base64<'a>,
+    sequence: u64,
+}
+
+fn producer(Producer { id, sequence, .. }: Producer<'_>) -> ProducerView<'_> {
+    let id = Base64(id);
+    ProducerView { id, sequence }
+}
+
+struct Base64<'a>(&'a [u8]);
+
+impl Serialize for Base64<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&Base64Display::new(self.0, &STANDARD))
     }
 }

@@ -3,13 +3,20 @@
 use std::io::{self, Write};
 
 use proglog::{Gap, Offset, Record};
+use proglog_engine::wire::RecordView;
 use serde::Serialize;
 
-use super::{
-    item::Format,
-    line::{DamagedLine, EXPORT_END, EmptyLine, GapLine, RecordLine},
-};
+use super::item::Format;
 use crate::cli::offsets::Stretch;
+
+/// A line that is not a record, as an object with one key.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Marker {
+    Gap(Gap),
+    Damaged(Stretch),
+    ExportBegin(Offset),
+}
 
 /// Writes records and gaps in the chosen format.
 ///
@@ -33,14 +40,14 @@ impl Encoder {
 
     pub(crate) fn write_record(&mut self, out: &mut impl Write, record: &Record) -> io::Result<()> {
         match self.format {
-            Format::Ndjson => self.write_line(out, &RecordLine(record)),
+            Format::Ndjson => self.write_line(out, &RecordView::exported(record)),
             Format::Binary => out.write_all(record.frame()),
         }
     }
 
     pub(crate) fn write_gap(&mut self, out: &mut impl Write, gap: Gap) -> io::Result<()> {
         match self.format {
-            Format::Ndjson => self.write_line(out, &GapLine { gap }),
+            Format::Ndjson => self.write_line(out, &Marker::Gap(gap)),
             Format::Binary => out.write_all(&gap.to_frame()),
         }
     }
@@ -52,7 +59,7 @@ impl Encoder {
         damaged: Stretch,
     ) -> io::Result<()> {
         match self.format {
-            Format::Ndjson => self.write_line(out, &DamagedLine { damaged }),
+            Format::Ndjson => self.write_line(out, &Marker::Damaged(damaged)),
             Format::Binary => Ok(()),
         }
     }
@@ -61,7 +68,7 @@ impl Encoder {
     /// for it.
     pub(crate) fn write_empty(&mut self, out: &mut impl Write, next: Offset) -> io::Result<()> {
         match self.format {
-            Format::Ndjson => self.write_line(out, &EmptyLine { export_begin: next }),
+            Format::Ndjson => self.write_line(out, &Marker::ExportBegin(next)),
             Format::Binary => Ok(()),
         }
     }
@@ -86,6 +93,6 @@ impl Encoder {
         // Remove the closing brace, to add the key before it.
         first.pop();
         let comma = if first == "{" { "" } else { "," };
-        writeln!(out, "{first}{comma}\"{EXPORT_END}\":{end}}}")
+        writeln!(out, "{first}{comma}\"export_end\":{end}}}")
     }
 }

@@ -2,6 +2,7 @@
 
 use clap::ValueEnum;
 use proglog::{Gap, Header, NewRecord, Offset, Record};
+use proglog_engine::wire::posted::PostedRecord;
 
 use crate::cli::offsets::Stretch;
 
@@ -32,62 +33,42 @@ pub(crate) enum Item {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Carried {
     pub(crate) offset: Offset,
-    /// 0 if the record has no timestamp.
-    pub(crate) timestamp_ms: u64,
-    /// The time when the log got the record. 0 means the same time as `timestamp_ms`.
-    pub(crate) appended_ms: u64,
-    pub(crate) key: Vec<u8>,
-    pub(crate) value: Vec<u8>,
-    pub(crate) headers: Vec<Header>,
-    /// The id of the producer, and the record's sequence.
-    pub(crate) producer: Option<(Vec<u8>, u64)>,
+    pub(crate) fields: PostedRecord,
     pub(crate) batch_remaining: u32,
     pub(crate) batch_records: u32,
 }
 
 impl Carried {
+    /// Returns the record to append. Missing times become 0, so that the log does not insert the current time.
     pub(crate) fn to_append(&self) -> NewRecord<'_> {
-        let record = NewRecord::new(&self.value)
-            .key(&self.key)
-            .headers(&self.headers)
-            .timestamp_ms(self.timestamp_ms)
-            .appended_ms(self.appended_ms);
-        match &self.producer {
-            Some((id, sequence)) => record.producer(id, *sequence),
-            None => record,
-        }
+        self.fields
+            .as_new_record()
+            .timestamp_ms(self.fields.timestamp_ms.unwrap_or(0))
+            .appended_ms(self.fields.appended_ms.unwrap_or(0))
     }
 
-    /// Returns about how much memory the record takes, in bytes.
+    /// Estimates the record's size in memory, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        let headers = self
-            .headers
-            .iter()
-            .map(|h| size_of::<Header>() + h.name.len() + h.value.len());
-        let producer = self.producer.as_ref().map_or(0, |(id, _)| id.len());
-        let lengths = self.key.len() + self.value.len() + headers.sum::<usize>() + producer;
-        (size_of::<Self>() + lengths) as u64
+        let record = self.fields.as_new_record();
+        let header_bytes = |it: &Header| size_of::<Header>() + it.name.len() + it.value.len();
+        let headers: usize = record.headers.iter().map(header_bytes).sum();
+        let producer = record.producer.map_or(0, |producer| producer.id.len());
+        (size_of::<Self>() + record.key.len() + record.value.len() + headers + producer) as u64
     }
 
     /// Compares the record with one in a log. Returns the name of the first field that differs, or `None`. Ignores
     /// `appended_ms` and the fields about the batch.
     pub(crate) fn difference(&self, record: &Record) -> Option<&'static str> {
-        let headers = self.headers.iter().map(|h| (&*h.name, &*h.value));
-        let producer = self.producer.as_ref();
-        let producer = producer.map(|(id, sequence)| (&**id, *sequence));
+        let own = self.to_append();
+        let headers = own.headers.iter().map(|h| (&*h.name, &*h.value));
+        let timestamp_ms = record.timestamp_ms().or(Some(0));
         let differences = [
             (self.offset != record.offset(), "offset"),
-            (self.value != record.value(), "value"),
-            (self.key != record.key().unwrap_or_default(), "key"),
-            (
-                self.timestamp_ms != record.timestamp_ms().unwrap_or_default(),
-                "timestamp_ms",
-            ),
+            (own.value != record.value(), "value"),
+            (own.key != record.key().unwrap_or_default(), "key"),
+            (own.timestamp_ms != timestamp_ms, "timestamp_ms"),
             (!headers.eq(record.headers()), "set of headers"),
-            (
-                producer != record.producer().map(|p| (p.id, p.sequence)),
-                "producer",
-            ),
+            (own.producer != record.producer(), "producer"),
         ];
         let mut differences = differences.into_iter();
         differences.find_map(|(differs, what)| differs.then_some(what))
@@ -108,7 +89,7 @@ pub(crate) fn continues(before: &Carried, records: u64, record: &Carried) -> boo
         // The last record of a batch has the size of the batch. If it is missing, this is a single record after an
         // incomplete batch.
         && (record.batch_remaining > 0 || u64::from(record.batch_records) > records)
-        && match (&before.producer, &record.producer) {
+        && match (&before.fields.producer, &record.fields.producer) {
             (None, None) => true,
             (Some((id, before)), Some((own, sequence))) => id == own && before < sequence,
             _ => false,
@@ -117,15 +98,16 @@ pub(crate) fn continues(before: &Carried, records: u64, record: &Carried) -> boo
 
 impl From<&Record> for Carried {
     fn from(record: &Record) -> Self {
-        let headers = record.headers();
         Self {
             offset: record.offset(),
-            timestamp_ms: record.timestamp_ms().unwrap_or_default(),
-            appended_ms: record.appended_ms().unwrap_or_default(),
-            key: record.key().unwrap_or_default().to_vec(),
-            value: record.value().to_vec(),
-            headers: headers.map(Header::from).collect(),
-            producer: record.producer().map(|p| (p.id.to_vec(), p.sequence)),
+            fields: PostedRecord {
+                timestamp_ms: record.timestamp_ms(),
+                appended_ms: record.appended_ms(),
+                key: record.key().unwrap_or_default().to_vec(),
+                value: record.value().to_vec(),
+                headers: record.headers().map(Header::from).collect(),
+                producer: record.producer().map(|p| (p.id.to_vec(), p.sequence)),
+            },
             batch_remaining: record.batch_remaining(),
             batch_records: record.batch_records(),
         }

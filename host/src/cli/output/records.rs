@@ -4,7 +4,8 @@ use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 
 use clap::Args;
 use proglog::{Offset, Record};
-use proglog_host::{Engine, http::RecordJson};
+use proglog_engine::wire::RecordView;
+use proglog_host::Engine;
 
 use crate::cli::{
     failure::Failure,
@@ -125,7 +126,7 @@ impl RecordWriter {
 
     pub(crate) fn write(&mut self, record: &Record) -> io::Result<()> {
         if self.format.json {
-            serde_json::to_writer(&mut self.out, &RecordJson::from(record))?;
+            serde_json::to_writer(&mut self.out, &RecordView::served(record))?;
             return self.out.write_all(b"\n");
         }
         if self.format.times {

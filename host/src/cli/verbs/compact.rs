@@ -12,11 +12,12 @@ use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason, Options};
 use proglog_host::Engine;
 
 use crate::cli::{
+    exchange::bytes,
     failure::{Done, exit},
     open::{engine::EngineArgs, open_natively_to_write, open_to_remove, require_log},
     options::{parse_bytes, parse_duration},
     output::{note, progress::Progress},
-    text::{bytes, count},
+    text::count,
 };
 
 /// Keep only the latest record of each key

@@ -10,7 +10,8 @@ use std::{
 
 use clap::Args;
 use proglog::{Damage, Gap, Location, Offset, Record, Report, SegmentSummary, TornTail};
-use proglog_host::{Engine, ErrorKind, http::RecordJson};
+use proglog_engine::wire::RecordView;
+use proglog_host::{Engine, ErrorKind};
 use serde::Serialize;
 
 use self::index_file::{Entry, IndexFile, IndexSummary};
@@ -77,7 +78,7 @@ enum Item<'a> {
         #[serde(skip_serializing_if = "Option::is_none")]
         index_entry: Option<Option<Entry>>,
         #[serde(flatten)]
-        fields: RecordJson,
+        fields: RecordView<'a>,
         #[serde(skip)]
         record: &'a Record,
     },
@@ -272,7 +273,7 @@ impl Dumper<'_> {
                 },
                 batch_remaining: record.batch_remaining(),
                 index_entry,
-                fields: RecordJson::from(&record),
+                fields: RecordView::served(&record),
                 record: &record,
             })?;
             at.position += bytes as u64;

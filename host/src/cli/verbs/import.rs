@@ -310,6 +310,7 @@ impl Importer<'_> {
         };
         // They would close the stream that gets the record, or make it drop the appends of its own producers.
         record
+            .fields
             .headers
             .retain(|it| !Streams::is_state_header(&it.name));
         record.offset = match self.expected {
@@ -318,11 +319,11 @@ impl Importer<'_> {
         };
         self.begin(record.offset)?;
         self.expected = Some(record.offset.next());
-        if let Some((id, sequence)) = &record.producer
+        if let Some((id, sequence)) = &record.fields.producer
             && self.sequence_before(id)? >= Some(*sequence)
         {
             // The producer would go back to this record, and send the later ones again.
-            record.producer = None;
+            record.fields.producer = None;
         }
         self.take_record(record)
     }

@@ -11,9 +11,10 @@ use proglog_host::snapshot_streams;
 use serde_json::json;
 
 use crate::cli::{
+    exchange::bytes,
     failure::Done,
     open::{engine::EngineArgs, open_to_read, require_files, require_log, snapshot},
-    text::{bytes, count, offsets},
+    text::{count, offsets},
 };
 
 /// Copy a log, as it is at one moment, to another directory

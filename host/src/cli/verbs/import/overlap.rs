@@ -188,7 +188,7 @@ impl Overlap {
 struct Batch {
     /// How many records of the batch were compared so far.
     records: u64,
-    /// The last of these records, without its key, value, headers and times.
+    /// The producer and `batch_remaining` of the last of these records.
     last: Carried,
     /// The first difference between the batch fields in the input and in the log.
     difference: Option<String>,
@@ -212,13 +212,11 @@ impl Batch {
             }
         }
         self.records += 1;
-        self.last = Carried {
-            offset: record.offset,
-            producer: record.producer.clone(),
-            batch_remaining: record.batch_remaining,
-            batch_records: record.batch_records,
-            ..Carried::default()
-        };
+        self.last
+            .fields
+            .producer
+            .clone_from(&record.fields.producer);
+        self.last.batch_remaining = record.batch_remaining;
     }
 
     /// Fails if the batch in the log differs from the batch in the input, unless an import of an incomplete batch
