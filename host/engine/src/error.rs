@@ -12,6 +12,7 @@ pub struct Error {
     kind: ErrorKind,
     message: String,
     conflict: Option<Conflict>,
+    is_refusal: bool,
 }
 
 /// The kind of an [`Error`]. Each kind calls for a different reaction.
@@ -77,6 +78,7 @@ impl Error {
             kind,
             message: message.into(),
             conflict: None,
+            is_refusal: false,
         }
     }
 
@@ -90,6 +92,18 @@ impl Error {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.kind
+    }
+
+    /// Sets the result of [`Error::is_refusal`].
+    #[doc(hidden)]
+    pub fn with_refusal(self, is_refusal: bool) -> Self {
+        Self { is_refusal, ..self }
+    }
+
+    /// Returns whether a server certainly did not carry out the request, whatever the kind of the error says.
+    #[doc(hidden)]
+    pub fn is_refusal(&self) -> bool {
+        self.is_refusal
     }
 
     /// Returns the numbers of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].

@@ -3,6 +3,7 @@
 #[cfg(feature = "tls")]
 use std::{fs, path::Path};
 use std::{
+    io,
     ops::Range,
     path::PathBuf,
     sync::mpsc::{Receiver, RecvTimeoutError, sync_channel},
@@ -41,6 +42,8 @@ const WAIT_MS: u64 = 5000;
 const RETRIES: u32 = 60;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const STREAMS: &str = "/v1/stream/";
+/// The kinds of errors with a status of 5xx after which nothing was changed.
+const REFUSALS: [&str; 3] = ["stream_full", "disk_full", "busy"];
 
 /// How a [`RemoteLog`] connects to its server.
 #[derive(Clone, Debug, Default)]
@@ -161,11 +164,9 @@ impl RemoteLog {
             .body(body)
             .map_err(|error| invalid(error.to_string()))?;
         let unreachable = |error: ureq::Error| {
-            let server = &self.server;
-            Error::new(
-                ErrorKind::Io,
-                format!("the server at {server} does not answer: {error}"),
-            )
+            let message = format!("the server at {} does not answer: {error}", self.server);
+            let is_unsent = matches!(&error, ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused);
+            Error::new(ErrorKind::Io, message).with_refusal(is_unsent)
         };
         let mut response = self.agent.run(request).map_err(unreachable)?;
         let body = response.body_mut().with_config().limit(u64::MAX);
@@ -314,7 +315,10 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
         }),
         _ => None,
     };
-    Error::new(kind, message).with_conflict(conflict)
+    let is_refusal = status.is_client_error() || REFUSALS.contains(&&*told.kind);
+    Error::new(kind, message)
+        .with_conflict(conflict)
+        .with_refusal(is_refusal)
 }
 
 impl Engine for RemoteLog {
@@ -360,19 +364,22 @@ impl Engine for RemoteLog {
     }
 
     fn read(&self, offset: Offset) -> Result<Record> {
-        if let Some(Ok(Frame::Record(record))) = self.frames(offset, 1, 0)?.0.next_frame()
-            && record.offset() == offset
+        let error = match self
+            .frames(offset, 1, 0)
+            .map(|(mut frames, _)| frames.next_frame())
         {
-            return Ok(record);
-        }
-        // The server knows why there is none.
-        match self.locate(offset)?.gap {
-            Some(gap) => Err(gap_error(gap, offset)),
-            None => Err(Error::new(
+            Ok(Some(Ok(Frame::Record(record)))) if record.offset() == offset => return Ok(record),
+            Ok(Some(Err(reason))) => damaged(offset, reason),
+            Ok(_) => Error::new(
                 ErrorKind::OffsetOutOfRange,
                 format!("record {offset} was removed while it was read"),
-            )),
-        }
+            ),
+            // The server skips gaps, so the damaged record may be a later one.
+            Err(error) if error.kind() == ErrorKind::Corrupt => error,
+            Err(error) => return Err(error),
+        };
+        let gap = self.locate(offset)?.gap;
+        Err(gap.map_or(error, |gap| gap_error(gap, offset)))
     }
 
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {

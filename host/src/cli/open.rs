@@ -17,10 +17,7 @@ use proglog::{
 use proglog_host::{Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog};
 
 use crate::cli::{
-    failure::Failure,
-    open::engine::{EngineArgs, url_in},
-    output::note,
-    text::count,
+    failure::Failure, open::engine::EngineArgs, options::url_in, output::note, text::count,
 };
 
 /// Fails unless the log is in a directory, for verbs that work on its files.

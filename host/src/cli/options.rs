@@ -1,6 +1,6 @@
 //! Options that several verbs share.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
@@ -100,6 +100,12 @@ impl From<DurabilityArg> for Durability {
             DurabilityArg::Buffered => Self::Buffered,
         }
     }
+}
+
+/// Returns the URL of a log on a server, or `None` if the argument is not an HTTP URL.
+pub(crate) fn url_in(directory: &Path) -> Option<&str> {
+    let text = directory.to_str()?;
+    (text.starts_with("http://") || text.starts_with("https://")).then_some(text)
 }
 
 /// Parses an offset.

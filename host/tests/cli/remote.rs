@@ -1,18 +1,27 @@
 //! The command line with the URL of a log: it works as with a directory, also over encrypted connections.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpListener,
+    path::Path,
+    process::Command,
+    thread,
+};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::tempdir;
 
-use crate::program::{Running, failed, json_lines, on_both_engines, printed, proglog};
+use crate::program::{Running, failed, flip_a_bit, json_lines, on_both_engines, printed, proglog};
 
 on_both_engines!(
     a_url_works_like_a_directory,
     a_tail_follows_through_a_restart,
     certificates_are_checked_on_both_sides,
+    a_refusal_is_definite,
+    damage_costs_the_same_records_as_in_a_directory,
 );
 
 /// A running server, and its URL.
@@ -156,6 +165,183 @@ fn a_tail_follows_through_a_restart(engine: &str) {
     assert_eq!(tail.line(), "three\n");
     tail.signal(Signal::TERM);
     assert_eq!(tail.end().0, Some(0));
+}
+
+/// Runs a verb that must fail with exit code 4 and the kind `io`. Returns the message.
+fn io_failure(verb: &str, url: &str, input: &[u8]) -> String {
+    let command = proglog("native", verb, &[&url, &"--json"]);
+    let (code, error) = failed(command, input);
+    let error = json_lines(error.as_bytes()).remove(0);
+    assert_eq!((code, &error["kind"]), (4, &json!("io")), "{error}");
+    error["error"].as_str().unwrap().to_owned()
+}
+
+fn a_refusal_is_definite(engine: &str) {
+    let root = tempdir().unwrap();
+    let large = "YWJj".repeat(1000);
+    let lines =
+        format!("{{\"offset\":0,\"value\":\"YQ==\"}}\n{{\"offset\":1,\"value\":\"{large}\"}}\n");
+    let limits = ["--stream-bytes-max", "1K", "--disk-reserve", "0"];
+    let served = Served::start(engine, root.path(), "127.0.0.1:0", &limits);
+    let url = format!("{}/v1/stream/s", served.url);
+    let message = io_failure("import", &url, lines.as_bytes());
+    assert!(
+        message.ends_with("records 0..=0 were imported; --resume continues at 1"),
+        "{message}"
+    );
+    let message = io_failure("append", &url, large.as_bytes());
+    assert!(!message.contains("may have more"), "{message}");
+    drop(served);
+
+    let served = Served::start(
+        engine,
+        root.path(),
+        "127.0.0.1:0",
+        &["--disk-reserve", "1000000T"],
+    );
+    let url = format!("{}/v1/stream/s", served.url);
+    let message = io_failure("append", &url, b"b\n");
+    assert!(!message.contains("may have more"), "{message}");
+    assert_eq!(run("tail", &[&url], b""), "a\n");
+}
+
+/// Starts a server with an empty log that answers each append with an error. Returns its URL.
+fn failing_server(status: u16, kind: &str) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let error = json!({ "error": "no", "kind": kind });
+    let info = json!({ "lowest_offset": 0, "next_offset": 0, "durable_offset": 0, "segments": [] });
+    thread::spawn(move || {
+        for connection in listener.incoming() {
+            let mut request = BufReader::new(connection.unwrap());
+            let lines = request.by_ref().lines().map(Result::unwrap);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let length = head
+                .iter()
+                .find_map(|line| line.strip_prefix("content-length: "));
+            let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
+            request.read_exact(&mut body).unwrap();
+            let (status, body) = match head[0].starts_with("GET") {
+                true => (200, info.to_string()),
+                false => (status, error.to_string()),
+            };
+            let head = format!(
+                "HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}",
+                body.len()
+            );
+            write!(request.get_mut(), "{head}\r\n\r\n{body}").unwrap();
+        }
+    });
+    url
+}
+
+#[test]
+fn only_a_failure_of_the_log_leaves_the_outcome_unknown() {
+    for (status, kind, is_unknown) in [
+        (503, "busy", false),
+        (500, "io", true),
+        (500, "bug", true),
+        (504, "", true),
+    ] {
+        let message = io_failure("append", &failing_server(status, kind), b"a\n");
+        assert_eq!(
+            message.contains("may have more records"),
+            is_unknown,
+            "{kind}: {message}"
+        );
+    }
+}
+
+/// Returns all files below a directory.
+fn files_below(directory: &Path) -> Vec<std::path::PathBuf> {
+    let paths = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    paths
+        .flat_map(|path| {
+            if path.is_dir() {
+                files_below(&path)
+            } else {
+                vec![path]
+            }
+        })
+        .collect()
+}
+
+fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
+    for path in ["", "/v1/stream/s"] {
+        let root = tempdir().unwrap();
+        let directory = root.path().join("log");
+        let served = Served::start(engine, &directory, "127.0.0.1:0", &[]);
+        let url = format!("{}{path}", served.url);
+        for number in 0..9 {
+            run("append", &[&url], format!("value {number}\n").as_bytes());
+        }
+        // Record 2 is damaged and follows a gap; 5 and 6 are damaged too.
+        run("redact", &[&url, "1"], b"");
+        let whole = export(&url);
+        served.running.signal(Signal::TERM);
+        served.running.end();
+        let has_records = |file: &std::path::PathBuf| {
+            file.ends_with("0.store") && fs::metadata(file).unwrap().len() > 0
+        };
+        let store = files_below(&directory)
+            .into_iter()
+            .find(has_records)
+            .unwrap();
+        for value in ["value 2", "value 5", "value 6"] {
+            flip_a_bit(&store, value.as_bytes());
+        }
+        let copy = root.path().join("copy");
+        fs::create_dir(&copy).unwrap();
+        for file in files_below(store.parent().unwrap()) {
+            if file
+                .extension()
+                .is_some_and(|it| it == "store" || it == "index")
+            {
+                fs::copy(&file, copy.join(file.file_name().unwrap())).unwrap();
+            }
+        }
+        let served = Served::start(engine, &directory, "127.0.0.1:0", &[]);
+        let url = format!("{}{path}", served.url);
+        let next = "{\"offset\":9,\"timestamp_ms\":1,\"value\":\"bmV4dA==\"}\n";
+        for (line, input, code) in [
+            ("read 0", "", 0),
+            ("read 1", "", 3),
+            ("read 2", "", 1),
+            ("read 3", "", 0),
+            ("read 0 -n 9", "", 1),
+            ("read 0 -n 9 --skip-damaged", "", 0),
+            ("tail", "", 1),
+            ("tail -n 2", "", 0),
+            ("tail -n 4 --skip-damaged", "", 0),
+            ("export", "", 1),
+            ("export --from 3 --to 4", "", 0),
+            ("export --skip-damaged", "", 0),
+            ("export --skip-damaged --to 5", "", 0),
+            ("export --skip-damaged --format binary", "", 0),
+            ("import --resume", &whole, 1),
+            ("import --append", next, 0),
+            ("tail -n 1", "", 0),
+        ] {
+            let mut words = line.split(' ');
+            let verb = words.next().unwrap();
+            let [local, remote] = [copy.to_str().unwrap(), &url].map(|log| {
+                let mut command = proglog("native", verb, &[&log]);
+                command.args(words.clone());
+                crate::program::run(command, input.as_bytes())
+            });
+            let error = String::from_utf8_lossy(&remote.stderr);
+            assert_eq!(local.status.code(), Some(code), "{line}");
+            assert_eq!(remote.status.code(), Some(code), "{path} {line}: {error}");
+            assert_eq!(
+                remote.stdout.escape_ascii().to_string(),
+                local.stdout.escape_ascii().to_string(),
+                "{path} {line}"
+            );
+            assert!(!error.contains("verify http"), "{line}: {error}");
+        }
+    }
 }
 
 /// An authority that certifies servers and clients.

@@ -8,6 +8,7 @@ use proglog_host::{EngineKind, Home};
 use crate::cli::{
     failure::Failure,
     open::nats::{NatsArgs, split_url},
+    options::url_in,
 };
 
 /// The options that select the engine.
@@ -82,10 +83,4 @@ impl EngineArgs {
             },
         }
     }
-}
-
-/// Returns the URL of a log on a server, if the argument is one and no directory.
-pub(crate) fn url_in(directory: &Path) -> Option<&str> {
-    let text = directory.to_str()?;
-    (text.starts_with("http://") || text.starts_with("https://")).then_some(text)
 }

@@ -1,10 +1,13 @@
 //! Describes the findings of recovery and verification.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    path::Path,
+};
 
 use proglog::{IndexState, Report, TornTail};
 
-use crate::cli::text::count;
+use crate::cli::{options::url_in, text::count};
 
 /// Prints everything in a report that is unusual: bad indexes, torn tails, damage and gaps.
 pub(crate) fn print_findings(out: &mut impl Write, report: &Report) -> io::Result<()> {
@@ -95,4 +98,12 @@ pub(crate) fn damage_note(damage: &proglog::Damage) -> String {
         count(damage.bytes, "byte"),
         damage.reason
     )
+}
+
+/// Returns the advice to verify a damaged log.
+pub(crate) fn verify_advice(log: &Path) -> String {
+    match url_in(log) {
+        Some(_) => "`proglog verify` on the server's directory lists what is damaged".to_owned(),
+        None => format!("`proglog verify {}` lists what is damaged", log.display()),
+    }
 }

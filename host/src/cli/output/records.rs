@@ -9,7 +9,7 @@ use proglog_host::Engine;
 
 use crate::cli::{
     failure::Failure,
-    output::note,
+    output::{findings::verify_advice, note},
     skip_damaged::SkipDamaged,
     text::{preview, time, visible},
 };
@@ -159,14 +159,11 @@ pub(crate) fn note_removed(from: Offset, lowest: Offset) {
 }
 
 /// Adds advice to the failure of reading a damaged record. Returns other failures unchanged.
-pub(crate) fn with_advice(failure: Failure, directory: &std::path::Path) -> Failure {
+pub(crate) fn with_advice(failure: Failure, log: &std::path::Path) -> Failure {
     match failure {
         Failure::Told {
             kind: "corrupt", ..
-        } => failure.context(&format!(
-            "`proglog verify {}` lists what is damaged",
-            directory.display()
-        )),
+        } => failure.context(&verify_advice(log)),
         other => other,
     }
 }

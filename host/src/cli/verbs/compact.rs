@@ -12,12 +12,11 @@ use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason, Options};
 use proglog_host::Engine;
 
 use crate::cli::{
-    exchange::bytes,
     failure::{Done, exit},
     open::{engine::EngineArgs, open_natively_to_write, open_to_remove, require_log},
     options::{parse_bytes, parse_duration},
-    output::{note, progress::Progress},
-    text::count,
+    output::{findings::verify_advice, note, progress::Progress},
+    text::{bytes, count},
 };
 
 /// Keep only the latest record of each key
@@ -88,8 +87,8 @@ impl Compact {
         for LeftAlone { base, reason, .. } in &compacted.left_alone {
             note(&match reason {
                 LeftAloneReason::Damaged => format!(
-                    "segment {base} is damaged and was left as it is; `proglog verify {}` lists what is damaged",
-                    self.dir.display()
+                    "segment {base} is damaged and was left as it is; {}",
+                    verify_advice(&self.dir)
                 ),
                 LeftAloneReason::Failed(what) => {
                     format!("segment {base} could not be rewritten: {what}")

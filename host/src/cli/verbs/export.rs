@@ -253,24 +253,10 @@ impl Exporter<'_> {
             let advice = format!("{exported}; --skip-damaged leaves out damaged records");
             return Err(failure.context(&advice));
         }
-        if self.verified.is_none() {
-            self.verified = match self.log.verify() {
-                Err(error) if error.kind() == ErrorKind::Unsupported => None,
-                verified => Some(verified?),
-            };
-        }
-        let next = self.next;
-        let known = self.verified.iter().flat_map(Report::damage);
-        let damage = known
-            .filter(|damage| damage.contains(next))
-            .max_by_key(|damage| damage.last);
-        // If there is no damage, the record was sound when the log was verified. Then another process is writing, or
-        // the disk is failing.
-        let last = damage.map_or(next, |damage| damage.last.min(Offset(end.0 - 1)));
-        let reason = match damage {
-            Some(damage) => damage.reason.to_string(),
-            None if self.verified.is_none() => failure.message().to_owned(),
-            None => "it could not be read, but was sound when it was checked again".to_owned(),
+        let (next, limit) = (self.next, Offset(end.0 - 1));
+        let (last, reason) = match self.export.engine.is_remote(&self.export.dir) {
+            true => (self.probe_damage(limit), failure.message().to_owned()),
+            false => self.verify_damage(limit)?,
         };
         let skipped = Stretch { first: next, last };
         let left_out = format!("left out {}: {reason}", skipped.describe());
@@ -280,6 +266,38 @@ impl Exporter<'_> {
         self.damaged.push(skipped);
         self.next = last.next();
         Ok(())
+    }
+
+    /// Returns the last of the damaged offsets that begin at the next one, at most `limit`. Only files can be verified, so
+    /// for a remote log this reads one offset after the other.
+    fn probe_damage(&self, limit: Offset) -> Offset {
+        let is_damaged = |offset| {
+            self.log
+                .read(offset)
+                .is_err_and(|error| error.kind() == ErrorKind::Corrupt)
+        };
+        let mut last = self.next;
+        while last < limit && is_damaged(last.next()) {
+            last = last.next();
+        }
+        last
+    }
+
+    /// Like [`Self::probe_damage`], for a log in a directory. Also returns the reason.
+    fn verify_damage(&mut self, limit: Offset) -> Result<(Offset, String), Failure> {
+        if self.verified.is_none() {
+            self.verified = Some(self.log.verify()?);
+        }
+        let known = self.verified.iter().flat_map(Report::damage);
+        let known = known.filter(|damage| damage.contains(self.next));
+        Ok(match known.max_by_key(|damage| damage.last) {
+            Some(damage) => (damage.last.min(limit), damage.reason.to_string()),
+            // Another process is writing, or the disk is failing.
+            None => (
+                self.next,
+                "it could not be read, but passed verification".to_owned(),
+            ),
+        })
     }
 
     /// If the log is empty, exports its next offset. A new log has nothing to export.

@@ -484,7 +484,7 @@ impl Importer<'_> {
         let how = AppendOptions::from(Durability::Buffered).copied();
         let offsets = match log.append_batch_with(&records, how) {
             Ok(offsets) => offsets,
-            Err(error) => return Err(self.not_appended(error)),
+            Err(error) => return Err(self.append_failed(error)),
         };
         let count = self.batch.len() as u64;
         let is_cut_by_gap = std::mem::take(&mut self.is_after_gap) || cut == Cut::ByGap;
@@ -526,7 +526,7 @@ impl Importer<'_> {
         self.keep_synced();
         if let Some(log) = &self.log {
             let skipped = log.skip_to_because(to, gap.cause);
-            skipped.map_err(|error| self.not_appended(error))?;
+            skipped.map_err(|error| self.append_failed(error))?;
             self.unsynced_bytes += GAP_BYTES;
         }
         match self.left_out.take() {

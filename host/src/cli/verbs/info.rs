@@ -13,12 +13,11 @@ use proglog_host::Engine;
 use serde::Serialize;
 
 use crate::cli::{
-    exchange::bytes,
     failure::Done,
     offsets::Stretch,
     open::{engine::EngineArgs, open_to_read},
     output::findings::print_findings,
-    text::{offsets, visible},
+    text::{bytes, offsets, visible},
 };
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery

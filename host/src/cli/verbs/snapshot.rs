@@ -11,10 +11,9 @@ use proglog_host::snapshot_streams;
 use serde_json::json;
 
 use crate::cli::{
-    exchange::bytes,
     failure::Done,
     open::{engine::EngineArgs, open_to_read, require_files, require_log, snapshot},
-    text::{count, offsets},
+    text::{bytes, count, offsets},
 };
 
 /// Copy a log, as it is at one moment, to another directory

@@ -14,14 +14,13 @@ use proglog::{Report, TornTail};
 use serde::Serialize;
 
 use crate::cli::{
-    exchange::bytes,
     failure::{Done, exit},
     open::{engine::EngineArgs, indexes_without_store, open_to_read, require_files},
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
     },
-    text::count,
+    text::{bytes, count},
 };
 
 /// Check every byte of a log; exit with 1 if it is damaged

@@ -319,7 +319,7 @@ impl Appender<'_> {
 
 /// Converts the error of an append. After some errors, the records may be in the log all the same: the message says so.
 pub(super) fn not_acknowledged(error: Error) -> Failure {
-    let is_unknown = error.kind().leaves_outcome_unknown();
+    let is_unknown = error.kind().leaves_outcome_unknown() && !error.is_refusal();
     let failure = Failure::from(error);
     if is_unknown {
         failure.context(

@@ -37,6 +37,18 @@ impl Importer<'_> {
         }
     }
 
+    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported records.
+    pub(super) fn append_failed(&mut self, error: Error) -> Failure {
+        let is_of_input = matches!(
+            error.kind(),
+            ErrorKind::TooLarge | ErrorKind::InvalidArgument
+        );
+        if error.is_refusal() && !is_of_input && self.sync().is_ok() {
+            return self.with_advice(error.into());
+        }
+        self.not_appended(error)
+    }
+
     /// Returns the failure of a line or frame that is invalid.
     pub(super) fn bad(&self, what: &str) -> Failure {
         self.refuse("bad_input", &format!("is invalid: {what}"))
