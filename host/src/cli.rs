@@ -101,6 +101,13 @@ fn command() -> Command {
         let verb = verb.disable_help_flag(true).arg(help);
         let is_server = verb.get_name() == "serve";
         verb.mut_args(|option| {
+            // `-1` is an invalid value, not an unknown option.
+            let value_name = option.get_value_names().and_then(<[_]>::first);
+            let option = match value_name.map(|name| name.as_str()) {
+                Some("N" | "MS" | "OFFSET" | "BASE") => option.allow_negative_numbers(true),
+                Some("BYTES" | "DURATION") => option.allow_hyphen_values(true),
+                _ => option,
+            };
             let name = option.get_long().unwrap_or("help");
             let variable = format!("PROGLOG_{}", name.replace('-', "_").to_uppercase());
             if name.starts_with("nats-") {

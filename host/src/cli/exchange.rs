@@ -6,7 +6,7 @@ mod item;
 mod line;
 
 pub(crate) use self::{
-    decoder::{Bad, Decoder},
-    encoder::Encoder,
-    item::{Carried, Format, Item, continues, goes_on_with},
+    decoder::{Decoder, Rejection},
+    encoder::{Encoder, Marker},
+    item::{CopiedRecord, Format, Item, continues, continues_batch, is_whole_batch},
 };

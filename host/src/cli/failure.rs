@@ -6,7 +6,6 @@ use std::{
     process::ExitCode,
 };
 
-use proglog::Offset;
 use proglog_host::{
     Error, ErrorKind,
     http::{ConflictJson, kind_name},
@@ -30,21 +29,18 @@ pub(crate) type Done = Result<ExitCode, Failure>;
 
 /// Why a verb failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// The reader of standard output is gone, as in `proglog tail ./log | head -1`. This counts as success.
-    OutputClosed,
-    /// An error to report.
-    Told {
-        exit: u8,
-        kind: &'static str,
-        message: String,
-        conflict: Option<ConflictJson>,
-    },
+pub(crate) struct Failure {
+    /// 0 if the reader of standard output has exited, as in `proglog tail ./log | head -1`. Nothing is printed then.
+    exit: u8,
+    /// The `kind` in JSON.
+    pub(crate) kind: &'static str,
+    pub(crate) message: String,
+    conflict: Option<ConflictJson>,
 }
 
 impl Failure {
     fn with_exit(exit: u8, kind: &'static str, message: impl Into<String>) -> Self {
-        Self::Told {
+        Self {
             exit,
             kind,
             message: without_logins(&without_error_number(message.into())),
@@ -77,34 +73,21 @@ impl Failure {
         Self::new("not_found", message)
     }
 
-    /// Returns the failure of a verb that reads a log, if the directory has an index but no store.
-    pub(crate) fn no_store(directory: &Path, base: Offset) -> Self {
-        let name = directory.display();
-        let message = format!(
-            "{name} has {base}.index but no {base}.store, so the records are missing; copy the store from a backup. \
-             (If you were removing them, `proglog append {name}` begins a new log)"
-        );
-        Self::new("not_found", message)
-    }
-
     /// Replaces the advice to create a log, for verbs that need an existing one. Returns other failures unchanged.
-    pub(crate) fn of_work_on(self, directory: &Path) -> Self {
-        if !self.is_not_found() {
-            return self;
+    pub(crate) fn needing_log(mut self, directory: &Path) -> Self {
+        if self.is_not_found() {
+            let name = directory.display();
+            self.message = format!(
+                "there is no log in {name}; give the directory of a log, with files such as 0.store"
+            );
         }
-        let name = directory.display();
-        let message = format!(
-            "there is no log in {name}; give the directory of a log, with files such as 0.store"
-        );
-        Self::new("not_found", message)
+        self
     }
 
     pub(crate) fn io(action: &str, path: &Path, error: &io::Error) -> Self {
-        let is_without_directory = action == "create" && error.kind() == io::ErrorKind::NotFound;
-        let advice = if is_without_directory {
-            "; create its directory first"
-        } else {
-            ""
+        let advice = match (action, error.kind()) {
+            ("create", io::ErrorKind::NotFound) => "; create its directory first",
+            _ => "",
         };
         let path = path.display();
         Self::new("io", format!("could not {action} {path}: {error}{advice}"))
@@ -118,7 +101,7 @@ impl Failure {
     /// Converts an error of writing to standard output.
     pub(crate) fn of_output(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self::OutputClosed;
+            return Self::with_exit(0, "output_closed", "the output was closed");
         }
         Self::new("io", format!("could not write to standard output: {error}"))
     }
@@ -129,132 +112,61 @@ impl Failure {
 
     /// Returns whether the failure is a missing log.
     pub(crate) fn is_not_found(&self) -> bool {
-        matches!(
-            self,
-            Self::Told {
-                kind: "not_found",
-                ..
-            }
-        )
-    }
-
-    /// Returns whether only one of several input files is the cause.
-    pub(crate) fn is_of_input(&self) -> bool {
-        let kinds = ["unreadable", "too_large"];
-        matches!(self, Self::Told { kind, .. } if kinds.contains(kind))
-    }
-
-    pub(crate) fn message(&self) -> &str {
-        match self {
-            Self::OutputClosed => "the output was closed",
-            Self::Told { message, .. } => message,
-        }
-    }
-
-    /// Returns whether the same may work later: the disk or the server failed, or another writer has the log.
-    pub(crate) fn may_pass(&self) -> bool {
-        let kinds = [
-            "io",
-            "poisoned",
-            "trapped",
-            "closed",
-            "locked",
-            "unavailable",
-            "full",
-        ];
-        matches!(self, Self::Told { kind, .. } if kinds.contains(kind))
+        self.kind == "not_found"
     }
 
     /// Adds information or advice to the end of the message.
     pub(crate) fn context(mut self, more: &str) -> Self {
-        if let Self::Told { message, .. } = &mut self {
-            message.push_str("; ");
-            message.push_str(more);
-        }
+        self.message += &format!("; {more}");
         self
     }
 
+    /// Prints the failure on standard error, and returns its exit code.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        match self {
-            Self::OutputClosed => ExitCode::SUCCESS,
-            Self::Told {
-                exit,
-                kind,
-                message,
-                conflict,
-            } => {
-                let line = if as_json {
-                    let mut line = json!(conflict);
-                    line["error"] = json!(message);
-                    line["kind"] = json!(kind);
-                    line.to_string()
-                } else {
-                    // A name in it may have line breaks and control characters.
-                    format!(
-                        "proglog: {}",
-                        visible(message.as_bytes()).replace('\n', "\\n")
-                    )
-                };
-                // If standard error is closed too, the exit code is all that can be reported.
-                let _ = writeln!(io::stderr(), "{line}");
-                ExitCode::from(*exit)
-            }
+        let line = if as_json {
+            let mut line = json!(self.conflict);
+            line["error"] = json!(self.message);
+            line["kind"] = json!(self.kind);
+            line.to_string()
+        } else {
+            // File names may contain line breaks and control characters.
+            let message = visible(self.message.as_bytes());
+            format!("proglog: {}", message.replace('\n', "\\n"))
+        };
+        if self.exit != 0 {
+            // If standard error is closed, only the exit code remains.
+            let _ = writeln!(io::stderr(), "{line}");
         }
+        ExitCode::from(self.exit)
     }
 }
 
-/// Parts of the library's messages that name options or functions, and the flags or commands to name instead.
-const IN_FLAGS: [(ErrorKind, &str, &str); 8] = [
-    (
-        ErrorKind::InvalidArgument,
-        "segment_bytes_max",
-        "--segment-bytes-max",
-    ),
-    (
-        ErrorKind::InvalidArgument,
-        "index_bytes_max",
-        "--index-bytes-max",
-    ),
-    (
-        ErrorKind::InvalidArgument,
-        "record_bytes_max",
-        "--record-bytes-max",
-    ),
-    (
-        ErrorKind::InvalidArgument,
-        "initial_offset",
-        "--initial-offset",
-    ),
-    (
-        ErrorKind::InvalidArgument,
-        "use the native engine for such a log",
-        "give a lower one, or --engine native",
-    ),
-    (
-        ErrorKind::TooLarge,
-        "record_bytes_max",
-        "--record-bytes-max",
-    ),
-    (
-        ErrorKind::Locked,
-        "close that one, or open this log read-only",
-        "stop it first, or read the log with `proglog tail`",
-    ),
-    (
-        ErrorKind::Poisoned,
-        "open the log again before appending",
-        "the next `proglog append` or `proglog serve` opens the log again",
-    ),
-];
-
-/// Returns the message of the library's error, with [`IN_FLAGS`] applied.
+/// Returns the message of a library error in the terms of the command line: with flags instead of option names, and
+/// commands instead of function calls.
 pub(crate) fn in_flags(error: &Error) -> String {
-    IN_FLAGS
-        .iter()
-        .filter(|(kind, ..)| *kind == error.kind())
-        .fold(error.to_string(), |message, (_, option, flag)| {
-            message.replace(option, flag)
-        })
+    let mut message = error.to_string();
+    let (library, command_line) = match error.kind() {
+        ErrorKind::Locked => (
+            "close that one, or open this log read-only",
+            "stop it first, or read the log with `proglog tail`",
+        ),
+        ErrorKind::Poisoned => (
+            "open the log again before appending",
+            "the next `proglog append` or `proglog serve` opens the log again",
+        ),
+        ErrorKind::InvalidArgument | ErrorKind::TooLarge => {
+            let options = "segment_bytes_max index_bytes_max record_bytes_max initial_offset";
+            for option in options.split(' ') {
+                message = message.replace(option, &format!("--{}", option.replace('_', "-")));
+            }
+            (
+                "use the native engine for such a log",
+                "give a lower one, or --engine native",
+            )
+        }
+        _ => return message,
+    };
+    message.replace(library, command_line)
 }
 
 /// Removes the system's error number from a message. The words before it say the same, and messages of the wasm engine
@@ -291,12 +203,18 @@ impl From<Error> for Failure {
             ErrorKind::Conflict | ErrorKind::SequenceConflict => exit::CONFLICT,
             _ => exit::FAILED,
         };
-        Self::Told {
+        Self {
             exit,
             kind: kind_name(error.kind()),
             message: without_error_number(in_flags(&error)),
             conflict: error.conflict().map(ConflictJson::from),
         }
+    }
+}
+
+impl From<proglog::Error> for Failure {
+    fn from(error: proglog::Error) -> Self {
+        Error::from(error).into()
     }
 }
 
@@ -311,9 +229,9 @@ impl From<io::Error> for Failure {
 mod tests {
     use proglog::{Error as LogError, Options};
 
-    use super::{IN_FLAGS, in_flags, without_error_number};
+    use super::{in_flags, without_error_number};
 
-    /// Causes the errors whose messages [`IN_FLAGS`] changes, and returns the changed messages.
+    /// Causes the errors whose messages [`in_flags`] changes, and returns the changed messages.
     fn messages() -> Vec<String> {
         let refused = [
             Options::new().segment_bytes_max(0),
@@ -347,9 +265,17 @@ mod tests {
     #[test]
     fn messages_name_flags_and_not_options() {
         let messages = messages();
-        for (_, option, flag) in IN_FLAGS {
+        for flag in [
+            "--segment-bytes-max",
+            "--index-bytes-max",
+            "--record-bytes-max",
+            "--initial-offset",
+            "--engine native",
+            "`proglog tail`",
+            "`proglog serve`",
+        ] {
             let is_said = messages.iter().any(|message| message.contains(flag));
-            assert!(is_said, "the library no longer says {option:?}");
+            assert!(is_said, "no message has {flag:?}");
         }
         for message in messages {
             assert!(!message.contains("_bytes_max"), "{message}");

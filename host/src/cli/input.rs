@@ -4,16 +4,15 @@ pub(crate) mod coded;
 
 use std::{
     fs::File,
-    io::{self, IsTerminal, Read},
+    io::{self, IsTerminal, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
-    sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel},
+    sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
     sync::{Arc, OnceLock},
     thread,
     time::Duration,
 };
 
 use crate::cli::{
-    exchange::Item,
     failure::Failure,
     input::coded::{Coding, recognize},
     output::{note, progress::Progress},
@@ -55,17 +54,10 @@ pub(crate) enum Piece {
     Failed(Failure),
 }
 
-/// What to do with compressed files and UTF-16 text.
-#[derive(Clone, Copy)]
-pub(crate) enum Coded {
-    /// Take the bytes as they are, and print a note.
-    Keep,
-    Decode,
-}
-
 impl Input {
-    /// Opens files. `-` and no files are standard input.
-    pub(crate) fn open(paths: &[PathBuf], coded: Coded) -> Result<Self, Failure> {
+    /// Opens files. `-` or an empty list means standard input. With `decode`, decompresses the files and converts UTF-16.
+    /// Otherwise prints a note about such files.
+    pub(crate) fn open(paths: &[PathBuf], decode: bool) -> Result<Self, Failure> {
         let stdin = [PathBuf::from(STDIN)];
         let paths = if paths.is_empty() { &stdin } else { paths };
         // Look whether all of them are there before anything is appended.
@@ -77,7 +69,7 @@ impl Input {
         let stop = sender.clone();
         let decoded = Decoded::default();
         let of_thread = Arc::clone(&decoded);
-        thread::spawn(move || send_files(sources, coded, &of_thread, &sender));
+        thread::spawn(move || send_files(sources, decode, &of_thread, &sender));
         Ok(Self {
             pieces,
             stop,
@@ -89,7 +81,7 @@ impl Input {
 
     /// Returns a progress bar for this input.
     pub(crate) fn progress(&self) -> Progress {
-        Progress::of_input(self.bytes, self.is_terminal)
+        Progress::new(!self.is_terminal, self.bytes)
     }
 
     /// Returns how the input was coded, if its bytes were decoded.
@@ -98,7 +90,7 @@ impl Input {
     }
 
     /// Prints a note on what to type, if the input is a terminal.
-    pub(crate) fn tell_typist(&self, what: &str) {
+    pub(crate) fn prompt(&self, what: &str) {
         if self.is_terminal && io::stderr().is_terminal() {
             note(what);
         }
@@ -119,10 +111,8 @@ impl Input {
     /// Starts to listen for signals. A signal also ends a wait in [`Input::next`].
     pub(crate) fn listen_for_stop(&self) -> Result<Stopped, Failure> {
         let stop = self.stop.clone();
-        Stopped::listen(move || match stop.try_send(Piece::Stop) {
-            // If the channel is full, `next` is not waiting and need not be woken.
-            Ok(()) | Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {}
-        })
+        // If the channel is full, `next` is not waiting.
+        Stopped::listen(move || drop(stop.try_send(Piece::Stop)))
     }
 }
 
@@ -162,39 +152,35 @@ impl Source {
         Ok(Self {
             path: path.to_owned(),
             bytes,
-            reader: match bytes {
-                Some(_) => None,
-                None => Some(Box::new(file)),
-            },
+            reader: bytes.is_none().then(|| Box::new(file) as _),
         })
     }
 
     /// Returns a reader of the plain bytes, or of the bytes as they are.
-    fn decoded(&mut self, coded: Coded, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
+    fn decoded(&mut self, decode: bool, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
             None => Box::new(File::open(&self.path)?),
         };
         let (coding, reader) = recognize(reader)?;
-        Ok(match (coding, coded) {
+        Ok(match (coding, decode) {
             (None, _) => Box::new(reader),
-            (Some(coding), Coded::Decode) => {
+            (Some(coding), true) => {
                 decoded.get_or_init(|| coding);
-                match recognize(coding.decode(reader))? {
+                match recognize(coding.decode(reader)?)? {
                     // Compressed text may be UTF-16.
-                    (Some(inner), reader) => inner.decode(reader),
+                    (Some(inner), reader) => inner.decode(reader)?,
                     (None, reader) => Box::new(reader),
                 }
             }
-            (Some(coding), Coded::Keep) => {
+            (Some(coding), false) => {
                 let other = match coding {
                     Coding::Other(program) => format!("`{program}` gives its text"),
                     _ => "--decompress appends its lines".to_owned(),
                 };
+                let (name, what) = (self.path.display(), coding.describe());
                 note(&format!(
-                    "{} is {}, and its bytes are appended as they are; {other}",
-                    self.path.display(),
-                    coding.describe()
+                    "{name} is {what}, and its bytes are appended as they are; {other}"
                 ));
                 Box::new(reader)
             }
@@ -202,11 +188,11 @@ impl Source {
     }
 }
 
-fn send_files(sources: Vec<Source>, coded: Coded, decoded: &Decoded, sender: &SyncSender<Piece>) {
+fn send_files(sources: Vec<Source>, decode: bool, decoded: &Decoded, sender: &SyncSender<Piece>) {
     let files = sources.len();
     for (n, mut source) in sources.into_iter().enumerate() {
         let sent = source
-            .decoded(coded, decoded)
+            .decoded(decode, decoded)
             .and_then(|reader| send_blocks(reader, sender));
         let piece = match sent {
             Ok(()) if n + 1 == files => Piece::End,
@@ -241,7 +227,6 @@ fn send_blocks(mut source: impl Read, sender: &SyncSender<Piece>) -> io::Result<
 /// Returns how many bytes are left to read if standard input is a regular file (`< file`).
 #[cfg(unix)]
 fn file_bytes_left(stdin: &impl std::os::fd::AsFd) -> Option<u64> {
-    use std::io::Seek;
     // The duplicate shares the position in the file. Closing it does not close standard input.
     let mut file = File::from(stdin.as_fd().try_clone_to_owned().ok()?);
     let found = file.metadata().ok()?;
@@ -252,6 +237,14 @@ fn file_bytes_left(stdin: &impl std::os::fd::AsFd) -> Option<u64> {
 #[cfg(not(unix))]
 fn file_bytes_left<T>(_stdin: &T) -> Option<u64> {
     None
+}
+
+/// Reads up to `bytes_max` bytes at a position. Returns fewer at the end of the file.
+pub(crate) fn read_at(mut file: &File, position: u64, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.seek(SeekFrom::Start(position))?;
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Splits bytes into records at each delimiter.

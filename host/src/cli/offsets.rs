@@ -1,6 +1,6 @@
 //! Ranges of offsets in summaries and messages.
 
-use std::ops::Range;
+use std::{fmt, ops::Range};
 
 use proglog::Offset;
 use serde::Serialize;
@@ -13,12 +13,19 @@ pub(crate) struct Stretch {
 }
 
 impl Stretch {
-    /// Formats the offsets: `record 3`, `records 3..=4`.
-    pub(crate) fn describe(self) -> String {
-        if self.first == self.last {
-            format!("record {}", self.first)
-        } else {
-            format!("records {}..={}", self.first, self.last)
+    /// Converts a range that is not empty.
+    pub(crate) fn of(offsets: Range<Offset>) -> Self {
+        let (first, last) = (offsets.start, Offset(offsets.end.0.saturating_sub(1)));
+        Self { first, last }
+    }
+}
+
+/// Formats the offsets as `record 3` or `records 3..=4`.
+impl fmt::Display for Stretch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.first == self.last {
+            true => write!(f, "record {}", self.first),
+            false => write!(f, "records {}..={}", self.first, self.last),
         }
     }
 }
@@ -34,10 +41,7 @@ pub(crate) struct Appended {
 impl Appended {
     pub(crate) fn add(&mut self, offsets: &Range<Offset>) {
         self.include(&Self {
-            offsets: Some(Stretch {
-                first: offsets.start,
-                last: Offset(offsets.end.0.saturating_sub(1)),
-            }),
+            offsets: Some(Stretch::of(offsets.clone())),
             records: offsets.end.since(offsets.start),
         });
     }

@@ -10,14 +10,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{
-    Backend, Durability, FileAccess, FsBackend, Limitation, Log, Offset, Options, Report,
-    Unfinished,
-};
+use proglog::{Backend, Durability, FileAccess, FsBackend, Log, Offset, Options, Report};
 use proglog_host::{Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog};
 
 use crate::cli::{
-    failure::Failure, open::engine::EngineArgs, options::url_in, output::note, text::count,
+    failure::Failure,
+    open::engine::EngineArgs,
+    options::url_in,
+    output::{findings::verify_advice, note},
+    text::count,
 };
 
 /// Fails unless the log is in a directory, for verbs that work on its files.
@@ -62,14 +63,15 @@ pub(crate) fn open_to_read(
     if !engine.is_nats(directory) {
         require_directory(directory)?;
     }
-    engine
-        .home(directory)?
-        .open(Mode::Read, Options::new())
-        .map_err(|error| match error.kind() {
+    let name = directory.display();
+    let opened = engine.home(directory)?.open(Mode::Read, Options::new());
+    opened.map_err(|error| match error.kind() {
             // The options are valid, so this error means that the directory has no log.
             ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
                 [] => Failure::no_log(directory),
-                [base, ..] => Failure::no_store(directory, base),
+                [base, ..] => Failure::new("not_found", format!(
+"{name} has {base}.index but no {base}.store, so the records are missing; restore the store from a \
+                     backup, or begin a new log with `proglog append {name}`")),
             },
             _ => error.into(),
         })
@@ -78,31 +80,34 @@ pub(crate) fn open_to_read(
 /// Returns the base offsets of indexes that have entries but no store. There can be one if a removal was interrupted.
 /// Otherwise someone removed or did not copy the store.
 pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
+    let has_entries =
+        |base| fs::metadata(directory.join(format!("{base}.index"))).is_ok_and(|it| it.len() > 0);
+    let names = file_names(directory);
+    let bases = names.iter().filter_map(|name| base_in_name(name, ".index"));
+    let alone = bases.filter(|base| !names.contains(&format!("{base}.store")));
+    let mut alone: Vec<Offset> = alone.filter(|&base| has_entries(base)).collect();
+    alone.sort_unstable();
+    alone
+}
+
+/// Lists the files of a directory. Returns none if it cannot be read.
+fn file_names(directory: &Path) -> BTreeSet<String> {
     let files = FsBackend::open_read_only(directory).ok();
-    let names = files
-        .and_then(|files| files.list().ok())
-        .unwrap_or_default();
-    let bases = |suffix| {
-        names
-            .iter()
-            .filter_map(move |name| base_in_name(name, suffix))
-    };
-    let mut alone: BTreeSet<Offset> = bases(".index").collect();
-    for base in bases(".store") {
-        alone.remove(&base);
-    }
-    let has_entries = |base: &Offset| {
-        let path = directory.join(format!("{base}.index"));
-        fs::metadata(path).is_ok_and(|found| found.len() > 0)
-    };
-    alone.into_iter().filter(has_entries).collect()
+    let names = files.and_then(|files| files.list().ok());
+    names.into_iter().flatten().collect()
 }
 
 /// Fails if `directory` is missing or is not a directory.
 pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
     match fs::metadata(directory) {
         Ok(found) if found.is_dir() => Ok(()),
-        Ok(_) => Err(not_a_directory(directory)),
+        Ok(_) => Err(Failure::new(
+            "invalid_argument",
+            format!(
+                "{} is a file; give the directory that holds the log",
+                directory.display()
+            ),
+        )),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(Failure::no_log(directory)),
         Err(error) => Err(Failure::io("open", directory, &error)),
     }
@@ -110,12 +115,10 @@ pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
 
 /// Fails if `directory` has no log, for verbs that do not create one.
 pub(crate) fn require_log(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
-    let opened =
-        open_to_read(engine, directory).map_err(|failure| match engine.is_remote(directory) {
-            true => failure,
-            false => failure.of_work_on(directory),
-        });
-    Ok(opened?.close()?)
+    match open_to_read(engine, directory) {
+        Err(failure) if !engine.is_remote(directory) => Err(failure.needing_log(directory)),
+        opened => Ok(opened?.close()?),
+    }
 }
 
 /// Opens a log for appending, and creates its directory if it is missing. Prints notes on standard error about the
@@ -125,26 +128,35 @@ pub(crate) fn open_to_write(
     directory: &Path,
     options: Options,
 ) -> Result<Box<dyn Engine>, Failure> {
-    if let Some(url) = url_in(directory) {
-        return open_remote(url, Mode::Write, options);
+    match url_in(directory) {
+        Some(url) => open_remote(url, Mode::Write, options),
+        None => Ok(open_in_home(engine, directory, |home| home.open(Mode::Write, options))?.0),
     }
+}
+
+/// Does the work of [`open_to_write`] for a log in a directory or on NATS.
+fn open_in_home(
+    engine: &EngineArgs,
+    directory: &Path,
+    open: impl FnOnce(&Home) -> proglog_host::Result<Box<dyn Engine>>,
+) -> Result<(Box<dyn Engine>, Home), Failure> {
     let mut without_store = Vec::new();
-    if !engine.is_nats(directory) {
-        refuse_file(directory)?;
+    if !engine.is_nats(directory) && directory.exists() {
+        require_directory(directory)?;
         without_store = indexes_without_store(directory);
     }
-    let log = engine
-        .home(directory)?
-        .open(Mode::Write, options)
-        .map_err(Failure::of_options)?;
+    let home = engine.home(directory)?;
+    let log = open(&home).map_err(Failure::of_options)?;
     for base in without_store {
         note(&format!(
             "removed {base}.index, because there is no {base}.store; if that file got lost, its records are missing"
         ));
     }
-    tell_limitations(&log.limitations());
-    tell_recovery(directory, &log.recovery_report()?);
-    Ok(log)
+    for limitation in log.limitations() {
+        note(&limitation.to_string());
+    }
+    note_recovery(directory, &log.recovery_report()?);
+    Ok((log, home))
 }
 
 /// Opens a log for a server, like [`open_to_write`]. The engine also prints a note on standard error when appends start
@@ -154,16 +166,10 @@ pub(crate) fn open_to_serve(
     directory: &Path,
     options: Options,
 ) -> Result<(Box<dyn Engine>, Home), Failure> {
-    if !engine.is_nats(directory) {
-        refuse_file(directory)?;
-    }
-    let home = engine.home(directory)?;
-    let log = home.open_telling(Mode::Write, options, note);
-    let log = log.map_err(Failure::of_options)?;
-    tell_limitations(&log.limitations());
-    tell_recovery(directory, &log.recovery_report()?);
+    let open = |home: &Home| home.open_telling(Mode::Write, options, note);
+    let (log, home) = open_in_home(engine, directory, open)?;
     if io::stderr().is_terminal() {
-        tell_if_new(&*log, directory);
+        note_if_new(&*log, directory);
     }
     Ok((log, home))
 }
@@ -178,17 +184,6 @@ pub(crate) fn open_to_remove(
         false => Durability::Synced,
     };
     open_to_write(engine, directory, Options::new().durability(durability))
-}
-
-/// Opens a log like [`open_to_write`], but always as native code, for operations that only the library has.
-pub(crate) fn open_natively_to_write(directory: &Path, options: Options) -> Result<Log, Failure> {
-    refuse_file(directory)?;
-    let valid = options.validate();
-    let log = valid.and_then(|()| Log::open_files(files_to_write(directory)?, options));
-    let log = log.map_err(|error| Failure::of_options(error.into()))?;
-    tell_limitations(&log.limitations());
-    tell_recovery(directory, &log.recovery_report());
-    Ok(log)
 }
 
 /// Locks a log for writing and returns its files. They are accessed with system calls and not mapped into memory,
@@ -222,32 +217,29 @@ pub(crate) fn identity(found: &fs::Metadata) -> Identity {
 }
 
 /// The contents of a directory before a log is opened in it. After a failure, this is used to remove what was created.
-pub(crate) struct Place {
+pub(crate) struct Rollback {
     directory: PathBuf,
-    names: Vec<String>,
+    had_log: bool,
     /// The directories that do not exist yet: `directory` first, then its parents.
     missing: Vec<PathBuf>,
 }
 
-impl Place {
+impl Rollback {
     pub(crate) fn before(directory: &Path) -> Self {
-        let files = FsBackend::open_read_only(directory).ok();
-        let names = files.and_then(|files| files.list().ok());
         let above = directory.ancestors();
         let above = above.filter(|path| !path.as_os_str().is_empty());
         let missing = above.take_while(|path| !path.exists());
         Self {
             directory: directory.to_owned(),
-            names: names.unwrap_or_default(),
+            had_log: file_names(directory).iter().any(|name| is_of_segment(name)),
             missing: missing.map(Path::to_owned).collect(),
         }
     }
 
-    /// Removes the log and its directories again, if they were created after [`Place::before`] and the log is still
+    /// Removes the log and its directories again, if they were created after [`Rollback::before`] and the log is still
     /// empty. Call this after a failure, once the log is closed.
     pub(crate) fn restore(&self) {
-        let had_log = self.names.iter().any(|name| is_of_segment(name));
-        if had_log || !self.directory.is_dir() {
+        if self.had_log || !self.directory.is_dir() {
             return;
         }
         // This locks the log. If another writer has it, the log now belongs to that writer.
@@ -282,35 +274,14 @@ fn is_of_segment(name: &str) -> bool {
     base.or_else(|| base_in_name(name, ".index")).is_some()
 }
 
-fn refuse_file(directory: &Path) -> Result<(), Failure> {
-    if fs::metadata(directory).is_ok_and(|found| !found.is_dir()) {
-        return Err(not_a_directory(directory));
-    }
-    Ok(())
-}
-
-fn not_a_directory(directory: &Path) -> Failure {
-    let name = directory.display();
-    Failure::new(
-        "invalid_argument",
-        format!("{name} is a file; give the directory that holds the log"),
-    )
-}
-
 /// Tells that a log is new, for commands that keep running. Its name may be mistyped.
-pub(crate) fn tell_if_new(log: &dyn Engine, directory: &Path) {
+pub(crate) fn note_if_new(log: &dyn Engine, directory: &Path) {
     if log.next_offset() == Ok(Offset(0)) {
         note(&format!("{} is a new log", directory.display()));
     }
 }
 
-fn tell_limitations(limitations: &[Limitation]) {
-    for limitation in limitations {
-        note(&limitation.to_string());
-    }
-}
-
-fn tell_recovery(directory: &Path, report: &Report) {
+fn note_recovery(directory: &Path, report: &Report) {
     for tail in report.torn_tails() {
         if tail.sealed || tail.bytes == 0 {
             continue;
@@ -325,16 +296,10 @@ fn tell_recovery(directory: &Path, report: &Report) {
             tail.segment
         ));
     }
-    let stretches = report.damage().count();
-    if stretches > 0 {
-        let what = if stretches == 1 {
-            "a part of the log is"
-        } else {
-            "parts of the log are"
-        };
+    if report.damage().next().is_some() {
         note(&format!(
-            "{what} damaged; `proglog verify {}` lists what is lost",
-            directory.display()
+            "part of the log is damaged; {}",
+            verify_advice(directory)
         ));
     }
 }
@@ -342,19 +307,16 @@ fn tell_recovery(directory: &Path, report: &Report) {
 /// Copies a log, as it is at one moment, to a directory that is missing or empty.
 pub(crate) fn snapshot(source: &Path, destination: &Path) -> Result<(), Failure> {
     let log = files_to_read(source).and_then(|files| Log::open_read_only_on(files, Options::new()));
-    told(log.and_then(|log| log.snapshot(destination))).map(|_| ())
+    let copied = log.and_then(|log| log.snapshot(destination));
+    copied.map(drop).map_err(not_copied)
 }
 
-/// Creates the unfinished directory for a copy that the caller writes itself. The destination must be missing or empty.
-pub(crate) fn begin_copy(source: &Path, destination: &Path) -> Result<Unfinished, Failure> {
-    told(Unfinished::begin(source, destination))
-}
-
-/// Converts the library's error. If it refused the destination, the failure has the kind `exists`.
-fn told<T>(copied: proglog::Result<T>) -> Result<T, Failure> {
-    let copied = copied.map_err(proglog_host::Error::from);
-    copied.map_err(|error| match error.kind() {
-        ErrorKind::InvalidArgument => Failure::new("exists", error.to_string()),
-        _ => Failure::from(error),
-    })
+/// Converts an error of copying a log. If the destination was refused, the failure has the kind `exists`.
+pub(crate) fn not_copied(error: proglog::Error) -> Failure {
+    match proglog_host::Error::from(error) {
+        error if error.kind() == ErrorKind::InvalidArgument => {
+            Failure::new("exists", error.to_string())
+        }
+        error => error.into(),
+    }
 }

@@ -16,17 +16,17 @@ pub(crate) struct SizeArgs {
     /// Start a new segment when the store would exceed this size
     ///
     /// A batch that is larger gets a segment of its own.
-    #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes)]
     pub(crate) segment_bytes_max: u64,
     /// Start a new segment when the index would exceed this size
     ///
     /// An index takes 12 bytes per record.
-    #[arg(long, value_name = "BYTES", default_value = "8M", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", default_value = "8M", value_parser = parse_bytes)]
     pub(crate) index_bytes_max: u64,
     /// Reject larger records; at most 1G
     ///
     /// The size of a record is that of its value, key and headers, and about 30 bytes more.
-    #[arg(long, value_name = "BYTES", default_value = "16M", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", default_value = "16M", value_parser = parse_bytes)]
     pub(crate) record_bytes_max: u64,
 }
 
@@ -57,14 +57,14 @@ pub(crate) struct StorageArgs {
     /// Sync written or buffered records at least this often
     ///
     /// Without this option, they are synced when a segment is full and when the log is closed.
-    #[arg(long, value_name = "MS", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(long, value_name = "MS", value_parser = parse_number)]
     sync_interval_ms: Option<u64>,
     #[command(flatten)]
     pub(crate) sizes: SizeArgs,
     /// Offset of the first record in a new log
     ///
     /// An existing log keeps its offsets.
-    #[arg(long, value_name = "OFFSET", default_value = "0", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", default_value = "0", value_parser = parse_offset)]
     pub(crate) initial_offset: Offset,
 }
 

@@ -40,3 +40,9 @@ pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
     let line = serde_json::to_string(report).map_err(io::Error::from)?;
     print_report(&(line + "\n"))
 }
+
+/// Writes a line of JSON.
+pub(crate) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    serde_json::to_writer(&mut *out, value)?;
+    out.write_all(b"\n")
+}

@@ -70,36 +70,23 @@ pub(crate) fn take_file_size_signal() {
     }
 }
 
-/// Starts a thread that calls `stop` on the first signal and ends the process on the second.
-pub(crate) fn on_stop(stop: impl FnOnce(u8) + Send + 'static) -> Result<(), Failure> {
-    let runtime = Builder::new_current_thread().enable_io().build();
-    let runtime = runtime.map_err(|error| unwatched(&error))?;
-    let mut signals = {
-        let _in_runtime = runtime.enter();
-        Signals::take()?
-    };
-    thread::spawn(move || {
-        runtime.block_on(async {
-            let exit = signals.next().await;
-            stop(exit);
-            std::process::exit(signals.next().await.into());
-        });
-    });
-    Ok(())
-}
-
 /// Tells a long operation whether a signal has asked it to stop.
 pub(crate) struct Stopped(Arc<AtomicU8>);
 
 impl Stopped {
-    /// Starts to listen for signals. The first one sets the result of [`Stopped::exit`], then calls `wake`.
+    /// Starts to listen for signals. The first one sets the result of [`Stopped::exit`], then calls `wake`. The
+    /// second one ends the process.
     pub(crate) fn listen(wake: impl FnOnce() + Send + 'static) -> Result<Self, Failure> {
+        let runtime = Builder::new_current_thread().enable_io().build();
+        let runtime = runtime.map_err(|error| unwatched(&error))?;
+        let mut signals = runtime.block_on(async { Signals::take() })?;
         let stopped = Arc::new(AtomicU8::new(0));
-        let tell = Arc::clone(&stopped);
-        on_stop(move |exit| {
-            tell.store(exit, Ordering::Relaxed);
+        let exit = Arc::clone(&stopped);
+        thread::spawn(move || {
+            exit.store(runtime.block_on(signals.next()), Ordering::Relaxed);
             wake();
-        })?;
+            std::process::exit(runtime.block_on(signals.next()).into());
+        });
         Ok(Self(stopped))
     }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use proglog::{Offset, Record};
 use proglog_host::{Engine, ErrorKind, Records, Result};
 
-use crate::cli::{exchange::Item, offsets::Stretch};
+use crate::cli::offsets::Stretch;
 
 /// Iterates over the records in a range of offsets, and skips damaged ones.
 pub(crate) struct SkipDamaged<'a> {
@@ -29,10 +29,7 @@ impl<'a> SkipDamaged<'a> {
     fn skip(&mut self, offset: Offset) {
         match self.damaged.last_mut() {
             Some(before) if before.last.next() == offset => before.last = offset,
-            _ => self.damaged.push(Stretch {
-                first: offset,
-                last: offset,
-            }),
+            _ => self.damaged.push(Stretch::of(offset..offset.next())),
         }
     }
 }

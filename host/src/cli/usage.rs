@@ -50,67 +50,53 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
         }
         _ => {
             let verb = args.get(1).and_then(|arg| command.find_subcommand(arg));
-            let verb = verb.map_or(String::new(), |verb| format!(" {}", verb.get_name()));
             let mut what = on_one_line(error);
-            if let Some(option) = option_of(error, command, args) {
-                // Clap mistakes a value that starts with a hyphen for an option. Its tip does not help then: replace
-                // it.
-                let (wrong, _) = what.split_once(';').unwrap_or((&what, ""));
-                what = format!("{wrong}; if it is the value of {option}, write {option}=VALUE");
-            } else if let Some(directory) = directory_of(error, command, args) {
-                what = format!("{what}; if it is the log's directory, write --dir {directory}");
+            if let (Some(verb), Some(ContextValue::String(unknown))) =
+                (verb, error.get(ContextKind::InvalidArg))
+            {
+                what = with_tip(what, verb, unknown, args);
             }
-            let message = format!("{what}; see `proglog{verb} --help`");
-            Failure::usage(message).report(as_json)
+            let verb = verb.map_or(String::new(), |verb| format!(" {}", verb.get_name()));
+            Failure::usage(format!("{what}; see `proglog{verb} --help`")).report(as_json)
         }
     }
 }
 
-/// Returns the option before the unknown argument, if that argument was probably meant as the option's value.
-fn option_of<'a>(error: &Error, command: &Command, args: &'a [String]) -> Option<&'a str> {
-    let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidArg) else {
-        return None;
-    };
-    let verb = command.find_subcommand(args.get(1)?)?;
+/// Adds a tip to a message if the `unknown` argument was probably meant as an option's value or as the log's directory.
+fn with_tip(what: String, verb: &Command, unknown: &str, args: &[String]) -> String {
     let takes_value = |option: &str| {
-        let mut known = verb.get_arguments();
+        let mut known = verb
+            .get_arguments()
+            .filter(|arg| arg.get_action().takes_values());
         known.any(|arg| {
             arg.get_long()
                 .is_some_and(|long| option == format!("--{long}"))
-                && arg.get_action().takes_values()
         })
     };
     let mut pairs = args.windows(2).filter(|pair| pair[1].starts_with(unknown));
-    let option = pairs.find(|pair| takes_value(&pair[0]))?[0].as_str();
-    Some(option)
-}
-
-/// Returns the unknown argument if it was probably meant as the log's directory, and the verb takes that as `--dir`.
-fn directory_of<'a>(error: &'a Error, command: &Command, args: &[String]) -> Option<&'a str> {
-    let Some(ContextValue::String(unknown)) = error.get(ContextKind::InvalidArg) else {
-        return None;
-    };
-    let verb = command.find_subcommand(args.get(1)?)?;
-    let takes_directory = verb
-        .get_arguments()
-        .any(|arg| arg.get_long() == Some("dir"));
+    if let Some([option, _]) = pairs.find(|pair| takes_value(&pair[0])) {
+        // Clap mistakes a value that starts with a hyphen for an option, so its own tip is wrong.
+        let (wrong, _) = what.split_once(';').unwrap_or((&what, ""));
+        return format!("{wrong}; if it is the value of {option}, write {option}=VALUE");
+    }
     let is_operand = !unknown.starts_with('-') && !args.iter().any(|arg| arg.starts_with("--dir"));
-    (takes_directory && is_operand).then_some(unknown)
+    match is_operand && takes_value("--dir") {
+        true => format!("{what}; if it is the log's directory, write --dir {unknown}"),
+        false => what,
+    }
 }
 
 /// Returns clap's message and tips as one line, without the usage and the pointer to `--help` that follow them.
 fn on_one_line(error: &Error) -> String {
     let text = error.render().to_string();
-    let text = text.strip_prefix("error: ").unwrap_or(&text);
-    let (text, _) = text.split_once("\nUsage: ").unwrap_or((text, ""));
-    let (text, _) = text
-        .split_once("\nFor more information")
-        .unwrap_or((text, ""));
+    let lines = text.strip_prefix("error: ").unwrap_or(&text).lines();
+    let is_footer =
+        |line: &str| line.starts_with("Usage: ") || line.starts_with("For more information");
     let mut line = String::new();
-    for part in text.lines().map(str::trim).filter(|part| !part.is_empty()) {
+    for part in lines.take_while(|line| !is_footer(line)).map(str::trim) {
         match part.strip_prefix("tip: ") {
             Some(tip) => line = line + "; " + tip,
-            None if line.is_empty() => part.clone_into(&mut line),
+            None if line.is_empty() || part.is_empty() => line += part,
             None => line = line + " " + part,
         }
     }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
 
 use super::{
-    item::{Carried, Format, Item},
+    item::{CopiedRecord, Format, Item},
     line::read_line,
 };
 
@@ -26,7 +26,7 @@ pub(crate) struct Decoder {
 
 /// Why a line or frame is rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Bad {
+pub(crate) enum Rejection {
     Malformed(String),
     TooLarge(String),
 }
@@ -62,12 +62,12 @@ impl Decoder {
     }
 
     /// Returns the offset at which the input should end, according to its `export_end`. 0 if it has none.
-    pub(crate) fn said_end(&self) -> Offset {
+    pub(crate) fn declared_end(&self) -> Offset {
         self.end
     }
 
     /// Returns the next item, or `None` if that needs more of the input or the input has ended.
-    pub(crate) fn next(&mut self) -> Option<Result<Item, Bad>> {
+    pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
         match self.format {
             Format::Ndjson => loop {
                 let line = match self.next_line()? {
@@ -81,7 +81,7 @@ impl Decoder {
                     Ok(read) => read,
                     Err(what) => {
                         let what = other_form(line).map_or(what, str::to_owned);
-                        return Some(Err(Bad::Malformed(what)));
+                        return Some(Err(Rejection::Malformed(what)));
                     }
                 };
                 // The input may be several exports in a row.
@@ -94,7 +94,7 @@ impl Decoder {
         }
     }
 
-    fn next_line(&mut self) -> Option<Result<&[u8], Bad>> {
+    fn next_line(&mut self) -> Option<Result<&[u8], Rejection>> {
         let rest = &self.buffer[self.start..];
         let newline = memchr::memchr(b'\n', &rest[self.searched..]);
         let (bytes, taken) = match newline {
@@ -121,7 +121,7 @@ impl Decoder {
         Some(Ok(text.unwrap_or(line)))
     }
 
-    fn next_frame(&mut self) -> Option<Result<Item, Bad>> {
+    fn next_frame(&mut self) -> Option<Result<Item, Rejection>> {
         let rest = &self.buffer[self.start..];
         if rest.is_empty() {
             return None;
@@ -139,21 +139,21 @@ impl Decoder {
             Some(Ok(frame)) => {
                 self.start += frame.len();
                 match Frames::new(Bytes::copy_from_slice(frame)).next_frame()? {
-                    Ok(Frame::Record(record)) => Ok(Item::Record(Carried::from(&record))),
+                    Ok(Frame::Record(record)) => Ok(Item::Record(CopiedRecord::from(&record))),
                     Ok(Frame::Gap(gap)) => Ok(Item::Gap(gap)),
-                    Err(reason) => Err(Bad::Malformed(reason.to_string())),
+                    Err(reason) => Err(Rejection::Malformed(reason.to_string())),
                 }
             }
             Some(Err(bytes)) => Err(self.too_large(&format!("its {bytes} bytes exceed"))),
-            None if self.ended => Err(Bad::Malformed("the input ends within it".to_owned())),
+            None if self.ended => Err(Rejection::Malformed("the input ends within it".to_owned())),
             None => return None,
         };
         self.taken += 1;
         Some(item)
     }
 
-    fn too_large(&self, what: &str) -> Bad {
-        Bad::TooLarge(format!(
+    fn too_large(&self, what: &str) -> Rejection {
+        Rejection::TooLarge(format!(
             "{what} the {} bytes that --record-bytes-max allows",
             self.record_bytes_max
         ))
@@ -199,12 +199,12 @@ fn line_bytes_max(record_bytes_max: u64) -> u64 {
 mod tests {
     use proglog::{Clock, Header, Log, MemoryBackend, NewRecord, Offset, Options};
 
-    use super::{super::Encoder, Bad, Decoder, Format, Item};
+    use super::{super::Encoder, Decoder, Format, Item, Rejection};
 
     const FORMATS: [Format; 2] = [Format::Ndjson, Format::Binary];
 
     #[test]
-    fn a_line_in_a_code_page_is_told_from_one_that_was_cut_off() {
+    fn a_line_in_a_code_page_differs_from_one_that_was_cut_off() {
         let advice = super::other_form(b"{\"a\":\"\xe9\"}\r");
         assert!(advice.is_some_and(|text| text.contains("cp1252")));
         assert_eq!(super::other_form(b"{\"a\":\"\xc3"), None);
@@ -237,7 +237,7 @@ mod tests {
         out
     }
 
-    fn items(format: Format, input: &[u8], piece_bytes: usize) -> Result<Vec<Item>, Bad> {
+    fn items(format: Format, input: &[u8], piece_bytes: usize) -> Result<Vec<Item>, Rejection> {
         let mut decoder = Decoder::new(format, 1 << 20);
         let mut items = Vec::new();
         for piece in input.chunks(piece_bytes) {
@@ -307,12 +307,12 @@ mod tests {
         }
         let mut decoder = Decoder::new(Format::Binary, 100);
         decoder.push(&101_u64.to_be_bytes());
-        assert!(matches!(decoder.next(), Some(Err(Bad::TooLarge(_)))));
+        assert!(matches!(decoder.next(), Some(Err(Rejection::TooLarge(_)))));
         let mut decoder = Decoder::new(Format::Binary, u64::MAX);
         decoder.push(&u64::MAX.to_be_bytes());
         assert_eq!(decoder.next(), None);
         decoder.end();
-        assert!(matches!(decoder.next(), Some(Err(Bad::Malformed(_)))));
+        assert!(matches!(decoder.next(), Some(Err(Rejection::Malformed(_)))));
     }
 
     /// A record with nothing but empty headers has the longest line.

@@ -7,14 +7,16 @@ use proglog_engine::wire::RecordView;
 use serde::Serialize;
 
 use super::item::Format;
-use crate::cli::offsets::Stretch;
+use crate::cli::{offsets::Stretch, output::write_json};
 
-/// A line that is not a record, as an object with one key.
-#[derive(Serialize)]
+/// A line that is not a record: an object with one key. Of these, the binary format has only gaps.
+#[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Marker {
+pub(crate) enum Marker {
     Gap(Gap),
+    /// Damaged records were skipped here.
     Damaged(Stretch),
+    /// The log is empty, and this is its next offset.
     ExportBegin(Offset),
 }
 
@@ -45,31 +47,11 @@ impl Encoder {
         }
     }
 
-    pub(crate) fn write_gap(&mut self, out: &mut impl Write, gap: Gap) -> io::Result<()> {
-        match self.format {
-            Format::Ndjson => self.write_line(out, &Marker::Gap(gap)),
-            Format::Binary => out.write_all(&gap.to_frame()),
-        }
-    }
-
-    /// Marks where damaged records were left out. The binary format has no mark: the offset of the next frame shows it.
-    pub(crate) fn write_damaged(
-        &mut self,
-        out: &mut impl Write,
-        damaged: Stretch,
-    ) -> io::Result<()> {
-        match self.format {
-            Format::Ndjson => self.write_line(out, &Marker::Damaged(damaged)),
-            Format::Binary => Ok(()),
-        }
-    }
-
-    /// Writes the only line of the export of an empty log, whose next offset is `next`. The binary format has nothing
-    /// for it.
-    pub(crate) fn write_empty(&mut self, out: &mut impl Write, next: Offset) -> io::Result<()> {
-        match self.format {
-            Format::Ndjson => self.write_line(out, &Marker::ExportBegin(next)),
-            Format::Binary => Ok(()),
+    pub(crate) fn write_marker(&mut self, out: &mut impl Write, marker: Marker) -> io::Result<()> {
+        match (self.format, marker) {
+            (Format::Ndjson, _) => self.write_line(out, &marker),
+            (Format::Binary, Marker::Gap(gap)) => out.write_all(&gap.to_frame()),
+            (Format::Binary, _) => Ok(()),
         }
     }
 
@@ -86,8 +68,7 @@ impl Encoder {
 
     fn write_line(&mut self, out: &mut impl Write, line: &impl Serialize) -> io::Result<()> {
         let Some(end) = self.end.take() else {
-            serde_json::to_writer(&mut *out, line)?;
-            return out.write_all(b"\n");
+            return write_json(out, line);
         };
         let mut first = serde_json::to_string(line)?;
         // Remove the closing brace, to add the key before it.

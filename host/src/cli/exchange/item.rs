@@ -20,7 +20,7 @@ pub(crate) enum Format {
 /// An item of an export.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Item {
-    Record(Carried),
+    Record(CopiedRecord),
     /// A gap in the exported log.
     Gap(Gap),
     /// Offsets whose records were damaged in the exported log.
@@ -31,14 +31,14 @@ pub(crate) enum Item {
 
 /// A record that is being copied from one log to another.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Carried {
+pub(crate) struct CopiedRecord {
     pub(crate) offset: Offset,
     pub(crate) fields: PostedRecord,
     pub(crate) batch_remaining: u32,
     pub(crate) batch_records: u32,
 }
 
-impl Carried {
+impl CopiedRecord {
     /// Returns the record to append. Missing times become 0, so that the log does not insert the current time.
     pub(crate) fn to_append(&self) -> NewRecord<'_> {
         self.fields
@@ -77,14 +77,14 @@ impl Carried {
 
 /// Returns whether a record belongs to the same batch as the records in `batch`, and follows them. Any record can
 /// follow an empty `batch`.
-pub(crate) fn goes_on_with(batch: &[Carried], record: &Carried) -> bool {
+pub(crate) fn continues_batch(batch: &[CopiedRecord], record: &CopiedRecord) -> bool {
     let before = batch.last();
     before.is_none_or(|before| continues(before, batch.len() as u64, record))
 }
 
 /// Returns whether a record belongs to the same batch as `before`, and follows it. `records` is the number of records
 /// of the batch so far, including `before`.
-pub(crate) fn continues(before: &Carried, records: u64, record: &Carried) -> bool {
+pub(crate) fn continues(before: &CopiedRecord, records: u64, record: &CopiedRecord) -> bool {
     before.batch_remaining.checked_sub(1) == Some(record.batch_remaining)
         // The last record of a batch has the size of the batch. If it is missing, this is a single record after an
         // incomplete batch.
@@ -96,7 +96,15 @@ pub(crate) fn continues(before: &Carried, records: u64, record: &Carried) -> boo
         }
 }
 
-impl From<&Record> for Carried {
+/// Returns whether `batch` has all records of its original batch.
+pub(crate) fn is_whole_batch(batch: &[CopiedRecord]) -> bool {
+    let records = |last: &CopiedRecord| u64::from(last.batch_records.max(1));
+    batch
+        .last()
+        .is_none_or(|last| last.batch_remaining == 0 && records(last) == batch.len() as u64)
+}
+
+impl From<&Record> for CopiedRecord {
     fn from(record: &Record) -> Self {
         Self {
             offset: record.offset(),

@@ -3,7 +3,7 @@
 use proglog::{Gap, Offset};
 use proglog_engine::wire::fields::{DamagedFields, ExportFields, GapFields};
 
-use super::item::{Carried, Item};
+use super::item::{CopiedRecord, Item};
 use crate::cli::offsets::Stretch;
 
 /// Reads a line. Returns its item, if it has one, and the value of `export_end`. The error says what is wrong.
@@ -50,7 +50,7 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
     if line.export_begin.is_some() {
         return Err("a line with `export_begin` has only `export_end` besides".to_owned());
     }
-    Ok(Item::Record(Carried {
+    Ok(Item::Record(CopiedRecord {
         offset: line.offset().ok_or("it has no `offset`")?,
         batch_remaining: line.batch_remaining.unwrap_or_default(),
         batch_records: line.batch_records.unwrap_or_default(),

@@ -15,9 +15,8 @@ pub(crate) enum Coding {
     Gzip,
     Zstd,
     Xz,
-    Utf16 {
-        is_big_endian: bool,
-    },
+    Utf16Le,
+    Utf16Be,
     /// This program does not decode it. Another one, named here, does.
     Other(&'static str),
 }
@@ -35,35 +34,18 @@ const BEGINNINGS: [(&[u8], Coding); 10] = [
     // pzstd begins with a frame that decoders skip.
     (b"\x50\x2a\x4d\x18", Coding::Zstd),
     (b"\xfd7zXZ\0", Coding::Xz),
-    (
-        b"\xff\xfe",
-        Coding::Utf16 {
-            is_big_endian: false,
-        },
-    ),
-    (
-        b"\xfe\xff",
-        Coding::Utf16 {
-            is_big_endian: true,
-        },
-    ),
+    (b"\xff\xfe", Coding::Utf16Le),
+    (b"\xfe\xff", Coding::Utf16Be),
 ];
 
 impl Coding {
-    fn of(beginning: &[u8]) -> Option<Self> {
-        let mut known = BEGINNINGS.into_iter();
-        let found =
-            known.find(|(bytes, _)| beginning.len() >= bytes.len() && agree(bytes, beginning));
-        found.map(|(_, coding)| coding)
-    }
-
     /// Returns what the input is, for messages.
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Gzip => "compressed with gzip",
             Self::Zstd => "compressed with zstd",
             Self::Xz => "compressed with xz",
-            Self::Utf16 { .. } => "UTF-16 text",
+            Self::Utf16Le | Self::Utf16Be => "UTF-16 text",
             Self::Other(UTF_32) => "UTF-32 text",
             Self::Other(_) => "compressed",
         }
@@ -74,22 +56,28 @@ impl Coding {
     }
 
     /// Returns a reader of the plain bytes. UTF-16 becomes UTF-8.
-    pub(crate) fn decode(self, source: impl Read + Send + 'static) -> Box<dyn Read + Send> {
-        match self {
+    pub(crate) fn decode(
+        self,
+        source: impl Read + Send + 'static,
+    ) -> io::Result<Box<dyn Read + Send>> {
+        Ok(match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(source)),
             Self::Zstd => Box::new(Zstd {
                 source: BufReader::new(source),
                 decoder: FrameDecoder::new(),
             }),
             Self::Xz => Box::new(XzReader::new(source, true)),
-            Self::Other(program) => Box::new(Refused(program)),
-            Self::Utf16 { is_big_endian } => Box::new(Utf16 {
+            Self::Other(program) => {
+                let advice = format!("give the output of `{program} FILE`");
+                return Err(io::Error::other(format!("unsupported encoding; {advice}")));
+            }
+            Self::Utf16Le | Self::Utf16Be => Box::new(Utf16 {
                 source: BufReader::new(source),
-                is_big_endian,
+                is_big_endian: self == Self::Utf16Be,
                 is_begun: false,
                 text: Cursor::default(),
             }),
-        }
+        })
     }
 }
 
@@ -115,20 +103,10 @@ pub(crate) fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, W
             break;
         }
     }
-    let coding = Coding::of(&beginning);
+    let is_match = |bytes: &[u8]| beginning.len() >= bytes.len() && agree(bytes, &beginning);
+    let found = BEGINNINGS.into_iter().find(|(bytes, _)| is_match(bytes));
+    let coding = found.map(|(_, coding)| coding);
     Ok((coding, Cursor::new(beginning).chain(source)))
-}
-
-/// Input that only another program can decompress.
-struct Refused(&'static str);
-
-impl Read for Refused {
-    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
-        let program = self.0;
-        Err(io::Error::other(format!(
-            "it is coded in a way that only other programs know; give the output of `{program} FILE`"
-        )))
-    }
 }
 
 /// Decompresses all frames of a zstd file, one after the other.
@@ -259,7 +237,7 @@ mod tests {
         let (coding, mut source) = recognize(Slow(std::io::Cursor::new(bytes.to_vec()))).unwrap();
         let mut plain = Vec::new();
         match coding {
-            Some(coding) => coding.decode(source).read_to_end(&mut plain),
+            Some(coding) => coding.decode(source).unwrap().read_to_end(&mut plain),
             None => source.read_to_end(&mut plain),
         }
         .unwrap();
@@ -306,7 +284,11 @@ mod tests {
         let mut zstd = hex("28b52ffd04582100006f6e650adf166809");
         *zstd.last_mut().unwrap() ^= 1;
         let (coding, source) = recognize(std::io::Cursor::new(zstd)).unwrap();
-        let read = coding.unwrap().decode(source).read_to_end(&mut Vec::new());
+        let read = coding
+            .unwrap()
+            .decode(source)
+            .unwrap()
+            .read_to_end(&mut Vec::new());
         assert!(read.unwrap_err().to_string().contains("checksum"));
     }
 
@@ -316,15 +298,18 @@ mod tests {
         let units = |text: &str| text.encode_utf16().collect::<Vec<_>>();
         let little = units(&format!("\u{feff}{text}"));
         let little: Vec<u8> = little.into_iter().flat_map(u16::to_le_bytes).collect();
-        let is = |is_big_endian| Some(Coding::Utf16 { is_big_endian });
-        assert_eq!(decoded(&little), (is(false), text.into()));
+
+        assert_eq!(decoded(&little), (Some(Coding::Utf16Le), text.into()));
         let big = units(&format!("\u{feff}{text}"));
         let big: Vec<u8> = big.into_iter().flat_map(u16::to_be_bytes).collect();
-        assert_eq!(decoded(&big), (is(true), text.into()));
-        assert_eq!(decoded(b"\xff\xfe"), (is(false), Vec::new()));
+        assert_eq!(decoded(&big), (Some(Coding::Utf16Be), text.into()));
+        assert_eq!(decoded(b"\xff\xfe"), (Some(Coding::Utf16Le), Vec::new()));
         // Half a character, and half a unit.
         let cut = "a\u{fffd}\u{fffd}";
-        assert_eq!(decoded(b"\xff\xfea\0\x3e\xd8b"), (is(false), cut.into()));
+        assert_eq!(
+            decoded(b"\xff\xfea\0\x3e\xd8b"),
+            (Some(Coding::Utf16Le), cut.into())
+        );
     }
 
     fn hex(text: &str) -> Vec<u8> {

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use proglog::{IndexState, Report, TornTail};
+use proglog::{Damage, IndexState, Report, TornTail};
 
 use crate::cli::{options::url_in, text::count};
 
@@ -13,11 +13,8 @@ use crate::cli::{options::url_in, text::count};
 pub(crate) fn print_findings(out: &mut impl Write, report: &Report) -> io::Result<()> {
     for segment in &report.segments {
         if let Some(state) = index_note(segment.index) {
-            writeln!(
-                out,
-                "note       segment {}: its index {state}",
-                segment.base
-            )?;
+            let base = segment.base;
+            writeln!(out, "note       segment {base}: its index {state}")?;
         }
     }
     for tail in report.torn_tails() {
@@ -56,11 +53,9 @@ fn index_note(state: IndexState) -> Option<&'static str> {
 }
 
 pub(crate) fn tail_note(tail: &TornTail) -> String {
+    let (segment, position, bytes) = (tail.segment, tail.position, count(tail.bytes, "byte"));
     let mut note = format!(
-        "segment {} ends with {} that belong to no acknowledged record (position {}",
-        tail.segment,
-        count(tail.bytes, "byte"),
-        tail.position
+        "segment {segment} ends with {bytes} that belong to no acknowledged record (position {position}"
     );
     if tail.zeros {
         note.push_str(", all zeros");
@@ -79,25 +74,16 @@ pub(crate) fn tail_note(tail: &TornTail) -> String {
     }
 }
 
-pub(crate) fn damage_note(damage: &proglog::Damage) -> String {
-    if damage.bytes_only {
-        return format!(
-            "segment {}, before offset {}, position {}, {} that belong to no record; no record is lost",
-            damage.segment,
-            damage.first,
-            damage.position,
-            count(damage.bytes, "byte"),
-        );
+pub(crate) fn damage_note(damage: &Damage) -> String {
+    let (segment, first, last) = (damage.segment, damage.first, damage.last);
+    let (bytes, reason) = (count(damage.bytes, "byte"), damage.reason);
+    let place = format!("position {}, {bytes}", damage.position);
+    match damage.bytes_only {
+        true => format!(
+            "segment {segment}, before offset {first}, {place} that belong to no record; no record is lost"
+        ),
+        false => format!("segment {segment}, offsets {first}..={last}, {place}: {reason}"),
     }
-    format!(
-        "segment {}, offsets {}..={}, position {}, {}: {}",
-        damage.segment,
-        damage.first,
-        damage.last,
-        damage.position,
-        count(damage.bytes, "byte"),
-        damage.reason
-    )
 }
 
 /// Returns the advice to verify a damaged log.

@@ -15,7 +15,9 @@ use crate::cli::output::note;
 /// The bar is shown for operations that take longer than this.
 const PROGRESS_AFTER: Duration = Duration::from_millis(500);
 /// How often [`Progress::meanwhile`] updates the bar.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const BAR: &str = "{wide_bar} {binary_bytes}/{binary_total_bytes} {speed}";
+const SPINNER: &str = "{spinner} {binary_bytes} {speed}";
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The progress of a long operation, shown as a bar if standard error is a terminal.
@@ -28,48 +30,32 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Returns the progress of an operation on `bytes_total` bytes, if that number is known.
-    fn of_bytes(bytes_total: Option<u64>) -> Self {
+    /// Returns the progress of an operation on `bytes_total` bytes, if that number is known. Without `is_wanted`, no bar
+    /// is shown.
+    pub(crate) fn new(is_wanted: bool, bytes_total: Option<u64>) -> Self {
         Self {
             bytes_total,
             bytes: 0,
             bar: None,
             started: Instant::now(),
-            is_wanted: io::stderr().is_terminal(),
+            is_wanted: is_wanted && io::stderr().is_terminal(),
         }
     }
 
-    /// Returns the progress of an operation that shows none.
-    pub(crate) fn none() -> Self {
-        let mut progress = Self::of_bytes(None);
-        progress.is_wanted = false;
-        progress
-    }
-
-    /// Runs a long operation on files, and shows meanwhile how much this process reads.
+    /// Runs a long operation on files, and shows how many bytes this process reads during it.
     pub(crate) fn of_work<T>(work: impl FnOnce() -> T) -> T {
         let before = bytes_read();
-        let mut progress = Self::of_bytes(None);
+        let mut progress = Self::new(true, None);
         let done = progress.meanwhile(|| bytes_read().saturating_sub(before), work);
         progress.clear();
         done
     }
 
-    /// Returns the progress of reading an input of `bytes_total` bytes. Typed input has no bar.
-    pub(crate) fn of_input(bytes_total: Option<u64>, is_terminal: bool) -> Self {
-        let mut progress = Self::of_bytes(bytes_total);
-        progress.is_wanted &= !is_terminal;
-        progress
-    }
-
     /// Returns the progress of reading a log. Calls `bytes_total` only if the bar may be shown. There is no bar if the
     /// operation `prints` to standard output and that is a terminal.
     pub(crate) fn of_log(prints: bool, bytes_total: impl FnOnce() -> Option<u64>) -> Self {
-        let mut progress = Self::of_bytes(None);
-        progress.is_wanted &= !(prints && io::stdout().is_terminal());
-        if progress.is_wanted {
-            progress.bytes_total = bytes_total();
-        }
+        let mut progress = Self::new(!(prints && io::stdout().is_terminal()), None);
+        progress.bytes_total = progress.is_wanted.then(bytes_total).flatten();
         progress
     }
 
@@ -95,7 +81,7 @@ impl Progress {
         thread::scope(|scope| {
             let (done, is_done) = channel::<()>();
             scope.spawn(move || {
-                while is_done.recv_timeout(LOOK_EVERY) == Err(RecvTimeoutError::Timeout) {
+                while is_done.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     // `bytes` can exceed the total, because some bytes may be read twice.
                     let bytes = bytes().min(self.bytes_total.unwrap_or(u64::MAX));
                     self.advance(bytes.saturating_sub(self.bytes));
@@ -133,33 +119,19 @@ fn bytes_read() -> u64 {
 fn new_bar(bytes_total: Option<u64>, started: Instant) -> ProgressBar {
     let rate = move |bytes: u64| bytes as f64 / started.elapsed().as_secs_f64().max(0.001);
     let (bar, template) = match bytes_total {
-        Some(total) => (
-            ProgressBar::new(total),
-            "{wide_bar} {binary_bytes}/{binary_total_bytes} {rate} {left}",
-        ),
-        None => (
-            ProgressBar::new_spinner(),
-            "{spinner} {binary_bytes} {rate}",
-        ),
+        Some(total) => (ProgressBar::new(total), BAR),
+        None => (ProgressBar::new_spinner(), SPINNER),
     };
-    let style = ProgressStyle::with_template(template).map(|style| {
-        style
-            .with_key("rate", move |state: &ProgressState, out: &mut dyn Write| {
-                // If this fails, the bar has no rate, which does not matter.
-                let _ = write!(out, "{:.1} MiB/s", rate(state.pos()) / MIB);
-            })
-            .with_key("left", move |state: &ProgressState, out: &mut dyn Write| {
-                let bytes = bytes_total.unwrap_or(0).saturating_sub(state.pos());
-                let seconds = bytes as f64 / rate(state.pos()).max(1.0);
-                let _ = write!(
-                    out,
-                    "{} left",
-                    HumanDuration(Duration::from_secs_f64(seconds))
-                );
-            })
-    });
-    match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
+    let style = ProgressStyle::with_template(template).expect("the templates are valid");
+    let speed = move |state: &ProgressState, out: &mut dyn Write| {
+        let bytes_per_second = rate(state.pos());
+        // Writing to the bar's buffer does not fail.
+        let _ = write!(out, "{:.1} MiB/s", bytes_per_second / MIB);
+        if let Some(total) = bytes_total {
+            let seconds = total.saturating_sub(state.pos()) as f64 / bytes_per_second.max(1.0);
+            let left = HumanDuration(Duration::from_secs_f64(seconds));
+            let _ = write!(out, " {left} left");
+        }
+    };
+    bar.with_style(style.with_key("speed", speed))
 }

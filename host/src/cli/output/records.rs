@@ -9,7 +9,7 @@ use proglog_host::Engine;
 
 use crate::cli::{
     failure::Failure,
-    output::{findings::verify_advice, note},
+    output::{findings::verify_advice, note, write_json},
     skip_damaged::SkipDamaged,
     text::{preview, time, visible},
 };
@@ -49,7 +49,7 @@ pub(crate) struct RecordWriter {
     out: BufWriter<StdoutLock<'static>>,
     format: OutputArgs,
     /// Whether values are shown on a terminal, which must not obey what is in them.
-    shows: bool,
+    escapes: bool,
 }
 
 impl RecordWriter {
@@ -57,7 +57,7 @@ impl RecordWriter {
         Self {
             out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
             format,
-            shows: !format.raw && !format.null && io::stdout().is_terminal(),
+            escapes: !format.raw && !format.null && io::stdout().is_terminal(),
         }
     }
 
@@ -69,7 +69,10 @@ impl RecordWriter {
         next: &mut Offset,
         records_max: u64,
     ) -> Result<(), Failure> {
-        let copied = self.copy_records(log, next, records_max);
+        let copied = match self.format.skip_damaged {
+            true => self.copy_skipping_damage(log, next, records_max),
+            false => self.copy_records(log, next, records_max),
+        };
         self.out.flush()?;
         copied
     }
@@ -80,9 +83,6 @@ impl RecordWriter {
         next: &mut Offset,
         mut records_left: u64,
     ) -> Result<(), Failure> {
-        if self.format.skip_damaged {
-            return self.copy_sound(log, next, records_left);
-        }
         let mut records = log.scan(*next);
         while records_left > 0
             && let Some(record) = records.next()
@@ -99,7 +99,7 @@ impl RecordWriter {
         Ok(())
     }
 
-    fn copy_sound(
+    fn copy_skipping_damage(
         &mut self,
         log: &dyn Engine,
         next: &mut Offset,
@@ -113,7 +113,7 @@ impl RecordWriter {
             *next = record.offset().next();
         }
         for damaged in &records.damaged {
-            note(&format!("left out {}, damaged", damaged.describe()));
+            note(&format!("left out {damaged}, damaged"));
             *next = damaged.last.next().max(*next);
         }
         Ok(())
@@ -126,8 +126,7 @@ impl RecordWriter {
 
     pub(crate) fn write(&mut self, record: &Record) -> io::Result<()> {
         if self.format.json {
-            serde_json::to_writer(&mut self.out, &RecordView::served(record))?;
-            return self.out.write_all(b"\n");
+            return write_json(&mut self.out, &RecordView::served(record));
         }
         if self.format.times {
             write!(self.out, "{}  ", time(record.timestamp_ms()))?;
@@ -137,7 +136,7 @@ impl RecordWriter {
             write!(self.out, "{}  ", key.as_deref().unwrap_or("-"))?;
         }
         let value = record.value();
-        if self.shows {
+        if self.escapes {
             let line = value.strip_suffix(b"\r").unwrap_or(value);
             return writeln!(self.out, "{}", visible(line));
         }
@@ -160,10 +159,8 @@ pub(crate) fn note_removed(from: Offset, lowest: Offset) {
 
 /// Adds advice to the failure of reading a damaged record. Returns other failures unchanged.
 pub(crate) fn with_advice(failure: Failure, log: &std::path::Path) -> Failure {
-    match failure {
-        Failure::Told {
-            kind: "corrupt", ..
-        } => failure.context(&verify_advice(log)),
-        other => other,
+    match failure.kind {
+        "corrupt" => failure.context(&verify_advice(log)),
+        _ => failure,
     }
 }

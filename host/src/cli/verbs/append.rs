@@ -11,9 +11,9 @@ use self::appender::{Appender, not_acknowledged};
 pub(super) use self::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
-    input::{Coded, Input},
+    input::Input,
     offsets::{Appended, Stretch},
-    open::{Place, open_to_read, open_to_write},
+    open::{Rollback, open_to_read, open_to_write},
 };
 
 impl Append {
@@ -26,41 +26,36 @@ impl Append {
                 "--producer-id numbers the lines of one input; give one file, or use --resume",
             ));
         }
-        let coded = match self.decompress {
-            true => Coded::Decode,
-            false => Coded::Keep,
-        };
-        let input = Input::open(&self.files, coded)?;
-        let place = Place::before(&self.dir);
+        let input = Input::open(&self.files, self.decompress)?;
+        let rollback = Rollback::before(&self.dir);
         let log = open_to_write(&self.engine, &self.dir, self.storage.options())?;
-        input.tell_typist("type one record per line; Ctrl-D ends the input");
+        input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let mut appender = Appender::new(self, &*log, input.progress());
         let done = appender
             .find_known(&stopped)
             .and_then(|()| appender.append_all(&input, &stopped));
         appender.progress.clear();
-        appender.tell_passed_over();
+        appender.note_skipped();
         let mut appended = appender.appended;
         drop(appender);
         let closed = log.close();
         let is_whole = done.is_ok() && closed.is_ok();
         if !is_whole {
-            self.leave_out_lost(&mut appended);
+            self.subtract_lost(&mut appended);
         }
         if done.is_err() {
-            place.restore();
+            rollback.restore();
         }
-        let told = self.tell_summary(appended, is_whole);
+        let printed = self.print_summary(appended, is_whole);
         let exit = done?;
         closed.map_err(not_acknowledged)?;
-        told?;
-        Ok(exit)
+        printed.map(|()| exit)
     }
 
     /// After a failure, leaves out the records that are not in the log. With `--durability buffered`, some may not have
     /// been written.
-    fn leave_out_lost(&self, appended: &mut Appended) {
+    fn subtract_lost(&self, appended: &mut Appended) {
         let log = open_to_read(&self.engine, &self.dir).ok();
         // If the log cannot be read either, assume that it has all of them. The error message tells the user to check.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())

@@ -1,21 +1,15 @@
 //! `proglog compact`
 
-use std::{
-    io::{self, Write},
-    path::PathBuf,
-    process::ExitCode,
-    time::Duration,
-};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
-use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason, Options};
-use proglog_host::Engine;
+use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
 
 use crate::cli::{
-    failure::{Done, exit},
-    open::{engine::EngineArgs, open_natively_to_write, open_to_remove, require_log},
+    failure::{Done, Failure, exit},
+    open::{engine::EngineArgs, open_to_remove, require_log},
     options::{parse_bytes, parse_duration},
-    output::{findings::verify_advice, note, progress::Progress},
+    output::{findings::verify_advice, note, print_json, print_report, progress::Progress},
     text::{bytes, count},
 };
 
@@ -44,12 +38,12 @@ pub(crate) struct Compact {
     ///
     /// Readers that follow the log need tombstones to see the deletion. The time starts when the log gets the
     /// tombstone. With 0s, tombstones are removed at once.
-    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     tombstones_kept: Duration,
     /// Memory for keys
     ///
     /// If the keys need more memory, the log is read several times.
-    #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes)]
     memory_bytes_max: u64,
     /// Also print how much was removed from each segment
     #[arg(long, short)]
@@ -67,9 +61,9 @@ pub(crate) struct Compact {
 impl Compact {
     pub(crate) fn run(&self) -> Done {
         require_log(&self.engine, &self.dir)?;
-        let log: Box<dyn Engine> = match self.engine.is_remote(&self.dir) {
+        let log = match self.engine.is_remote(&self.dir) {
             true => open_to_remove(&self.engine, &self.dir)?,
-            false => Box::new(open_natively_to_write(&self.dir, Options::new())?),
+            false => open_to_remove(&EngineArgs::native(), &self.dir)?,
         };
         let compaction = Compaction::new()
             .tombstones_kept(self.tombstones_kept)
@@ -78,12 +72,12 @@ impl Compact {
         let compacted = Progress::of_work(|| log.compact(&compaction));
         let closed = log.close();
         let compacted = compacted?;
-        self.tell(&compacted, segments)?;
+        self.print(&compacted, segments)?;
         closed?;
         Ok(exit_code(&compacted.left_alone))
     }
 
-    fn tell(&self, compacted: &Compacted, segments: usize) -> io::Result<()> {
+    fn print(&self, compacted: &Compacted, segments: usize) -> Result<(), Failure> {
         for LeftAlone { base, reason, .. } in &compacted.left_alone {
             note(&match reason {
                 LeftAloneReason::Damaged => format!(
@@ -98,42 +92,31 @@ impl Compact {
                 ),
             });
         }
-        let mut out = io::stdout().lock();
         if self.json {
-            let told = serde_json::to_string(compacted).map_err(io::Error::from)?;
-            return writeln!(out, "{told}");
+            return print_json(compacted);
         }
-        if self.verbose {
-            for segment in &compacted.segments {
-                writeln!(
-                    out,
-                    "segment {}: removed {}; {} of {} left",
-                    segment.base,
-                    count(segment.records_removed, "record"),
-                    segment.store_bytes_after,
-                    bytes(segment.store_bytes_before),
-                )?;
+        let mut report = String::new();
+        for segment in compacted.segments.iter().filter(|_| self.verbose) {
+            let (base, records) = (segment.base, count(segment.records_removed, "record"));
+            let (after, before) = (segment.store_bytes_after, bytes(segment.store_bytes_before));
+            report += &format!("segment {base}: removed {records}; {after} of {before} left\n");
+        }
+        let removed = match compacted.segments.len() as u64 {
+            0 if segments < 2 => {
+                "nothing: there is only the active segment, which takes appends and is not compacted"
             }
-        }
-        if compacted.segments.is_empty() {
-            let why = match segments {
-                0 | 1 => {
-                    "there is only the active segment, which takes appends and is not compacted"
-                }
-                _ => {
-                    "before the active segment, no record is outdated by a later one with its key, and no tombstone is \
-                     old enough"
-                }
-            };
-            return writeln!(out, "removed nothing: {why}");
-        }
-        writeln!(
-            out,
-            "removed {}, {}; {} rewritten",
-            count(compacted.records_removed, "record"),
-            bytes(compacted.bytes_removed),
-            count(compacted.segments.len() as u64, "segment"),
-        )
+            0 => {
+                "nothing: before the active segment, no record is outdated by a later one with its key, and no \
+                 tombstone is old enough"
+            }
+            rewritten => &format!(
+                "{}, {}; {} rewritten",
+                count(compacted.records_removed, "record"),
+                bytes(compacted.bytes_removed),
+                count(rewritten, "segment")
+            ),
+        };
+        print_report(&format!("{report}removed {removed}\n"))
     }
 }
 

@@ -19,7 +19,10 @@ use crate::cli::{
     failure::{Done, Failure, exit},
     open::{engine::EngineArgs, open_to_read, require_files},
     options::{parse_number, parse_offset},
-    output::findings::{damage_note, tail_note},
+    output::{
+        findings::{damage_note, tail_note},
+        write_json,
+    },
     text::{count, offsets, preview, time},
 };
 
@@ -43,15 +46,15 @@ pub(crate) struct Dump {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Show frames from this offset on
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     from: Option<Offset>,
     /// Show only the segment with this base offset, and its index
     ///
     /// Each record is shown with its index entry, as RELATIVE_OFFSET@POSITION. The last line describes the index file.
-    #[arg(long, value_name = "BASE", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "BASE", value_parser = parse_offset)]
     segment: Option<Offset>,
     /// Show at most this many frames
-    #[arg(short = 'n', long, value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(short = 'n', long, value_name = "N", value_parser = parse_number)]
     count: Option<u64>,
     /// Print each item as a line of JSON
     ///
@@ -72,7 +75,8 @@ enum Item<'a> {
         position: u64,
         /// The size of the frame: eight bytes of length, and the record.
         bytes: usize,
-        checksum: Checksum,
+        /// `sound`, or `none` for a record of the book's program.
+        checksum: &'static str,
         batch_remaining: u32,
         /// With `--segment`, the record's index entry. The inner `None` says that the index has none.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -93,22 +97,12 @@ enum Item<'a> {
     Index(IndexSummary),
 }
 
-#[derive(Clone, Copy, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Checksum {
-    Sound,
-    /// The record has no checksum: the book's program wrote it.
-    None,
-}
-
 impl Dump {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
         let log = open_to_read(&self.engine, &self.dir)?;
-        let index = match self.segment {
-            Some(base) => Some(self.index_of(&*log, base)?),
-            None => None,
-        };
+        let index = self.segment.map(|base| self.index_of(&*log, base));
+        let index = index.transpose()?;
         let from = self.from.or(self.segment);
         let from = from.unwrap_or(log.lowest_offset()?);
         if from < log.lowest_offset()? || from > log.next_offset()? {
@@ -134,9 +128,7 @@ impl Dump {
         log.close()?;
         Ok(ExitCode::from(exit))
     }
-}
 
-impl Dump {
     /// Opens the index file of the segment given by `--segment`.
     fn index_of(&self, log: &dyn Engine, base: Offset) -> Result<IndexFile, Failure> {
         let segments = log.segments()?;
@@ -207,7 +199,7 @@ impl Dumper<'_> {
             }
             if self.next == end && self.records_left > 0 {
                 self.dump_end(segment.base, end, &scanned)?;
-                if let Some(index) = &mut self.index {
+                if let Some(index) = &self.index {
                     let summary = index.summary(segment.base, end)?;
                     self.show(&Item::Index(summary))?;
                 }
@@ -220,7 +212,6 @@ impl Dumper<'_> {
     fn dump_end(&mut self, base: Offset, end: Offset, scanned: &Report) -> io::Result<()> {
         for damage in scanned.damage() {
             if damage.segment == base && damage.first >= end {
-                self.met_damage = true;
                 self.show(&Item::Damage(damage))?;
             }
         }
@@ -258,7 +249,7 @@ impl Dumper<'_> {
             }
             self.dump_bytes_before(&at)?;
             let bytes = record.frame().len();
-            let index_entry = match &mut self.index {
+            let index_entry = match &self.index {
                 Some(index) => Some(index.entry(record.offset().since(at.segment))?),
                 None => None,
             };
@@ -266,11 +257,7 @@ impl Dumper<'_> {
                 segment: at.segment,
                 position: at.position,
                 bytes,
-                checksum: if record.is_checked() {
-                    Checksum::Sound
-                } else {
-                    Checksum::None
-                },
+                checksum: if record.is_checked() { "sound" } else { "none" },
                 batch_remaining: record.batch_remaining(),
                 index_entry,
                 fields: RecordView::served(&record),
@@ -304,71 +291,58 @@ impl Dumper<'_> {
 
     /// Shows the damage at the next offset, and continues after it.
     fn dump_damage(&mut self, failure: Failure) -> Result<(), Failure> {
-        self.met_damage = true;
-        let report = match self.verified.take() {
-            Some(report) => report,
-            None => self.log.verify()?,
-        };
-        let damage = report.damage().find(|d| d.contains(self.next));
-        let Some(damage) = damage else {
-            // The record was sound when the log was verified. Either another process is writing, or the disk is
-            // failing.
-            return Err(failure);
-        };
-        self.show(&Item::Damage(damage))?;
+        let next = self.next;
+        // If verification finds no damage here, another process is writing or the disk is failing.
+        let damage = self.find_damage(|it| it.contains(next))?.ok_or(failure)?;
+        self.show(&Item::Damage(&damage))?;
         self.ended = Some((damage.segment, damage.position + damage.bytes));
         self.next = damage.last.next();
         self.records_left = self.records_left.saturating_sub(1);
-        self.verified = Some(report);
         Ok(())
+    }
+
+    fn find_damage(
+        &mut self,
+        wanted: impl Fn(&&Damage) -> bool,
+    ) -> Result<Option<Damage>, Failure> {
+        if self.verified.is_none() {
+            self.verified = Some(self.log.verify()?);
+        }
+        let mut all = self.verified.iter().flat_map(Report::damage);
+        Ok(all.find(wanted).cloned())
     }
 
     /// Shows damaged bytes before a frame if they belong to no record.
     fn dump_bytes_before(&mut self, place: &Location) -> Result<(), Failure> {
         let (segment, end) = self.ended.unwrap_or((place.segment, place.position));
         let end = if segment == place.segment { end } else { 0 };
-        if end >= place.position {
-            return Ok(());
-        }
-        if self.verified.is_none() {
-            self.verified = Some(self.log.verify()?);
-        }
-        let report = self.verified.take().unwrap_or_default();
-        let is_before = |damage: &&Damage| {
-            damage.bytes_only
-                && damage.segment == place.segment
-                && damage.position + damage.bytes == place.position
+        let is_before = |it: &&Damage| {
+            it.bytes_only && (it.segment, it.position + it.bytes) == (place.segment, place.position)
         };
-        let damage = report.damage().find(is_before);
-        self.met_damage |= damage.is_some();
-        let shown = damage.map_or(Ok(()), |damage| self.show(&Item::Damage(damage)));
-        self.verified = Some(report);
-        Ok(shown?)
+        if end < place.position
+            && let Some(damage) = self.find_damage(is_before)?
+        {
+            self.show(&Item::Damage(&damage))?;
+        }
+        Ok(())
     }
 
     fn show(&mut self, item: &Item<'_>) -> io::Result<()> {
+        self.met_damage |= matches!(item, Item::Damage(_));
         if self.json {
-            serde_json::to_writer(&mut self.out, item)?;
-            return self.out.write_all(b"\n");
+            return write_json(&mut self.out, item);
         }
+        let out = &mut self.out;
         match item {
             Item::Segment(segment) => {
-                writeln!(
-                    self.out,
-                    "{base}.store, {}, next offset {}",
-                    count(segment.store_bytes, "byte"),
-                    segment.next,
-                    base = segment.base,
-                )?;
-                write!(
-                    self.out,
-                    "{:>10} {:>10} {:>8}  {:<8}  ",
-                    "offset", "position", "bytes", "checksum",
-                )?;
+                let (base, next) = (segment.base, segment.next);
+                let bytes = count(segment.store_bytes, "byte");
+                writeln!(out, "{base}.store, {bytes}, next offset {next}")?;
+                write!(out, "    offset   position    bytes  checksum  ")?;
                 if self.index.is_some() {
-                    write!(self.out, "{:<16}  ", "index")?;
+                    write!(out, "{:<16}  ", "index")?;
                 }
-                writeln!(self.out, "{:<24}  value", "timestamp")
+                writeln!(out, "{:<24}  value", "timestamp")
             }
             Item::Record {
                 segment,
@@ -379,60 +353,46 @@ impl Dumper<'_> {
                 record,
                 ..
             } => {
-                let checksum = match checksum {
-                    Checksum::Sound => "sound",
-                    Checksum::None => "none",
-                };
+                let offset = record.offset().0;
                 write!(
-                    self.out,
-                    "{:>10} {position:>10} {bytes:>8}  {checksum:<8}  ",
-                    record.offset().0,
+                    out,
+                    "{offset:>10} {position:>10} {bytes:>8}  {checksum:<8}  "
                 )?;
                 if let Some(entry) = index_entry {
                     let relative = record.offset().since(*segment);
-                    write!(
-                        self.out,
-                        "{:<16}  ",
-                        entry_note(*entry, relative, *position)
-                    )?;
+                    write!(out, "{:<16}  ", entry_note(*entry, relative, *position))?;
                 }
-                write!(
-                    self.out,
-                    "{:<24}  {}",
-                    time(record.timestamp_ms()),
-                    preview(record.value(), PREVIEW_CHARS),
-                )?;
+                let value = preview(record.value(), PREVIEW_CHARS);
+                write!(out, "{:<24}  {value}", time(record.timestamp_ms()))?;
                 if let Some(key) = record.key() {
-                    write!(self.out, "  key {}", preview(key, PREVIEW_CHARS))?;
+                    write!(out, "  key {}", preview(key, PREVIEW_CHARS))?;
                 }
                 for (name, value) in record.headers() {
-                    write!(self.out, "  {name:?}={}", preview(value, PREVIEW_CHARS))?;
+                    write!(out, "  {name:?}={}", preview(value, PREVIEW_CHARS))?;
                 }
-                writeln!(self.out)
+                writeln!(out)
             }
             Item::Gap { position, gap, .. } => writeln!(
-                self.out,
+                out,
                 "{:>10} {position:>10}           gap {}..={} {}",
                 gap.first.0, gap.first, gap.last, gap.cause,
             ),
-            Item::Damage(damage) => writeln!(self.out, "  DAMAGED  {}", damage_note(damage)),
-            Item::TornTail(tail) => writeln!(self.out, "  note: {}", tail_note(tail)),
-            Item::Index(summary) => writeln!(self.out, "{}", index_note(summary)),
+            Item::Damage(damage) => writeln!(out, "  DAMAGED  {}", damage_note(damage)),
+            Item::TornTail(tail) => writeln!(out, "  note: {}", tail_note(tail)),
+            Item::Index(summary) => writeln!(out, "{}", index_note(summary)),
         }
     }
 }
 
 /// Formats an index entry, and marks it if it is wrong.
 fn entry_note(entry: Option<Entry>, relative_offset: u64, position: u64) -> String {
-    match entry {
-        None => "-".to_owned(),
-        Some(entry) => {
-            let is_right =
-                u64::from(entry.relative_offset) == relative_offset && entry.position == position;
-            let wrong = if is_right { "" } else { " WRONG" };
-            format!("{}@{}{wrong}", entry.relative_offset, entry.position)
-        }
-    }
+    let Some(entry) = entry else {
+        return "-".to_owned();
+    };
+    let found = (u64::from(entry.relative_offset), entry.position);
+    let is_right = found == (relative_offset, position);
+    let wrong = if is_right { "" } else { " WRONG" };
+    format!("{}@{}{wrong}", found.0, found.1)
 }
 
 fn index_note(index: &IndexSummary) -> String {
@@ -440,12 +400,9 @@ fn index_note(index: &IndexSummary) -> String {
     let Some(bytes) = index.file_bytes else {
         return format!("{name} is missing");
     };
-    let noun = if index.entries == 1 {
-        "entry"
-    } else {
-        "entries"
-    };
-    let held = format!("{name}, {}: {} {noun}", count(bytes, "byte"), index.entries);
+    let entries = index.entries;
+    let noun = if entries == 1 { "entry" } else { "entries" };
+    let held = format!("{name}, {}: {entries} {noun}", count(bytes, "byte"));
     match (index.bytes_after, index.zeros_after) {
         (0, _) => held,
         (after, true) => format!("{held}, then {after} bytes of zeros"),

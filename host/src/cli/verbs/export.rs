@@ -13,7 +13,7 @@ use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
 use crate::cli::{
-    exchange::{Encoder, Format},
+    exchange::{Encoder, Format, Marker},
     failure::{Done, Failure},
     offsets::Stretch,
     open::{engine::EngineArgs, open_to_read},
@@ -66,10 +66,10 @@ pub(crate) struct Export {
     #[arg(long, value_enum, default_value_t)]
     format: Format,
     /// Export from this offset on [default: the lowest]
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     from: Option<Offset>,
     /// Export up to and including this offset [default: the last]
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     to: Option<Offset>,
     /// Leave out damaged records instead of stopping at them
     ///
@@ -122,20 +122,27 @@ impl Export {
             damaged: Vec::new(),
             verified: None,
         };
-        exporter.tell_cut_beginning(from, lowest);
-        let done = exporter.export(end);
+        exporter.note_cut_batch(from, lowest);
+        let done = match lowest == next && next > Offset(0) {
+            true => exporter.write_marker(Marker::ExportBegin(next)),
+            false => exporter.export(end),
+        };
         exporter.progress.clear();
-        let done = done.and_then(|()| exporter.tell_empty(lowest, next));
+
         if done.is_err() {
             // The export has failed already, so a second failure does not matter.
-            let _ = exporter.encoder.break_off(&mut exporter.out);
+            let _ = exporter.encoder.break_off(&mut exporter.out.writer);
         }
         // Write what was exported, even after a failure.
         let finished = exporter.out.finish();
         let summary = exporter.summary(from);
         done.map_err(|failure| with_advice(failure, &self.dir))?;
         finished?;
-        exporter.tell_cut_end();
+        if exporter.last_remaining > 0 {
+            note(
+                "the last record is not the last of its batch; import this export with --cut-batch",
+            );
+        }
         if exporter.out.path.is_none() {
             // The records are written, so a failure to print the summary does not matter.
             let _ = writeln!(io::stderr(), "{summary}");
@@ -173,12 +180,12 @@ impl Exporter<'_> {
                     return Ok(());
                 }
                 match records.next() {
-                    Some(Ok(record)) if self.may_come(record.offset())? => {
-                        self.tell_gaps(record.offset().min(end))?;
+                    Some(Ok(record)) if self.follows(record.offset())? => {
+                        self.export_gaps(record.offset().min(end))?;
                         if record.offset() >= end {
                             return Ok(());
                         }
-                        let written = self.encoder.write_record(&mut self.out, &record);
+                        let written = self.encoder.write_record(&mut self.out.writer, &record);
                         written.map_err(|error| self.out.failed("write", &error))?;
                         self.last_remaining = record.batch_remaining();
                         self.records += 1;
@@ -186,7 +193,7 @@ impl Exporter<'_> {
                         self.next = record.offset().next();
                     }
                     // There are only gaps up to the end.
-                    None if self.log.next_offset()? >= end => return self.tell_gaps(end),
+                    None if self.log.next_offset()? >= end => return self.export_gaps(end),
                     Some(Err(error)) if error.kind() == ErrorKind::Corrupt => break error.into(),
                     Some(Err(error)) if error.kind() != ErrorKind::OffsetOutOfRange => {
                         return Err(error.into());
@@ -195,7 +202,7 @@ impl Exporter<'_> {
                 }
             };
             drop(records);
-            self.tell_gaps_to_damage(end)?;
+            self.export_gaps_to_damage(end)?;
             if self.next < end {
                 self.skip(met_damage, end)?;
             }
@@ -205,38 +212,37 @@ impl Exporter<'_> {
 
     /// Returns whether the record at `offset` follows the last one. It does not if another process has removed the
     /// records between them.
-    fn may_come(&self, offset: Offset) -> Result<bool, Failure> {
+    fn follows(&self, offset: Offset) -> Result<bool, Failure> {
         let is_next = offset == self.next;
         Ok(is_next || (offset > self.next && self.log.lowest_offset()? <= self.next))
     }
 
     /// Exports the gaps between the next offset and `end`. Fails if some of these offsets are not in a gap, because
     /// another process has removed their records.
-    fn tell_gaps(&mut self, end: Offset) -> Result<(), Failure> {
+    fn export_gaps(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end {
             let Some(gap) = self.log.locate(self.next)?.gap else {
                 return Err(self.removed());
             };
-            self.tell_gap(gap, end)?;
+            self.export_gap(gap, end)?;
         }
         Ok(())
     }
 
     /// Exports the gaps from the next offset on, up to a damaged record or to `end`.
-    fn tell_gaps_to_damage(&mut self, end: Offset) -> Result<(), Failure> {
+    fn export_gaps_to_damage(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end
             && let Ok(Location { gap: Some(gap), .. }) = self.log.locate(self.next)
         {
-            self.tell_gap(gap, end)?;
+            self.export_gap(gap, end)?;
         }
         Ok(())
     }
 
-    fn tell_gap(&mut self, gap: Gap, end: Offset) -> Result<(), Failure> {
+    fn export_gap(&mut self, gap: Gap, end: Offset) -> Result<(), Failure> {
         let last = gap.last.min(Offset(end.0 - 1));
         if let Some(gap) = Gap::of(self.next..=last, gap.cause) {
-            let written = self.encoder.write_gap(&mut self.out, gap);
-            written.map_err(|error| self.out.failed("write", &error))?;
+            self.write_marker(Marker::Gap(gap))?;
             self.absent += gap.offsets();
         }
         self.next = last.next();
@@ -255,14 +261,12 @@ impl Exporter<'_> {
         }
         let (next, limit) = (self.next, Offset(end.0 - 1));
         let (last, reason) = match self.export.engine.is_remote(&self.export.dir) {
-            true => (self.probe_damage(limit), failure.message().to_owned()),
+            true => (self.probe_damage(limit), failure.message),
             false => self.verify_damage(limit)?,
         };
         let skipped = Stretch { first: next, last };
-        let left_out = format!("left out {}: {reason}", skipped.describe());
-        self.progress.note(&left_out);
-        let marked = self.encoder.write_damaged(&mut self.out, skipped);
-        marked.map_err(|error| self.out.failed("write", &error))?;
+        self.progress.note(&format!("left out {skipped}: {reason}"));
+        self.write_marker(Marker::Damaged(skipped))?;
         self.damaged.push(skipped);
         self.next = last.next();
         Ok(())
@@ -300,12 +304,8 @@ impl Exporter<'_> {
         })
     }
 
-    /// If the log is empty, exports its next offset. A new log has nothing to export.
-    fn tell_empty(&mut self, lowest: Offset, next: Offset) -> Result<(), Failure> {
-        if lowest < next || next == Offset(0) {
-            return Ok(());
-        }
-        let written = self.encoder.write_empty(&mut self.out, next);
+    fn write_marker(&mut self, marker: Marker) -> Result<(), Failure> {
+        let written = self.encoder.write_marker(&mut self.out.writer, marker);
         written.map_err(|error| self.out.failed("write", &error))
     }
 
@@ -319,26 +319,15 @@ impl Exporter<'_> {
     }
 
     /// Prints a note if the first record is not the first of its batch.
-    fn tell_cut_beginning(&self, from: Offset, lowest: Offset) {
-        if from <= lowest {
-            return;
-        }
+    fn note_cut_batch(&self, from: Offset, lowest: Offset) {
         let read = |offset| self.log.read(offset).ok();
-        if let (Some(before), Some(first)) = (read(Offset(from.0 - 1)), read(from))
+        if from > lowest
+            && let (Some(before), Some(first)) = (read(Offset(from.0 - 1)), read(from))
             && before.batch_last() == first.batch_last()
         {
             note(&format!(
                 "record {from} is not the first of its batch; an import makes the rest a batch of its own"
             ));
-        }
-    }
-
-    /// Prints a note if the last record is not the last of its batch.
-    fn tell_cut_end(&self) {
-        if self.last_remaining > 0 {
-            note(
-                "the last record is not the last of its batch; import this export with --cut-batch",
-            );
         }
     }
 
@@ -383,7 +372,7 @@ fn frame_bytes(log: &dyn Engine, from: Offset, end: Offset) -> Option<u64> {
 
 /// The file that an export is written to, or standard output.
 struct Output<'a> {
-    out: BufWriter<Box<dyn Write>>,
+    writer: BufWriter<Box<dyn Write>>,
     /// The path of the file, and a second handle to sync it. `None` for standard output.
     path: Option<(&'a Path, File)>,
 }
@@ -392,30 +381,28 @@ impl<'a> Output<'a> {
     fn open(path: Option<&'a Path>) -> Result<Self, Failure> {
         let Some(path) = path.filter(|path| *path != Path::new("-")) else {
             return Ok(Self {
-                out: BufWriter::with_capacity(WRITE_BYTES, Box::new(io::stdout())),
+                writer: BufWriter::with_capacity(WRITE_BYTES, Box::new(io::stdout())),
                 path: None,
             });
         };
+        let name = path.display();
         let opened = File::create_new(path).and_then(|file| Ok((file.try_clone()?, file)));
         let (file, to_sync) = opened.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::new(
                 "exists",
-                format!(
-                    "{} already exists; give another name, or remove it",
-                    path.display()
-                ),
+                format!("{name} already exists; give another name, or remove it"),
             ),
             _ => Failure::io("create", path, &error),
         })?;
         Ok(Self {
-            out: BufWriter::with_capacity(WRITE_BYTES, Box::new(file)),
+            writer: BufWriter::with_capacity(WRITE_BYTES, Box::new(file)),
             path: Some((path, to_sync)),
         })
     }
 
     /// Writes the rest of the buffer. If the output is a file, also syncs it to stable storage.
     fn finish(&mut self) -> Result<(), Failure> {
-        let flushed = self.out.flush();
+        let flushed = self.writer.flush();
         flushed.map_err(|error| self.failed("write", &error))?;
         if let Some((_, file)) = &self.path {
             let synced = file.sync_all();
@@ -429,19 +416,5 @@ impl<'a> Output<'a> {
             Some((path, _)) => Failure::io(action, path, error),
             None => Failure::of_output(error),
         }
-    }
-}
-
-impl Write for Output<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.out.write(bytes)
-    }
-
-    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.out.write_all(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
     }
 }

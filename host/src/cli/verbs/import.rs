@@ -15,11 +15,11 @@ use self::{
     summary::Summary,
 };
 use crate::cli::{
-    exchange::{Bad, Carried, Decoder, Format, Item, goes_on_with},
+    exchange::{CopiedRecord, Decoder, Format, Item, Rejection, continues_batch, is_whole_batch},
     failure::{Done, Failure},
-    input::{Coded, Input, Piece},
+    input::{Input, Piece},
     offsets::Stretch,
-    open::{Place, engine::EngineArgs, open_to_read},
+    open::{Rollback, engine::EngineArgs, open_to_read},
     options::SizeArgs,
     output::{note, progress::Progress},
     signals::Stopped,
@@ -114,17 +114,17 @@ impl Import {
         // Check the options before reading anything, because the decoder uses the limit on the size of records.
         let options = self.options(Offset(0)).validate();
         options.map_err(|error| Failure::of_options(error.into()))?;
-        let input = Input::open(self.file.as_slice(), Coded::Decode)?;
-        input.tell_typist("type lines as `proglog export` writes them; Ctrl-D ends the input");
+        let input = Input::open(self.file.as_slice(), true)?;
+        input.prompt("type lines as `proglog export` writes them; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
-        let place = Place::before(&self.dir);
+        let rollback = Rollback::before(&self.dir);
         let mut importer = Importer {
             import: self,
             input: &input,
             sequences: HashMap::new(),
             decoder: Decoder::new(self.format, self.sizes.record_bytes_max),
             log: None,
-            is_begun: false,
+
             is_new: false,
             expected: None,
             read_to: Offset(0),
@@ -143,19 +143,17 @@ impl Import {
         let done = importer.import_all(&stopped);
         importer.progress.clear();
         // Closing the log makes all imported records durable.
-        let closed = importer.close();
+        let closed = importer.log.take().map_or(Ok(()), |log| log.close());
+        let closed = closed.map_err(|error| importer.not_appended(error));
         if done.is_err() || closed.is_err() {
             // If the log cannot be read now, keep the counts. The error message says that they may be too high.
-            let _ = importer.count_again();
+            let _ = importer.recount();
         }
         if done.is_err() {
-            place.restore();
+            rollback.restore();
         }
-        let told = importer.tell_summary();
-        let exit = done?;
-        closed?;
-        told?;
-        Ok(exit)
+        let printed = importer.print_summary();
+        done.and_then(|exit| closed.and(printed).map(|()| exit))
     }
 
     fn options(&self, initial_offset: Offset) -> Options {
@@ -173,8 +171,6 @@ struct Importer<'a> {
     /// An existing log is opened when the first offset of the input is known. A new log is created just before
     /// something is written to it.
     log: Option<Box<dyn Engine>>,
-    /// Whether [`Importer::begin`] has handled the first offset of the input.
-    is_begun: bool,
     /// Whether this import has created the log.
     is_new: bool,
     /// The offset after the last item of the input. `None` before the first item.
@@ -186,7 +182,7 @@ struct Importer<'a> {
     /// With `--renumber`, the last sequence that the log had of each producer of the input.
     sequences: HashMap<Vec<u8>, Option<u64>>,
     /// The records of the current batch, which is not complete yet.
-    batch: Vec<Carried>,
+    batch: Vec<CopiedRecord>,
     batch_bytes: u64,
     /// The gap before the next record. It is not in the log yet.
     gap: Option<Gap>,
@@ -234,12 +230,12 @@ impl Importer<'_> {
         while let Some(item) = self.decoder.next() {
             match item {
                 Ok(item) => self.take(item)?,
-                Err(Bad::Malformed(what)) => return Err(self.bad(&what)),
-                Err(Bad::TooLarge(what)) => {
-                    return Err(self.refuse(
-                        "too_large",
-                        &format!("is too large: {what}; raise that limit if it is a record, or give another --format"),
-                    ));
+                Err(Rejection::Malformed(what)) => return Err(self.bad(&what)),
+                Err(Rejection::TooLarge(what)) => {
+                    let advice = "raise that limit if it is a record, or give another --format";
+                    return Err(
+                        self.refuse("too_large", &format!("is too large: {what}; {advice}"))
+                    );
                 }
             }
         }
@@ -247,57 +243,47 @@ impl Importer<'_> {
     }
 
     fn take(&mut self, item: Item) -> Result<(), Failure> {
-        let held = match &item {
-            Item::Record(record) => Stretch {
-                first: record.offset,
-                last: record.offset,
-            },
-            Item::Gap(gap) => Stretch {
-                first: gap.first,
-                last: gap.last,
-            },
-            Item::Damaged(damaged) => *damaged,
-            Item::Empty(next) => Stretch {
-                first: *next,
-                last: Offset(next.0 - 1),
-            },
+        let (first, last) = match &item {
+            Item::Record(record) => (record.offset, record.offset),
+            Item::Gap(gap) => (gap.first, gap.last),
+            Item::Damaged(damaged) => (damaged.first, damaged.last),
+            Item::Empty(next) => (*next, Offset(next.0 - 1)),
         };
-        if held.last == Offset(u64::MAX) {
+        if last == Offset(u64::MAX) {
             return Err(self.bad("no record can have the offset 18446744073709551615"));
         }
-        self.read_to = held.last.next();
+        self.read_to = last.next();
         if self.import.renumber {
             return self.take_renumbered(item);
         }
         let is_wasm = || self.import.engine.name(&self.import.dir) == "wasm";
-        if held.last.0 > WASM_OFFSET_LAST && is_wasm() {
+        if last.0 > WASM_OFFSET_LAST && is_wasm() {
             let what = format!(
-                "has the offset {}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native",
-                held.last
+                "has the offset {last}, but the wasm engine supports offsets up to {WASM_OFFSET_LAST}; use --engine native"
             );
             return Err(self.refuse("invalid_argument", &what));
         }
         if let Some(expected) = self.expected
-            && held.first < expected
+            && first < expected
         {
-            let (first, last) = (held.first, expected.0 - 1);
+            let last = expected.0 - 1;
             return Err(self.bad(&format!(
                 "its offset is {first}, which is not above the previous one, {last}"
             )));
         }
-        self.begin(held.first)?;
+        self.begin(first)?;
         if let Some(expected) = self.expected
-            && expected < held.first
+            && expected < first
         {
-            self.leave_out(expected, held.first)?;
+            self.leave_out(expected, first)?;
         }
         match item {
             Item::Record(record) => self.take_record(record),
             Item::Gap(gap) => self.take_gap(gap),
-            Item::Damaged(_) => self.leave_out(held.first, held.last.next()),
+            Item::Damaged(_) => self.leave_out(first, last.next()),
             Item::Empty(next) => self.take_empty(next),
         }?;
-        self.expected = Some(held.last.next());
+        self.expected = Some(last.next());
         Ok(())
     }
 
@@ -315,7 +301,7 @@ impl Importer<'_> {
             .retain(|it| !Streams::is_state_header(&it.name));
         record.offset = match self.expected {
             Some(next) => next,
-            None => self.next_of_log()?,
+            None => self.next_of_log()?.unwrap_or(Offset(0)),
         };
         self.begin(record.offset)?;
         self.expected = Some(record.offset.next());
@@ -354,17 +340,7 @@ impl Importer<'_> {
         match compare(overlap, &**log) {
             Ok(passed) => Ok(Some(passed)),
             Err(Mismatch::Failed(failure)) => Err(failure),
-            Err(Mismatch::NotComparable(lowest)) => Err(self.refuse(
-                "out_of_place",
-                &format!(
-                    "and everything before it cannot be compared with the log, which now begins at {lowest}; give an \
-                     input that goes beyond that offset, or use --append with one that continues the log"
-                ),
-            )),
-            Err(Mismatch::Differs(what)) => Err(self.refuse(
-                "out_of_place",
-                &format!("does not match the log: {what}; give the input that the log was imported from"),
-            )),
+            Err(Mismatch::OutOfPlace(what)) => Err(self.refuse("out_of_place", &what)),
         }
     }
 
@@ -372,15 +348,12 @@ impl Importer<'_> {
     fn leave_out(&mut self, from: Offset, to: Offset) -> Result<(), Failure> {
         let held = self.pass(|overlap, log| overlap.pass_left_out(log, from, to))?;
         if let Some(held) = held.flatten() {
-            let held = held.describe();
             if !self.import.keep_gaps {
-                return Err(self.refuse(
-                    "gap",
-                    &format!(
-                        "comes after {held}, which the log has and the input does not; give an input that has them, or \
-                         --keep-gaps to keep those of the log"
-                    ),
-                ));
+                let advice = "give an input that has them, or --keep-gaps to keep those of the log";
+                let what = format!(
+                    "comes after {held}, which the log has and the input does not; {advice}"
+                );
+                return Err(self.refuse("gap", &what));
             }
             self.progress.note(&format!(
                 "{held}: missing from the input, and kept in the log"
@@ -390,20 +363,12 @@ impl Importer<'_> {
         if from >= to {
             return Ok(());
         }
-        let left_out = Stretch {
-            first: self.left_out.map_or(from, |before| before.first),
-            last: Offset(to.0 - 1),
-        };
+        let left_out = Stretch::of(self.left_out.map_or(from, |before| before.first)..to);
         // Fail before appending an incomplete batch, because it may be complete once the input is corrected.
         if !self.import.keep_gaps {
-            return Err(self.refuse(
-                "gap",
-                &format!(
-                    "comes after {}, which the input does not have; give an input that has them, or --keep-gaps to \
-                     leave a gap in the log",
-                    left_out.describe()
-                ),
-            ));
+            let advice = "give an input that has them, or --keep-gaps to leave a gap in the log";
+            let what = format!("comes after {left_out}, which the input does not have; {advice}");
+            return Err(self.refuse("gap", &what));
         }
         self.append_batch(Cut::No)?;
         self.widen_gap(Gap::of(from..=left_out.last, GapCause::Skipped))?;
@@ -422,7 +387,7 @@ impl Importer<'_> {
     fn take_empty(&mut self, next: Offset) -> Result<(), Failure> {
         self.append_batch(Cut::No)?;
         self.end_gap()?;
-        self.make_log()?;
+        self.create_log()?;
         self.progress.note(&format!(
             "the exported log was empty; the next record will be {next}"
         ));
@@ -441,13 +406,13 @@ impl Importer<'_> {
         Ok(())
     }
 
-    fn take_record(&mut self, record: Carried) -> Result<(), Failure> {
+    fn take_record(&mut self, record: CopiedRecord) -> Result<(), Failure> {
         let reaches = |overlap: &Overlap| overlap.reaches(record.offset);
         if self.overlap.as_ref().is_some_and(reaches) {
             self.pass(|overlap, log| overlap.pass_record(log, &record))?;
             return Ok(());
         }
-        if !goes_on_with(&self.batch, &record) {
+        if !continues_batch(&self.batch, &record) {
             self.append_batch(Cut::No)?;
         }
         self.end_gap()?;
@@ -463,10 +428,9 @@ impl Importer<'_> {
             ));
         }
         if is_last {
-            self.append_batch(Cut::No)
-        } else {
-            Ok(())
+            self.append_batch(Cut::No)?;
         }
+        Ok(())
     }
 
     /// Appends the records of the current batch, even if it is incomplete.
@@ -475,26 +439,19 @@ impl Importer<'_> {
             return Ok(());
         }
         self.pass(|overlap, _| overlap.finish())?;
-        self.make_log()?;
-        self.keep_synced();
-        let (Some(log), Some(last)) = (&self.log, self.batch.last()) else {
-            return Ok(());
-        };
-        let records: Vec<NewRecord<'_>> = self.batch.iter().map(Carried::to_append).collect();
+        self.create_log()?;
+        self.checkpoint();
+        let Some(log) = &self.log else { return Ok(()) };
+        let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
         let how = AppendOptions::from(Durability::Buffered).copied();
-        let offsets = match log.append_batch_with(&records, how) {
-            Ok(offsets) => offsets,
-            Err(error) => return Err(self.append_failed(error)),
-        };
-        let count = self.batch.len() as u64;
+        let appended = log.append_batch_with(&records, how);
+        let offsets = appended.map_err(|error| self.append_failed(error))?;
+        // A gap explains why records are missing from the batch.
         let is_cut_by_gap = std::mem::take(&mut self.is_after_gap) || cut == Cut::ByGap;
-        if is_cut_by_gap {
-            // The gap explains why records are missing from the batch.
-        } else if last.batch_remaining > 0 || u64::from(last.batch_records.max(1)) != count {
-            let (first, last) = (offsets.start, Offset(offsets.end.0 - 1));
+        if !is_cut_by_gap && !is_whole_batch(&self.batch) {
+            let part = Stretch::of(offsets.clone());
             self.progress.note(&format!(
-                "{}: the input has only a part of this batch, which is now a batch of its own",
-                Stretch { first, last }.describe()
+                "{part}: the input has only a part of this batch, which is now a batch of its own"
             ));
         }
         self.summary.imported.add(&offsets);
@@ -510,20 +467,13 @@ impl Importer<'_> {
 
     /// Writes the gap before the next record to the log, if there is one. Creates the log if necessary.
     fn end_gap(&mut self) -> Result<(), Failure> {
-        if self.gap.is_some() {
-            self.pass(|overlap, _| overlap.finish())?;
-            self.make_log()?;
-        }
-        self.make_gap()
-    }
-
-    /// Writes the gap before the next record to the open log.
-    fn make_gap(&mut self) -> Result<(), Failure> {
         let Some(gap) = self.gap.take() else {
             return Ok(());
         };
+        self.pass(|overlap, _| overlap.finish())?;
+        self.create_log()?;
         let to = gap.last.next();
-        self.keep_synced();
+        self.checkpoint();
         if let Some(log) = &self.log {
             let skipped = log.skip_to_because(to, gap.cause);
             skipped.map_err(|error| self.append_failed(error))?;
@@ -531,8 +481,7 @@ impl Importer<'_> {
         }
         match self.left_out.take() {
             Some(left_out) => self.progress.note(&format!(
-                "{}: missing from the input, and now a gap in the log",
-                left_out.describe()
+                "{left_out}: missing from the input, and now a gap in the log"
             )),
             None => self.is_after_gap = true,
         }
@@ -545,19 +494,13 @@ impl Importer<'_> {
     fn finish(&mut self) -> Result<(), Failure> {
         if let (Some(first), Some(last)) = (self.batch.first(), self.batch.last()) {
             if !self.import.cut_batch {
-                let waiting = Stretch {
-                    first: first.offset,
-                    last: last.offset,
-                };
-                return Err(self.with_advice(Failure::new(
-                    "bad_input",
-                    format!(
-                        "the input ends in the middle of a batch: {} should follow {}; --cut-batch imports the batch \
-                         without them",
-                        count(last.batch_remaining.into(), "more record"),
-                        waiting.describe()
-                    ),
-                )));
+                let missing = count(last.batch_remaining.into(), "more record");
+                let part = Stretch::of(first.offset..last.offset.next());
+                let message = format!(
+                    "the input ends in the middle of a batch: {missing} should follow {part}; --cut-batch imports the \
+                     batch without them"
+                );
+                return Err(self.with_advice(Failure::new("bad_input", message)));
             }
             self.append_batch(Cut::No)?;
         }
@@ -569,7 +512,7 @@ impl Importer<'_> {
 
     /// Fails if the input ends before the offset that its first line gives as the end.
     fn check_end(&self) -> Result<(), Failure> {
-        let (next, end) = (self.read_to, self.decoder.said_end());
+        let (next, end) = (self.read_to, self.decoder.declared_end());
         if next >= end {
             return Ok(());
         }
@@ -595,8 +538,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Called before each append. If everything is synced, keeps the counts for [`Importer::count_again`].
-    fn keep_synced(&mut self) {
+    /// Called before each append. If everything is synced, keeps the counts for [`Importer::recount`].
+    fn checkpoint(&mut self) {
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);
         }
@@ -604,7 +547,7 @@ impl Importer<'_> {
 
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
     /// the last sync, and adds what the log has after that.
-    fn count_again(&mut self) -> Result<(), Failure> {
+    fn recount(&mut self) -> Result<(), Failure> {
         let log = open_to_read(&self.import.engine, &self.import.dir)?;
         let (next, buffered_next) = (log.next_offset()?, self.next);
         if next >= buffered_next {
@@ -618,20 +561,9 @@ impl Importer<'_> {
             self.next = offset.next();
         }
         self.summary.absent += next.since(self.next);
-        let lost = Stretch {
-            first: next,
-            last: Offset(buffered_next.0 - 1),
-        };
-        let lost = lost.describe();
+        let lost = Stretch::of(next..buffered_next);
         note(&format!("{lost}: not written; {}", self.how_to_continue()));
         Ok(())
-    }
-
-    fn close(&mut self) -> Result<(), Failure> {
-        match self.log.take() {
-            Some(log) => log.close().map_err(|error| self.not_appended(error)),
-            None => Ok(()),
-        }
     }
 }
 

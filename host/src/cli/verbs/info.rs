@@ -16,7 +16,7 @@ use crate::cli::{
     failure::Done,
     offsets::Stretch,
     open::{engine::EngineArgs, open_to_read},
-    output::findings::print_findings,
+    output::{findings::print_findings, write_json},
     text::{bytes, offsets, visible},
 };
 
@@ -92,11 +92,7 @@ impl Info {
         };
         let mut out = io::stdout().lock();
         if self.json {
-            writeln!(
-                out,
-                "{}",
-                serde_json::to_string(&summary).map_err(io::Error::from)?
-            )?;
+            write_json(&mut out, &summary)?;
         } else {
             print(&mut out, &summary)?;
         }
@@ -108,24 +104,17 @@ impl Info {
 fn missing(log: &dyn Engine, segments: &[SegmentSummary]) -> Vec<Stretch> {
     let between = segments.windows(2).filter_map(|pair| {
         let (first, after) = (pair[0].next, pair[1].base);
-        let is_told = || log.locate(first).is_ok_and(|place| place.gap.is_some());
-        (first < after && !is_told()).then(|| Stretch {
-            first,
-            last: Offset(after.0 - 1),
-        })
+        let is_gap = || log.locate(first).is_ok_and(|place| place.gap.is_some());
+        (first < after && !is_gap()).then(|| Stretch::of(first..after))
     });
     between.collect()
 }
 
 /// Returns whether opening the log checked all records. This is true for an empty log.
 fn is_verified(segments: &[SegmentSummary], scanned: &Report) -> bool {
-    segments.iter().all(|segment| {
-        segment.store_bytes == 0
-            || scanned
-                .segments
-                .iter()
-                .any(|seen| seen.base == segment.base)
-    })
+    let is_scanned = |base| scanned.segments.iter().any(|it| it.base == base);
+    let mut not_empty = segments.iter().filter(|it| it.store_bytes > 0);
+    not_empty.all(|segment| is_scanned(segment.base))
 }
 
 fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
@@ -136,19 +125,12 @@ fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
 fn print(out: &mut impl Write, summary: &Summary<'_>) -> io::Result<()> {
     writeln!(out, "log        {}", visible(summary.directory.as_bytes()))?;
     writeln!(out, "engine     {}", summary.engine)?;
-    writeln!(
-        out,
-        "offsets    {}",
-        offsets(summary.lowest_offset, summary.next_offset)
-    )?;
+    let (lowest, next) = (summary.lowest_offset, summary.next_offset);
+    writeln!(out, "offsets    {}", offsets(lowest, next))?;
     match summary.records {
         Some(records) => writeln!(out, "records    {records}")?,
         None if summary.is_remote => {}
-        None => writeln!(
-            out,
-            "records    up to {}",
-            summary.next_offset.since(summary.lowest_offset)
-        )?,
+        None => writeln!(out, "records    up to {}", next.since(lowest))?,
     }
     writeln!(out, "segments   {}", summary.segments.len())?;
     writeln!(out, "stores     {}", bytes(summary.store_bytes))?;

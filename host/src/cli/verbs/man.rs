@@ -57,9 +57,9 @@ impl Man {
                         "there is no command {name}; `proglog --help` lists all commands"
                     ))
                 })?;
-                io::stdout().write_all(&page(verb, false)?)?;
+                io::stdout().write_all(&page(verb)?)?;
             }
-            (None, None) => io::stdout().write_all(&page(&whole, true)?)?,
+            (None, None) => io::stdout().write_all(&page(&whole)?)?,
         }
         Ok(ExitCode::SUCCESS)
     }
@@ -67,14 +67,10 @@ impl Man {
     fn write_all(&self, whole: &Command, dir: &Path) -> Result<(), Failure> {
         fs::create_dir_all(dir).map_err(|error| Failure::io("create directory", dir, &error))?;
         let mut names = Vec::new();
-        for (at, command) in [whole]
-            .into_iter()
-            .chain(whole.get_subcommands())
-            .enumerate()
-        {
+        for command in [whole].into_iter().chain(whole.get_subcommands()) {
             let name = Page::new(command.clone()).get_filename();
             let path = dir.join(&name);
-            fs::write(&path, page(command, at == 0)?)
+            fs::write(&path, page(command)?)
                 .map_err(|error| Failure::io("write", &path, &error))?;
             names.push(name);
         }
@@ -89,8 +85,9 @@ impl Man {
     }
 }
 
-/// Renders the manual page of a command. `is_whole` is for the page of `proglog` itself.
-fn page(command: &Command, is_whole: bool) -> io::Result<Vec<u8>> {
+/// Renders the manual page of a command.
+fn page(command: &Command) -> io::Result<Vec<u8>> {
+    let is_whole = command.has_subcommands();
     let mut out = Vec::new();
     let program = concat!("proglog ", env!("CARGO_PKG_VERSION"));
     let page = Page::new(command.clone()).source(program).manual("proglog");
@@ -103,10 +100,8 @@ fn page(command: &Command, is_whole: bool) -> io::Result<Vec<u8>> {
         page.render_subcommands_section(&mut out)?;
         EXAMPLE.to_owned()
     } else {
-        command
-            .get_after_help()
-            .map(ToString::to_string)
-            .unwrap_or_default()
+        let help = command.get_after_help();
+        help.map(ToString::to_string).unwrap_or_default()
     };
     let mut roff = Roff::new();
     exit_status(&mut roff);

@@ -25,8 +25,8 @@ use crate::cli::{
     text::count,
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const TELL_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Copy a log to NATS JetStream or back, and keep the copy up to date
 ///
@@ -72,11 +72,11 @@ impl Mirror {
         raise_file_limit();
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
-        let mut told = (Instant::now(), None);
-        let mut tell = |progress: Mirrored| {
-            if told.0.elapsed() >= TELL_EVERY && told.1 != Some(progress) {
+        let mut reported = (Instant::now(), None);
+        let mut report = |progress: Mirrored| {
+            if reported.0.elapsed() >= REPORT_INTERVAL && reported.1 != Some(progress) {
                 note(&describe(progress));
-                told = (Instant::now(), Some(progress));
+                reported = (Instant::now(), Some(progress));
             }
             match stopped.exit() {
                 Some(_) if !self.follow => ControlFlow::Break(()),
@@ -86,11 +86,11 @@ impl Mirror {
         let mut is_failing = false;
         loop {
             let is_last = !self.follow || stopped.exit().is_some();
-            match mirror.catch_up(&mut tell) {
+            match mirror.catch_up(&mut report) {
                 Ok(()) if is_last => break,
                 Ok(()) => {
                     is_failing = false;
-                    let _ = tell(mirror.progress());
+                    let _ = report(mirror.progress());
                 }
                 Err(error) if is_last && (is_failing || !self.follow) => return Err(error.into()),
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
@@ -102,7 +102,7 @@ impl Mirror {
                 // A log may have been compacted or truncated while it was read, so try once more.
                 Err(_) => is_failing = true,
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         for name in mirror.left_over()? {
             note(&format!(
@@ -113,19 +113,14 @@ impl Mirror {
             true => print_json(&mirror.progress())?,
             false => print_report(&format!("{}\n", describe(mirror.progress())))?,
         }
-        Ok(stopped
-            .exit()
-            .filter(|_| !self.follow)
-            .unwrap_or(ExitCode::SUCCESS))
+        let interrupted = stopped.exit().filter(|_| !self.follow);
+        Ok(interrupted.unwrap_or(ExitCode::SUCCESS))
     }
 
     fn open(&self) -> Result<proglog_host::Mirror, Failure> {
         let url = self.to.as_deref().or(self.from.as_deref());
-        let named = self
-            .nats
-            .nats_url
-            .as_deref()
-            .zip(url.filter(|it| !it.contains("://")));
+        let name = url.filter(|it| !it.contains("://"));
+        let named = self.nats.nats_url.as_deref().zip(name);
         let (servers, name) = url.and_then(split_url).or(named).ok_or_else(|| {
             Failure::usage("--to and --from take a log on NATS; give nats://HOST:PORT/NAME, or a name with --nats-url")
         })?;
@@ -148,9 +143,7 @@ fn describe(progress: Mirrored) -> String {
         0 => "up to date".to_owned(),
         lag => format!("{} behind", count(lag, "offset")),
     };
-    let (records, logs) = (
-        count(progress.records, "record"),
-        count(progress.logs, "log"),
-    );
+    let records = count(progress.records, "record");
+    let logs = count(progress.logs, "log");
     format!("mirrored {records} of {logs}; {lag}")
 }

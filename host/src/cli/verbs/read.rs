@@ -30,18 +30,13 @@ pub(crate) struct Read {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Offset of the first record to print
-    #[arg(
-        value_parser = parse_offset,
-        allow_negative_numbers = true,
-        required_unless_present = "since",
-        conflicts_with = "since"
-    )]
+    #[arg(value_parser = parse_offset, required_unless_present = "since", conflicts_with = "since")]
     offset: Option<Offset>,
     /// Begin at the first record since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// Print at most this many records
-    #[arg(short = 'n', long, default_value = "1", value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(short = 'n', long, default_value = "1", value_name = "N", value_parser = parse_number)]
     count: u64,
     #[command(flatten)]
     engine: EngineArgs,

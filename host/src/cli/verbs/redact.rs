@@ -31,7 +31,7 @@ pub(crate) struct Redact {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Offset of the record
-    #[arg(value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(value_parser = parse_offset)]
     offset: Offset,
     /// Print the summary as JSON
     ///

@@ -1,13 +1,6 @@
 //! `proglog tail`
 
-use std::{
-    fs, io,
-    path::PathBuf,
-    process::ExitCode,
-    sync::mpsc::{TryRecvError, channel},
-    thread,
-    time::Duration,
-};
+use std::{fs, io, path::PathBuf, process::ExitCode, thread, time::Duration};
 
 use clap::Args;
 use proglog::{Next, Offset};
@@ -21,12 +14,12 @@ use crate::cli::{
         note,
         records::{OutputArgs, RecordWriter, note_removed, with_advice},
     },
-    signals::on_stop,
+    signals::Stopped,
     skip_damaged::SkipDamaged,
 };
 
 /// How often `--follow` checks whether the output is still open and the directory still exists.
-const CHECK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most records that `--follow` prints between two such checks.
 const RECORDS_UNCHECKED_MAX: u32 = 4096;
@@ -59,12 +52,11 @@ pub(crate) struct Tail {
         default_value = "10",
         value_name = "N",
         value_parser = parse_number,
-        allow_negative_numbers = true,
         conflicts_with = "from"
     )]
     count: u64,
     /// Print all records from this offset on
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     from: Option<Offset>,
     /// Print all records since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
     ///
@@ -111,10 +103,9 @@ impl Tail {
         writer: &mut RecordWriter,
         directory: Option<Identity>,
     ) -> Result<(), Failure> {
-        let (stop, stopped) = channel::<()>();
         // The loop below may be busy and miss the first signal for a while. A second one ends the process.
-        on_stop(move |_| drop(stop))?;
-        let check_there = || {
+        let stopped = Stopped::listen(|| ())?;
+        let check_directory = || {
             if self.engine.is_remote(&self.dir)
                 || fs::metadata(&self.dir).ok().as_ref().map(identity) == directory
             {
@@ -125,19 +116,17 @@ impl Tail {
             Err(Failure::new("not_found", message))
         };
         let mut subscription = log.subscribe(next);
-        while stopped.try_recv() == Err(TryRecvError::Empty) && !is_closed(&io::stdout()) {
-            let mut found = subscription.next_timeout(CHECK);
+        while stopped.exit().is_none() && !is_closed(&io::stdout()) {
+            let mut found = subscription.next_timeout(POLL_INTERVAL);
             // The engine may still have the files of a removed directory open, and report no error.
-            check_there()?;
+            check_directory()?;
             let mut records = 0;
             while let Ok(Next::Record(record)) = &found {
                 writer.write(record)?;
                 records += 1;
-                let timeout = Duration::ZERO;
-                found = if records < RECORDS_UNCHECKED_MAX {
-                    subscription.next_timeout(timeout)
-                } else {
-                    Ok(Next::NotYet)
+                found = match records < RECORDS_UNCHECKED_MAX {
+                    true => subscription.next_timeout(Duration::ZERO),
+                    false => Ok(Next::NotYet),
                 };
             }
             writer.flush()?;
@@ -145,7 +134,7 @@ impl Tail {
                 Ok(Next::Ended) => break,
                 Ok(_) => {}
                 Err(e) => {
-                    check_there()?;
+                    check_directory()?;
                     if e.kind() == ErrorKind::Corrupt && self.output.skip_damaged {
                         let mut next = subscription.offset();
                         writer.copy(log, &mut next, u64::MAX)?;
@@ -155,8 +144,8 @@ impl Tail {
                     if e.kind() != ErrorKind::OffsetOutOfRange {
                         return Err(with_advice(e.into(), &self.dir));
                     }
-                    let next = still_there(log, subscription.offset());
-                    check_there()?;
+                    let next = resume_offset(log, subscription.offset());
+                    check_directory()?;
                     subscription.seek(next?);
                 }
             }
@@ -197,11 +186,11 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
 
 /// Returns where to continue in a log that no longer has the offset `next`, because records before or after it were
 /// removed.
-fn still_there(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
+fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     let mut end = log.next_offset()?;
     if next > end {
         // A truncation may still be running: it removes one segment at a time. Wait, then look again.
-        thread::sleep(CHECK);
+        thread::sleep(POLL_INTERVAL);
         log.refresh()?;
         end = end.min(log.next_offset()?);
     }
@@ -223,14 +212,9 @@ fn still_there(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
 fn is_closed(output: &impl std::os::fd::AsFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let mut output = [PollFd::new(output, PollFlags::empty())];
-    let at_once = Timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
-    poll(&mut output, Some(&at_once)).is_ok()
-        && output[0]
-            .revents()
-            .intersects(PollFlags::ERR | PollFlags::HUP)
+    let polled = poll(&mut output, Some(&Timespec::default()));
+    let closed = PollFlags::ERR | PollFlags::HUP;
+    polled.is_ok() && output[0].revents().intersects(closed)
 }
 
 #[cfg(not(unix))]

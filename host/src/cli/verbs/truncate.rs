@@ -1,14 +1,14 @@
 //! `proglog truncate`
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
 use proglog_host::Engine;
-use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure},
+    offsets::Stretch,
     open::{engine::EngineArgs, open_to_read, open_to_remove, require_log},
     options::{parse_bytes, parse_duration, parse_offset},
     output::{print_json, print_report},
@@ -33,7 +33,7 @@ pub(crate) struct Truncate {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     #[command(flatten)]
-    what: What,
+    limit: Limit,
     /// Print what would be removed, without changing anything
     ///
     /// This works even if another writer has the log open.
@@ -51,29 +51,29 @@ pub(crate) struct Truncate {
 
 #[derive(Clone, Copy, Debug, Args)]
 #[group(required = true, multiple = false)]
-struct What {
+struct Limit {
     /// Remove the segments whose records are all below this offset
     ///
     /// The segment that contains the offset is kept whole, so some records below it may remain. If you give the offset
     /// after the last record, the log is emptied.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     before: Option<Offset>,
     /// Remove all records above this offset
     ///
     /// The next records get the same offsets again. To empty a log that begins above 0, give the offset before its
     /// lowest one.
-    #[arg(long, value_name = "OFFSET", value_parser = parse_offset, allow_negative_numbers = true)]
+    #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
     ///
     /// Only the stores count. The active segment, which takes appends, is never removed.
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     bytes_max: Option<u64>,
     /// Remove segments whose records the log has had for longer than this, such as 36h or 7d
     ///
     /// This goes by the clock of this machine. The records' own timestamps do not matter. If the records of a segment have no times, the segment is removed
     /// together with the next one that is too old.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
 
@@ -84,106 +84,93 @@ enum Cut {
     After(Offset),
 }
 
-/// The range of offsets in a log, before or after the change.
-#[derive(Clone, Copy)]
-struct Held {
-    lowest: Offset,
-    next: Offset,
-}
-
-#[derive(Serialize)]
-struct Removed {
-    first: Offset,
-    last: Offset,
-}
-
 impl Truncate {
     pub(crate) fn run(&self) -> Done {
         require_log(&self.engine, &self.dir)?;
         if self.dry_run {
             let read = open_to_read(&self.engine, &self.dir)?;
-            let (before, segments) = (Held::by(&*read)?, read.segments()?);
-            let cut = self.what.cut(&*read)?;
-            let mut after = would_hold(&*read, cut, before, &segments)?;
+            let (before, segments) = (bounds(&*read)?, read.segments()?);
+            let cut = self.limit.cut(&*read)?;
+            let mut after = bounds_after(&*read, cut, &before, &segments)?;
             // A log on NATS has one segment, from which blocks are removed.
             match cut {
                 _ if !self.engine.is_nats(&self.dir) => {}
-                Cut::Before(offset) if (before.lowest..before.next).contains(&offset) => {
-                    after.lowest = read.locate(offset)?.segment
+                Cut::Before(offset) if before.contains(&offset) => {
+                    after.start = read.locate(offset)?.segment
                 }
                 // This returns the right error.
-                Cut::After(offset) if after.next < before.next => read.truncate_after(offset)?,
+                Cut::After(offset) if after.end < before.end => read.truncate_after(offset)?,
                 _ => {}
             }
             read.close()?;
-            return self.tell(before, after, &segments);
+            return self.print(before, after, &segments);
         }
         let log = open_to_remove(&self.engine, &self.dir)?;
-        let (before, segments) = (Held::by(&*log)?, log.segments()?);
-        match self.what.cut(&*log)? {
+        let (before, segments) = (bounds(&*log)?, log.segments()?);
+        match self.limit.cut(&*log)? {
             Cut::Before(offset) => log.truncate_before(offset)?,
             Cut::After(offset) => log.truncate_after(offset)?,
         }
-        let after = Held::by(&*log)?;
+        let after = bounds(&*log)?;
         log.close()?;
-        self.tell(before, after, &segments)
+        self.print(before, after, &segments)
     }
 
-    fn tell(&self, before: Held, after: Held, segments: &[SegmentSummary]) -> Done {
-        let removed = if after.lowest > before.lowest {
-            before.lowest..after.lowest
+    fn print(
+        &self,
+        before: Range<Offset>,
+        after: Range<Offset>,
+        segments: &[SegmentSummary],
+    ) -> Done {
+        let removed = if after.start > before.start {
+            before.start..after.start
         } else {
-            after.next..before.next
+            after.end..before.end
         };
         let records = removed.end.since(removed.start);
-        let removed = (records > 0).then(|| Removed {
-            first: removed.start,
-            last: Offset(removed.end.0 - 1),
-        });
+        let removed = (records > 0).then(|| Stretch::of(removed));
         let is_gone = |segment: &&SegmentSummary| {
-            segment.base < after.lowest
-                || (segment.base >= after.next && segment.base < before.next)
+            segment.base < after.start || (segment.base >= after.end && segment.base < before.end)
         };
         let bases: Vec<Offset> = segments.iter().map(|segment| segment.base).collect();
         let segments = segments.iter().filter(is_gone).count() as u64;
         if self.json {
             print_json(&serde_json::json!({
                 "removed": removed, "segments": segments,
-                "lowest_offset": after.lowest, "next_offset": after.next, "dry_run": self.dry_run,
+                "lowest_offset": after.start, "next_offset": after.end, "dry_run": self.dry_run,
             }))?;
             return Ok(ExitCode::SUCCESS);
         }
-        let would = if self.dry_run {
-            "would remove"
-        } else {
-            "removed"
+        let would = match self.dry_run {
+            true => "would remove",
+            false => "removed",
         };
         let is_nats = self.engine.is_nats(&self.dir);
         let removed = match removed {
-            None if is_nats && self.what.after.is_none() && before.lowest < before.next => {
+            None if is_nats && self.limit.after.is_none() && before.start < before.end => {
                 "nothing: NATS removes whole blocks of up to 64 KiB, and the first is still needed"
                     .to_owned()
             }
-            Some(Removed { first, last }) if is_nats => {
+            Some(Stretch { first, last }) if is_nats => {
                 format!("{first}..={last} ({})", count(records, "record"))
             }
-            None => format!("nothing: {}", self.what.why_nothing(before, &bases)),
-            Some(Removed { first, last }) => format!(
+            None => format!("nothing: {}", self.limit.why_nothing(&before, &bases)),
+            Some(Stretch { first, last }) => format!(
                 "{first}..={last} ({}, {})",
                 count(records, "record"),
                 count(segments, "whole segment"),
             ),
         };
-        let left = offsets(after.lowest, after.next);
+        let left = offsets(after.start, after.end);
         print_report(&format!("{would} {removed}\nleft: {left}\n"))?;
         Ok(ExitCode::SUCCESS)
     }
 }
 
-impl What {
+impl Limit {
     /// Returns why nothing was removed from a log whose segments begin at `bases`.
-    fn why_nothing(self, held: Held, bases: &[Offset]) -> String {
-        if held.lowest == held.next {
+    fn why_nothing(self, held: &Range<Offset>, bases: &[Offset]) -> String {
+        if held.start == held.end {
             return "the log is empty".to_owned();
         }
         if let Some(after) = self.after {
@@ -197,7 +184,7 @@ impl What {
             (None, Some(_)) => "the log is not larger than that".to_owned(),
             (Some(_), None) => format!(
                 "only whole segments are removed, and this log has one; --before {} empties it",
-                held.next
+                held.end
             ),
             (Some(_), Some(second)) => format!(
                 "only whole segments are removed, and the first has the records up to {}",
@@ -222,13 +209,13 @@ impl What {
 }
 
 /// Returns the range of offsets that the log would have after truncation. Follows the same rules as the library.
-fn would_hold(
+fn bounds_after(
     log: &dyn Engine,
     cut: Cut,
-    held: Held,
+    held: &Range<Offset>,
     segments: &[SegmentSummary],
-) -> Result<Held, Failure> {
-    let Held { lowest, next } = held;
+) -> Result<Range<Offset>, Failure> {
+    let (lowest, next) = (held.start, held.end);
     match cut {
         Cut::Before(offset) => {
             if offset > next {
@@ -240,24 +227,18 @@ fn would_hold(
                 _ if offset == next => next,
                 first_left => first_left.unwrap_or(lowest),
             };
-            Ok(Held { lowest, next })
+            Ok(lowest..next)
         }
         Cut::After(offset) => {
             let end = offset.next();
             if end < lowest {
                 log.read(Offset(end.0 - 1))?;
             }
-            let next = next.min(end);
-            Ok(Held { lowest, next })
+            Ok(lowest..next.min(end))
         }
     }
 }
 
-impl Held {
-    fn by(log: &dyn Engine) -> Result<Self, Failure> {
-        Ok(Self {
-            lowest: log.lowest_offset()?,
-            next: log.next_offset()?,
-        })
-    }
+fn bounds(log: &dyn Engine) -> Result<Range<Offset>, Failure> {
+    Ok(log.lowest_offset()?..log.next_offset()?)
 }

@@ -2,11 +2,7 @@
 
 mod book;
 
-use std::{
-    fmt::{self, Write},
-    path::PathBuf,
-    process::ExitCode,
-};
+use std::{fmt, path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::{
@@ -17,10 +13,10 @@ use serde::Serialize;
 
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
 use crate::cli::{
-    exchange::{Carried, Item, goes_on_with},
+    exchange::{CopiedRecord, continues_batch, is_whole_batch},
     failure::{Done, Failure, exit},
     open::{
-        base_in_name, begin_copy, engine::EngineArgs, files_to_read, files_to_write, open_to_read,
+        base_in_name, engine::EngineArgs, files_to_read, files_to_write, not_copied, open_to_read,
         require_files,
     },
     output::{findings::damage_note, print_json, print_report, progress::Progress},
@@ -110,7 +106,7 @@ impl Upgrade {
         require_files(&self.engine, &self.dir)?;
         let source = BookLog::open(&self.dir)?;
         let found = &source.found;
-        let copy = begin_copy(&self.dir, &self.dest)?;
+        let copy = Unfinished::begin(&self.dir, &self.dest).map_err(not_copied)?;
         let stopped = Stopped::listen(|| {})?;
         let store_bytes = found.segments.iter().map(|segment| segment.store_bytes);
         // The stores are read twice: once to copy them, once to compare the copy.
@@ -144,13 +140,16 @@ impl Upgrade {
                 .collect(),
             orphans: source.orphans()?,
             torn_tails: found.torn_tails().collect(),
-            empty_segments: &source.in_the_way,
+            empty_segments: &source.hidden_empty,
             indexes: &source.indexes,
             records_with_other_fields: copier.records_with_other_fields,
             other_files: source.other_names()?,
         };
-        copy.finish().map_err(of_log)?;
-        self.tell(&outcome)?;
+        copy.finish()?;
+        match self.json {
+            true => print_json(&outcome)?,
+            false => print_report(&outcome.to_string())?,
+        }
         let is_whole = outcome.has_all_records();
         Ok(ExitCode::from(if is_whole { 0 } else { exit::DAMAGED }))
     }
@@ -168,21 +167,11 @@ impl Upgrade {
             Err(Failure::new("copy_differs", message))
         }
     }
-
-    fn tell(&self, outcome: &Outcome<'_>) -> Result<(), Failure> {
-        if self.json {
-            return print_json(outcome);
-        }
-        let mut told = String::new();
-        // Writing to a string cannot fail.
-        let _ = outcome.write(&mut told);
-        print_report(&told)
-    }
 }
 
-impl Outcome<'_> {
-    /// Writes the report for people.
-    fn write(&self, out: &mut String) -> fmt::Result {
+/// Formats the report as text.
+impl fmt::Display for Outcome<'_> {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for lost in &self.lost {
             let what = match lost {
                 Lost::Damaged(damage) => damage_note(damage),
@@ -197,12 +186,8 @@ impl Outcome<'_> {
             writeln!(out, "LOST       {what}")?;
         }
         for orphan in &self.orphans {
-            let Orphan {
-                segment,
-                position,
-                offset,
-            } = orphan;
-            let why = match *offset {
+            let (segment, position, offset) = (orphan.segment, orphan.position, orphan.offset);
+            let why = match offset {
                 Offset(u64::MAX) => "no record can have",
                 _ => "another record has",
             };
@@ -270,7 +255,7 @@ struct Copier<'a> {
     source: &'a BookLog,
     stopped: &'a Stopped,
     /// The records of the current batch, which is not complete yet.
-    batch: Vec<Carried>,
+    batch: Vec<CopiedRecord>,
     /// The copy's next offset.
     next: Offset,
     records: u64,
@@ -287,20 +272,18 @@ impl Copier<'_> {
             .durability(Durability::Buffered)
             .record_bytes_max(BYTES_MAX)
             .index_bytes_max(BYTES_MAX);
-        let log = files_to_write(copy.path()).and_then(|files| Log::open_files(files, options));
-        let log = log.map_err(of_log)?;
+        let log = Log::open_files(files_to_write(copy.path())?, options)?;
         let copied = self.copy_all(&log);
-        let closed = log.close().map_err(of_log);
+        let closed = log.close();
         copied?;
         closed?;
-        let log = files_to_read(copy.path())
-            .and_then(|files| Log::open_read_only_on(files, Options::new()));
-        self.compare(&log.map_err(of_log)?)
+        let files = files_to_read(copy.path())?;
+        self.compare(&Log::open_read_only_on(files, Options::new())?)
     }
 
     fn copy_all(&mut self, log: &Log) -> Result<(), Failure> {
         let source = self.source;
-        for record in sound(&source.log) {
+        for record in undamaged(&source.log) {
             if self.stopped.exit().is_some() {
                 return Ok(());
             }
@@ -309,8 +292,8 @@ impl Copier<'_> {
             self.records += 1;
             self.records_with_other_fields += u64::from(has_other_fields(&record));
             let expected = self.next.plus(self.batch.len() as u64);
-            let carried = Carried::from(&record);
-            if record.offset() != expected || !goes_on_with(&self.batch, &carried) {
+            let carried = CopiedRecord::from(&record);
+            if record.offset() != expected || !continues_batch(&self.batch, &carried) {
                 self.append_batch(log)?;
             }
             self.skip_to(log, record.offset())?;
@@ -328,18 +311,15 @@ impl Copier<'_> {
         let (Some(first), Some(last)) = (self.batch.first(), self.batch.last()) else {
             return Ok(());
         };
-        if last.batch_remaining > 0
-            || u64::from(last.batch_records.max(1)) != self.batch.len() as u64
-        {
+        if !is_whole_batch(&self.batch) {
             let (first, last) = (first.offset, last.offset);
             self.progress.note(&format!(
                 "records {first}..={last} are only a part of a batch; in the copy they are a batch of their own"
             ));
         }
-        let records: Vec<NewRecord<'_>> = self.batch.iter().map(Carried::to_append).collect();
-        let appended =
-            log.append_batch_with(records, AppendOptions::from(Durability::Buffered).copied());
-        self.next = appended.map_err(of_log)?.end;
+        let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
+        let options = AppendOptions::from(Durability::Buffered).copied();
+        self.next = log.append_batch_with(records, options)?.end;
         self.batch.clear();
         Ok(())
     }
@@ -359,7 +339,7 @@ impl Copier<'_> {
                 }
             };
             let end = end.min(to);
-            log.skip_to_because(end, cause).map_err(of_log)?;
+            log.skip_to_because(end, cause)?;
             self.next = end;
         }
         Ok(())
@@ -367,18 +347,15 @@ impl Copier<'_> {
 
     /// Fails unless the copy has exactly the sound records of the source.
     fn compare(&mut self, copy: &Log) -> Result<(), Failure> {
-        let mut copied = sound(copy);
-        for record in sound(&self.source.log) {
+        let mut copied = undamaged(copy);
+        for record in undamaged(&self.source.log) {
             if self.stopped.exit().is_some() {
                 return Ok(());
             }
             let record = record?;
             self.progress.advance(record.frame().len() as u64);
-            let is_same = match copied.next() {
-                Some(copied) => is_same(&record, &copied?),
-                None => false,
-            };
-            if !is_same {
+            let copied = copied.next().transpose()?;
+            if !copied.is_some_and(|copied| is_same(&record, &copied)) {
                 return Err(changed(record.offset()));
             }
         }
@@ -390,15 +367,17 @@ impl Copier<'_> {
 }
 
 /// Returns the sound records of a log.
-fn sound<B: proglog::Backend>(log: &Log<B>) -> impl Iterator<Item = Result<Record, Failure>> + '_ {
+fn undamaged<B: proglog::Backend>(
+    log: &Log<B>,
+) -> impl Iterator<Item = Result<Record, Failure>> + '_ {
     log.scan(..).filter_map(|record| match record {
         Err(Error::Corrupt { .. }) => None,
-        record => Some(record.map_err(of_log)),
+        record => Some(record.map_err(Failure::from)),
     })
 }
 
 fn is_same(record: &Record, copied: &Record) -> bool {
-    Carried::from(record).difference(copied).is_none() && copied.is_checked()
+    CopiedRecord::from(record).difference(copied).is_none() && copied.is_checked()
 }
 
 fn changed(offset: Offset) -> Failure {
@@ -412,20 +391,16 @@ fn changed(offset: Offset) -> Failure {
 /// Returns whether a record of the book's program has other fields than a value and an offset. Its frame is then longer
 /// than these two need.
 fn has_other_fields(record: &Record) -> bool {
-    let number_bytes =
-        |number: u64| u64::from((u64::BITS - (number | 1).leading_zeros()).div_ceil(7));
+    // A field with the value 0 is omitted. Any other takes a tag and a varint.
+    let field_bytes = |number: u64| {
+        number
+            .checked_ilog2()
+            .map_or(0, |bit| 2 + u64::from(bit / 7))
+    };
     let value_bytes = record.value().len() as u64;
-    let value = match value_bytes {
-        0 => 0,
-        bytes => 1 + number_bytes(bytes) + bytes,
-    };
-    let offset = match record.offset() {
-        Offset(0) => 0,
-        Offset(offset) => 1 + number_bytes(offset),
-    };
+    let (value, offset) = (
+        field_bytes(value_bytes) + value_bytes,
+        field_bytes(record.offset().0),
+    );
     !record.is_checked() && record.frame().len() as u64 != 8 + value + offset
-}
-
-fn of_log(error: Error) -> Failure {
-    proglog_host::Error::from(error).into()
 }

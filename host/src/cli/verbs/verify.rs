@@ -19,6 +19,7 @@ use crate::cli::{
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
+        write_json,
     },
     text::{bytes, count},
 };
@@ -103,11 +104,7 @@ impl Verify {
         };
         let mut out = io::stdout().lock();
         if self.json {
-            writeln!(
-                out,
-                "{}",
-                serde_json::to_string(&verdict).map_err(io::Error::from)?
-            )?;
+            write_json(&mut out, &verdict)?;
         } else {
             for base in indexes_without_store(&self.dir) {
                 let missing = "if that file got lost, its records are missing";

@@ -63,9 +63,7 @@ impl<'a> Appender<'a> {
             progress,
         }
     }
-}
 
-impl Appender<'_> {
     /// Returns the producer of the file that is followed.
     pub(super) fn producer_id(&self) -> &str {
         self.followed.as_ref().map_or("", |file| &file.id)
@@ -87,7 +85,7 @@ impl Appender<'_> {
         Ok(())
     }
 
-    pub(super) fn tell_passed_over(&self) {
+    pub(super) fn note_skipped(&self) {
         if self.passed_over > 0 {
             let skipped = count(self.passed_over, self.append.noun());
             note(&format!("skipped {skipped} that the log already has"));
@@ -95,7 +93,7 @@ impl Appender<'_> {
     }
 
     /// Skips those of the first `records` lines that the log already has. Returns how many of them are left to append.
-    fn pass_over_known(&mut self, records: usize) -> Result<usize, Failure> {
+    fn skip_known(&mut self, records: usize) -> Result<usize, Failure> {
         let Some(history) = &mut self.history else {
             return Ok(records);
         };
@@ -125,7 +123,7 @@ impl Appender<'_> {
         }
         self.records.drop_first(passed);
         if let Some(offset) = last {
-            self.append.tell_ack(offset)?;
+            self.append.print_ack(offset)?;
         }
         Ok(records - passed)
     }
@@ -133,18 +131,13 @@ impl Appender<'_> {
     /// Returns the failure of a line that does not match the producer's records in the log.
     fn not_in_log(&self, number: u64, what: &str) -> Failure {
         let noun = self.append.noun();
-        let last = self
-            .history
-            .as_ref()
-            .map_or(0, |history| history.last.sequence);
-        Failure::new(
-            "out_of_place",
-            format!(
-                "{noun} {number} of the input {what}; nothing was appended; if this is another file, use another \
-                 --producer-id; to continue after the producer's last record, use --producer-sequence {}",
-                last.saturating_add(1)
-            ),
-        )
+        let last = self.history.as_ref().map_or(0, |it| it.last.sequence);
+        let next = last.saturating_add(1);
+        let message = format!(
+            "{noun} {number} of the input {what}; nothing was appended; if this is another file, use another \
+             --producer-id; to continue after the producer's last record, use --producer-sequence {next}"
+        );
+        Failure::new("out_of_place", message)
     }
 
     pub(super) fn append_all(&mut self, input: &Input, stopped: &Stopped) -> Done {
@@ -176,19 +169,17 @@ impl Appender<'_> {
     fn finish_last(&mut self) -> Result<(), Failure> {
         let is_left = self.append.producer_id.is_some() && !self.append.unfinished_line;
         if is_left && self.records.unfinished_bytes() > 0 {
-            let end = if self.append.null {
-                "NUL byte"
-            } else {
-                "newline"
+            let (noun, end) = match self.append.null {
+                true => ("record", "NUL byte"),
+                false => ("line", "newline"),
             };
             self.progress.note(&format!(
-                "the last {} does not end with a {end} and was left for the next run; --unfinished-line appends it",
-                self.append.noun()
+                "the last {noun} does not end with a {end} and was left for the next run; --unfinished-line appends it"
             ));
             return Ok(());
         }
         self.records.finish();
-        self.make_room()
+        self.append_if_full()
     }
 
     /// Fails if the last lines that were skipped are not in the log, although it has later records of the producer.
@@ -209,7 +200,7 @@ impl Appender<'_> {
             let (taken, is_whole) = self.records.take(bytes);
             bytes = &bytes[taken..];
             if is_whole {
-                self.make_room()?;
+                self.append_if_full()?;
             }
             let limit = self.append.storage.sizes.record_bytes_max;
             if self.records.unfinished_bytes() as u64 > limit {
@@ -224,7 +215,7 @@ impl Appender<'_> {
 
     /// Called after each new whole record. If the batch is too large with that record, appends the records before it.
     /// If the batch is full, appends all of it.
-    fn make_room(&mut self) -> Result<(), Failure> {
+    fn append_if_full(&mut self) -> Result<(), Failure> {
         let sizes = &self.append.storage.sizes;
         let bytes_max = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
         let records_max = BATCH_RECORDS_MAX.min(sizes.batch_records_max());
@@ -254,7 +245,7 @@ impl Appender<'_> {
     }
 
     fn append_first(&mut self, records: usize) -> Result<(), Failure> {
-        let records = self.pass_over_known(records)?;
+        let records = self.skip_known(records)?;
         let mut sequence = self.followed.as_ref().map_or(0, |file| file.sequence);
         let mut batch = Vec::with_capacity(records);
         for (value, before) in self.records.whole().take(records).zip(self.taken..) {
@@ -270,9 +261,8 @@ impl Appender<'_> {
         }
         self.check_found()?;
         let mut options = AppendOptions::new();
-        if let Some(first) = self.append.expect_next {
-            options = options.expected_next_offset(Offset(first).plus(self.taken));
-        }
+        let first = self.append.expect_next.map(Offset);
+        options.expected_next_offset = first.map(|first| first.plus(self.taken));
         let offsets = match self.log.append_batch_with(&batch, options) {
             Ok(offsets) => offsets,
             // Nothing was appended. Try each half, to find the record that is too large and append those before it.
@@ -294,7 +284,7 @@ impl Appender<'_> {
         }
         self.taken += records as u64;
         self.append
-            .tell_ack(Offset(offsets.end.0.saturating_sub(1)))
+            .print_ack(Offset(offsets.end.0.saturating_sub(1)))
     }
 
     /// Returns the failure of the next record of the input, which is too large.
@@ -317,18 +307,15 @@ impl Appender<'_> {
     }
 }
 
-/// Converts the error of an append. After some errors, the records may be in the log all the same: the message says so.
+/// Converts the error of an append. If the records may be in the log nevertheless, the message says so.
 pub(super) fn not_acknowledged(error: Error) -> Failure {
-    let is_unknown = error.kind().leaves_outcome_unknown() && !error.is_refusal();
-    let failure = Failure::from(error);
-    if is_unknown {
-        failure.context(
-            "nothing more was acknowledged, but the log may have more records: check it with `proglog tail` before \
-             you append them again",
-        )
-    } else {
-        failure
+    if error.is_refusal() || !error.kind().leaves_outcome_unknown() {
+        return error.into();
     }
+    Failure::from(error).context(
+"nothing more was acknowledged, but the log may have more records: check it with `proglog tail` before you \
+         append them again",
+)
 }
 
 /// Returns the position in a part of a file.

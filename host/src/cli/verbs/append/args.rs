@@ -85,7 +85,7 @@ pub(crate) struct Append {
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = parse_header)]
     pub(super) headers: Vec<Header>,
     /// Timestamp of every record, in milliseconds since 1970; 0 for none [default: now]
-    #[arg(long, value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", value_parser = parse_number)]
     pub(super) timestamp_ms: Option<u64>,
     /// Skip lines that were already appended with this id
     ///
@@ -93,14 +93,7 @@ pub(crate) struct Append {
     #[arg(long, value_name = "ID", value_parser = parse_producer_id)]
     pub(super) producer_id: Option<String>,
     /// Producer sequence of the first line; it rises by one with each line
-    #[arg(
-        long,
-        value_name = "N",
-        value_parser = parse_number,
-        allow_negative_numbers = true,
-        default_value_t = 0,
-        requires = "producer_id"
-    )]
+    #[arg(long, value_name = "N", value_parser = parse_number, default_value_t = 0, requires = "producer_id")]
     pub(super) producer_sequence: u64,
     /// With --producer-id, append the last line even if it has no newline
     ///
@@ -111,7 +104,7 @@ pub(crate) struct Append {
     ///
     /// With --producer-id, skipped lines count too, whatever the offsets of their records are: after three skipped
     /// lines, the next line must get offset N+3. If all lines are skipped, the command succeeds.
-    #[arg(long, value_name = "N", value_parser = parse_number, allow_negative_numbers = true)]
+    #[arg(long, value_name = "N", value_parser = parse_number)]
     pub(super) expect_next: Option<u64>,
     /// Print the last offset of each batch once it is acknowledged
     ///
@@ -149,10 +142,8 @@ impl Append {
         if let Some(key) = &self.key {
             record = record.key(key);
         }
-        match self.timestamp_ms {
-            Some(timestamp_ms) => Ok(record.timestamp_ms(timestamp_ms)),
-            None => Ok(record),
-        }
+        record.timestamp_ms = self.timestamp_ms;
+        Ok(record)
     }
 
     pub(super) fn sequence(&self, before: u64) -> Result<u64, Failure> {
@@ -163,16 +154,14 @@ impl Append {
 
     /// Returns an upper limit for the size of a record in the store without its value, in bytes.
     pub(super) fn overhead_bytes(&self) -> u64 {
-        let headers = self
-            .headers
-            .iter()
-            .map(|h| h.name.len() + h.value.len() + 12);
+        let header_bytes = |it: &Header| it.name.len() + it.value.len() + 12;
+        let headers: usize = self.headers.iter().map(header_bytes).sum();
         let key = self.key.as_ref().map_or(0, String::len);
         let producer = self.producer_id.as_ref().map_or(0, |id| id.len() + 13);
-        FRAME_OVERHEAD_BYTES + (key + headers.sum::<usize>() + producer) as u64
+        FRAME_OVERHEAD_BYTES + (key + headers + producer) as u64
     }
 
-    pub(super) fn tell_ack(&self, last: Offset) -> Result<(), Failure> {
+    pub(super) fn print_ack(&self, last: Offset) -> Result<(), Failure> {
         if !self.acks {
             return Ok(());
         }
@@ -188,7 +177,7 @@ impl Append {
         }
     }
 
-    pub(super) fn tell_summary(&self, appended: Appended, is_whole: bool) -> Result<(), Failure> {
+    pub(super) fn print_summary(&self, appended: Appended, is_whole: bool) -> Result<(), Failure> {
         let Appended { offsets, records } = appended;
         let summary = match offsets {
             _ if self.json => {
@@ -199,10 +188,8 @@ impl Append {
                 // Nobody begins a log by a mistyped name unnoticed.
                 let is_new = first == self.storage.initial_offset;
                 let to = if is_new { " to a new log" } else { "" };
-                format!(
-                    "appended {first}..={last} ({}){to}",
-                    count(records, "record")
-                )
+                let records = count(records, "record");
+                format!("appended {first}..={last} ({records}){to}")
             }
             _ if is_whole => "appended nothing".to_owned(),
             _ => "nothing was acknowledged".to_owned(),
@@ -223,12 +210,10 @@ impl Append {
 }
 
 fn parse_producer_id(text: &str) -> Result<String, String> {
+    const MAX: usize = Producer::ID_BYTES_MAX;
     match text.len() {
-        1..=Producer::ID_BYTES_MAX => Ok(text.to_owned()),
-        bytes => Err(format!(
-            "it has {bytes} bytes; give 1 to {}",
-            Producer::ID_BYTES_MAX
-        )),
+        1..=MAX => Ok(text.to_owned()),
+        bytes => Err(format!("it has {bytes} bytes; give 1 to {MAX}")),
     }
 }
 

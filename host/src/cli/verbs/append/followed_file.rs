@@ -22,7 +22,7 @@ use super::{
 };
 use crate::cli::{
     failure::Failure,
-    input::coded::recognize,
+    input::{coded::recognize, read_at},
     open::Identity,
     output::{note, progress::Progress},
     signals::Stopped,
@@ -49,7 +49,7 @@ pub(super) struct Start {
 
 impl Start {
     pub(super) fn of(file: &Path) -> Self {
-        // An error is told when the file is read.
+        // An error is reported when the file is read.
         let identity = Part::at(file).ok().flatten().map(|part| part.identity);
         let time = SystemTime::now();
         Self { time, identity }
@@ -79,9 +79,9 @@ pub(super) struct FollowedFile<'a> {
     /// The part that is read. `None` until one is found.
     part: Option<Reading>,
     is_missing: bool,
-    /// After a failure of the file, when to try again, and what was told.
+    /// After a failure of the file, when to try again, and what was reported.
     waits_until: Option<Instant>,
-    told: String,
+    reported: String,
 }
 
 /// A part of a file, and how far it was read.
@@ -108,7 +108,7 @@ impl<'a> FollowedFile<'a> {
         let directory = whole.parent().unwrap_or(Path::new("/"));
         let directory = std::fs::canonicalize(directory).map_err(failed)?;
         let path = directory.join(whole.file_name().unwrap_or_default());
-        let mut appender = Appender::new(append, log, Progress::none());
+        let mut appender = Appender::new(append, log, Progress::new(false, None));
         let (origin, other) = match (&append.origin, append.engine.is_remote(&append.dir)) {
             (Some(origin), _) => (origin.clone(), None),
             (None, true) => (host_name(), Some(String::new())),
@@ -130,7 +130,7 @@ impl<'a> FollowedFile<'a> {
             part: None,
             is_missing: false,
             waits_until: None,
-            told: String::new(),
+            reported: String::new(),
         })
     }
 
@@ -143,12 +143,12 @@ impl<'a> FollowedFile<'a> {
         self.part.is_some()
     }
 
-    pub(super) fn is_put_off(&self) -> bool {
+    pub(super) fn is_suspended(&self) -> bool {
         self.waits_until.is_some_and(|until| until > Instant::now())
     }
 
     /// Leaves the file alone for a while.
-    pub(super) fn put_off(&mut self, failure: &Failure) {
+    pub(super) fn suspend(&mut self, failure: &Failure) {
         self.part = None;
         // With `--resume`, the command tells the failure when it ends.
         let wait = match self.append.resume {
@@ -156,9 +156,9 @@ impl<'a> FollowedFile<'a> {
             false => RETRY_FILE_AFTER,
         };
         self.waits_until = Some(Instant::now() + wait);
-        if self.append.follow && self.told != failure.message() {
-            failure.message().clone_into(&mut self.told);
-            note(&self.told);
+        if self.append.follow && self.reported != failure.message {
+            self.reported.clone_from(&failure.message);
+            note(&self.reported);
         }
     }
 
@@ -170,7 +170,7 @@ impl<'a> FollowedFile<'a> {
             self.part = self.find(stopped)?;
             return Ok(match self.part {
                 Some(_) => Step::Read,
-                None => self.tell_missing()?,
+                None => self.note_missing()?,
             });
         };
         let Some(bytes) = reading.next_bytes().map_err(failed)? else {
@@ -191,14 +191,9 @@ impl<'a> FollowedFile<'a> {
         if !reading.is_quiet() {
             return Ok(Step::Waits);
         }
-        let Reading {
-            part,
-            file,
-            position,
-            before,
-            ..
-        } = &*reading;
-        let (next, skipped) = parts::after(&path, part, file, *position, before).map_err(failed)?;
+        let (part, file) = (&reading.part, &reading.file);
+        let after = parts::after(&path, part, file, reading.position, &reading.before);
+        let (next, skipped) = after.map_err(failed)?;
         // A program may go on writing to the old part until it has something for the new one.
         let Some(next) = next.filter(|next| !next.is_current() || next.bytes > 0) else {
             return Ok(Step::Ended);
@@ -220,7 +215,7 @@ impl<'a> FollowedFile<'a> {
         Ok(Step::Read)
     }
 
-    fn tell_missing(&mut self) -> Result<Step, Failure> {
+    fn note_missing(&mut self) -> Result<Step, Failure> {
         let path = self.path.display();
         if self.append.resume {
             let message = format!("there is no file {path}; give an existing one");
@@ -274,12 +269,10 @@ impl<'a> FollowedFile<'a> {
         };
         let last = match own {
             None => last_of(self.log, id, stopped)?,
-            Some(own) => self
-                .log
-                .producer_last(id)?
-                .filter(|it| it.offset > own.offset),
+            Some(_) => self.log.producer_last(id)?,
         };
-        let Some(last) = last else {
+        let is_later = |last: &ProducerLast| own.is_none_or(|own| last.offset > own.offset);
+        let Some(last) = last.filter(is_later) else {
             return Ok(None);
         };
         let known = self.known(id, last)?;
@@ -323,22 +316,17 @@ impl<'a> FollowedFile<'a> {
 
     /// Begins a part, unless it was renamed or removed meanwhile.
     fn open_and_begin(&mut self, part: Part, number: u64) -> Result<Option<Reading>, Failure> {
-        let opened = part.open();
-        match opened.map_err(|error| unreadable(&self.path, &error))? {
-            Some(file) => {
-                let beginning = File::open(&part.path).and_then(recognize);
-                if let Ok((Some(coding), _)) = beginning
-                    && !coding.is_compressed()
-                {
-                    let (name, what) = (part.path.display(), coding.describe());
-                    note(&format!(
-                        "{name} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines"
-                    ));
-                }
-                self.begin(part, file, number, 0).map(Some)
-            }
-            None => Ok(None),
+        let opened = part.open().map_err(|error| unreadable(&self.path, &error));
+        let Some(file) = opened? else { return Ok(None) };
+        if let Ok((Some(coding), _)) = File::open(&part.path).and_then(recognize)
+            && !coding.is_compressed()
+        {
+            let (name, what) = (part.path.display(), coding.describe());
+            note(&format!(
+                "{name} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines"
+            ));
         }
+        self.begin(part, file, number, 0).map(Some)
     }
 
     /// Returns the last lines that the log has of this file.
@@ -370,7 +358,7 @@ impl<'a> FollowedFile<'a> {
     fn begin(
         &mut self,
         part: Part,
-        mut file: File,
+        file: File,
         number: u64,
         position: u64,
     ) -> Result<Reading, Failure> {
@@ -378,7 +366,7 @@ impl<'a> FollowedFile<'a> {
         // The last line may have ended without a newline, which was counted.
         let position_read = position.min(file.metadata().map_err(failed)?.len());
         let checked = position_read.min(CHECKED_BYTES.into());
-        let before = parts::read_at(&mut file, position_read - checked, checked);
+        let before = read_at(&file, position_read - checked, checked);
         self.appender
             .begin_part((number << POSITION_BITS) | position);
         Ok(Reading {
@@ -404,7 +392,7 @@ impl Reading {
     fn next_bytes(&mut self) -> io::Result<Option<Vec<u8>>> {
         let checked = self.before.len();
         let from = self.position - checked as u64;
-        let mut bytes = parts::read_at(&mut self.file, from, checked as u64 + BLOCK_BYTES)?;
+        let mut bytes = read_at(&self.file, from, checked as u64 + BLOCK_BYTES)?;
         if !bytes.starts_with(&self.before) {
             return Ok(None);
         }
@@ -421,10 +409,8 @@ impl Reading {
 }
 
 fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(
-        "unreadable",
-        format!("could not read {}: {error}", path.display()),
-    )
+    let name = path.display();
+    Failure::new("unreadable", format!("could not read {name}: {error}"))
 }
 
 /// Returns the producer of a file: the end of its name, and a hash of its path and its machine.
@@ -445,10 +431,8 @@ fn producer_id(origin: &str, path: &Path) -> String {
 
 #[cfg(unix)]
 fn host_name() -> String {
-    rustix::system::uname()
-        .nodename()
-        .to_string_lossy()
-        .into_owned()
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(not(unix))]

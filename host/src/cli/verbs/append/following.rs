@@ -14,15 +14,16 @@ use super::{
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Appended,
-    open::{Place, open_to_write, tell_if_new},
+    open::{Rollback, note_if_new, open_to_write},
     output::note,
     signals::Stopped,
 };
 
 /// How often to look for new lines.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before trying again after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+
 /// Appends the files until they end, or with `--follow` until a signal comes.
 pub(super) fn run(append: &Append) -> Done {
     if append.files.iter().any(|file| file.as_os_str() == "-") {
@@ -30,7 +31,7 @@ pub(super) fn run(append: &Append) -> Done {
             "--follow and --resume need files; standard input is read to its end without them",
         ));
     }
-    let place = Place::before(&append.dir);
+    let rollback = Rollback::before(&append.dir);
     let (wake, woken) = channel::<()>();
     let stopped = Stopped::listen(move || drop(wake))?;
     let mut session = Session {
@@ -45,24 +46,32 @@ pub(super) fn run(append: &Append) -> Done {
     loop {
         let done = session.run();
         let will_retry =
-            |failure: &Failure| append.follow && session.has_begun && failure.may_pass();
+            |failure: &Failure| append.follow && session.has_begun && is_transient(failure);
         let Some(failure) = done.as_ref().err().filter(|failure| will_retry(failure)) else {
             if done.is_err() {
-                place.restore();
+                rollback.restore();
             }
-            append.tell_summary(session.appended, done.is_ok())?;
+            append.print_summary(session.appended, done.is_ok())?;
             return done.map(|()| ExitCode::SUCCESS);
         };
         if !session.is_failing {
-            let what = failure.message();
+            let what = &failure.message;
             note(&format!("{what}; trying again until it works"));
         }
         session.is_failing = true;
         if session.is_stopped(RETRY_AFTER) {
-            append.tell_summary(session.appended, false)?;
+            append.print_summary(session.appended, false)?;
             return done.map(|()| ExitCode::SUCCESS);
         }
     }
+}
+
+/// Returns whether a retry may succeed: the disk or the server failed, or another writer has the log.
+fn is_transient(failure: &Failure) -> bool {
+    matches!(
+        failure.kind,
+        "io" | "poisoned" | "trapped" | "closed" | "locked" | "unavailable" | "full"
+    )
 }
 
 /// Appends to a log until that fails. Then the log is opened again.
@@ -94,7 +103,7 @@ impl Session<'_> {
             .collect::<Result<Vec<_>, _>>()?;
         refuse_overlap(&files)?;
         if append.follow && !self.is_failing {
-            tell_if_new(&*log, &append.dir);
+            note_if_new(&*log, &append.dir);
         }
         let done = self.append_all(&mut files);
         for (file, start) in files.iter().zip(&mut self.starts) {
@@ -114,7 +123,7 @@ impl Session<'_> {
                 if self.stopped.exit().is_some() {
                     return file.appender.append_whole();
                 }
-                if file.is_put_off() {
+                if file.is_suspended() {
                     continue;
                 }
                 match file.step(&self.stopped) {
@@ -122,9 +131,9 @@ impl Session<'_> {
                         is_busy |= step == Step::Read;
                         has_ended &= step == Step::Ended;
                     }
-                    Err(failure) if failure.is_of_input() => {
+                    Err(failure) if matches!(failure.kind, "unreadable" | "too_large") => {
                         // The other files go on.
-                        file.put_off(&failure);
+                        file.suspend(&failure);
                         failed.get_or_insert(failure);
                     }
                     Err(failure) => return Err(failure),
@@ -137,7 +146,7 @@ impl Session<'_> {
             if has_ended && self.append.resume {
                 return failed.map_or(Ok(()), Err);
             }
-            if !is_busy && self.is_stopped(LOOK_EVERY) {
+            if !is_busy && self.is_stopped(POLL_INTERVAL) {
                 return Ok(());
             }
         }
@@ -148,12 +157,9 @@ impl Session<'_> {
 fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
     for (at, part) in files.iter().enumerate() {
         let twice = files[..at].iter().find(|it| it.path == part.path);
-        let whole = || {
-            files
-                .iter()
-                .find(|it| parts::is_part_of(&part.path, &it.path))
-        };
-        if let Some(file) = twice.or_else(whole) {
+        let mut all = files.iter();
+        let whole = all.find(|it| parts::is_part_of(&part.path, &it.path));
+        if let Some(file) = twice.or(whole) {
             let (part, file) = (part.path.display(), file.path.display());
             return Err(Failure::usage(format!(
                 "the lines of {part} would be appended twice; give only {file}, whose older parts are found beside it"

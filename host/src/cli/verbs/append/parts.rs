@@ -1,16 +1,17 @@
 //! Finds the older parts of a log file that was rotated: access.log.1, access.log-20261231.gz, access-2026-12-31.log.
 
 use std::{
+    borrow::Cow,
     fs::{self, File},
-    io::{self, Read, Seek, SeekFrom},
+    io,
     net::Ipv4Addr,
     path::{Path, PathBuf},
+    str::FromStr,
     time::{Duration, SystemTime},
 };
 
 use crate::cli::{
-    exchange::Item,
-    input::coded::recognize,
+    input::{coded::recognize, read_at},
     open::{Identity, identity},
 };
 
@@ -70,10 +71,8 @@ impl Part {
     /// begin with the day. So times decide where they can be trusted.
     fn follows(&self, other: &Self) -> bool {
         let (by_name, by_time) = (self.rank > other.rank, self.modified > other.modified);
-        let apart = self
-            .modified
-            .duration_since(other.modified)
-            .unwrap_or_else(|it| it.duration());
+        let apart = self.modified.duration_since(other.modified);
+        let apart = apart.unwrap_or_else(|it| it.duration());
         let trusts_time = if self.is_current() || other.is_current() {
             false
         } else if self.is_compressed() || other.is_compressed() {
@@ -89,25 +88,24 @@ impl Part {
         if trusts_time { by_time } else { by_name }
     }
 
+    fn name(&self) -> Cow<'_, str> {
+        self.path.to_string_lossy()
+    }
+
     fn is_compressed(&self) -> bool {
-        let name = self.path.to_string_lossy();
-        without_compression(&name) != name
+        without_compression(&self.name()) != self.name()
     }
 
     fn is_readable(&self) -> bool {
-        let name = self.path.to_string_lossy();
-        self.is_current() || !UNREADABLE.iter().any(|end| name.ends_with(end))
+        self.is_current() || !UNREADABLE.iter().any(|end| self.name().ends_with(end))
     }
 
     /// Returns whether the names of two parts differ only in their numbers and their compression.
     fn is_named_like(&self, other: &Self) -> bool {
-        let names = [self, other].map(|it| it.path.to_string_lossy());
+        let names = [self.name(), other.name()];
+        let [one, two] = names.each_ref().map(|name| without_compression(name));
         // The sign tells a counter from a time.
-        self.rank.signum() == other.rank.signum()
-            && differ_in_numbers(
-                without_compression(&names[0]),
-                without_compression(&names[1]),
-            )
+        self.rank.signum() == other.rank.signum() && differ_in_numbers(one, two)
     }
 
     /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed or
@@ -125,7 +123,7 @@ impl Part {
             return Ok(Some(file));
         };
         let mut plain = tempfile::tempfile()?;
-        io::copy(&mut coding.decode(reader), &mut plain).map_err(|error| {
+        io::copy(&mut coding.decode(reader)?, &mut plain).map_err(|error| {
             let name = self.path.display();
             let advice = "restore it, or move it away to go on without it";
             io::Error::other(format!("{name} is damaged: {error}; {advice}"))
@@ -149,20 +147,19 @@ pub(super) fn find(file: &Path, known: &Known) -> io::Result<Option<(Part, File)
 /// Lines without times can be the same in several parts. So this also goes by the times when the parts were created.
 fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let with_lines = |part: &Part| -> io::Result<Option<(Part, File)>> {
-        let opened = part.open()?;
-        let mut opened = opened.ok_or(io::ErrorKind::Interrupted)?;
-        Ok(known.is_in(&mut opened)?.then(|| (part.clone(), opened)))
+        let opened = part.open()?.ok_or(io::ErrorKind::Interrupted)?;
+        Ok(known.is_in(&opened)?.then(|| (part.clone(), opened)))
     };
     let is_new = |part: &&Part| part.created.is_some_and(|created| created > known.time);
     let readable = parts.iter().filter(|part| part.is_readable());
     let (new, old): (Vec<&Part>, Vec<&Part>) = readable.partition(is_new);
     let (copies, old) = match old.split_first() {
         Some((current, older)) if current.is_current() => {
-            if let Some(mut found) = with_lines(current)? {
+            if let Some(found) = with_lines(current)? {
                 // If a new copy goes on differently, the file was copied, emptied, and got the same lines again.
                 for copy in new.iter().rev() {
-                    if let Some(mut copy) = with_lines(copy)?
-                        && !begins_with(&mut found.1, &mut copy.1)?
+                    if let Some(copy) = with_lines(copy)?
+                        && !begins_with(&found.1, &copy.1)?
                     {
                         return Ok(Some(copy));
                     }
@@ -182,7 +179,7 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
 }
 
 /// Returns whether a file has the last bytes of a copy in their place.
-fn begins_with(file: &mut File, copy: &mut File) -> io::Result<bool> {
+fn begins_with(file: &File, copy: &File) -> io::Result<bool> {
     let end = copy.metadata()?.len();
     let bytes = end.min(64 << 10);
     Ok(read_at(file, end - bytes, bytes)? == read_at(copy, end - bytes, bytes)?)
@@ -231,9 +228,9 @@ pub(super) fn after(
     let may_be_copy = |it: &&Part| !it.is_current() && it.modified + SLACK >= modified;
     for copy in parts.iter().filter(may_be_copy) {
         if same.is_none()
-            && let Some(mut opened) = copy.open()?
+            && let Some(opened) = copy.open()?
             && opened.metadata()?.len() == end
-            && read_at(&mut opened, end - last.len() as u64, end)? == last
+            && read_at(&opened, end - last.len() as u64, end)? == last
         {
             same = Some(copy);
         }
@@ -247,11 +244,7 @@ pub(super) fn after(
         let is_part = match same {
             Some(same) if !it.is_current() && !it.is_named_like(same) => {
                 // The way of rotating may have changed, but hardly from access.log.1 to access.1.log.
-                let is_added = |part: &Part| {
-                    part.path
-                        .to_string_lossy()
-                        .starts_with(&*file.to_string_lossy())
-                };
+                let is_added = |part: &Part| part.name().starts_with(&*file.to_string_lossy());
                 is_added(it) == is_added(same) && !is_copy(it, &parts)?
             }
             _ => true,
@@ -268,14 +261,14 @@ pub(super) fn after(
 
 /// Returns whether a file that is named otherwise begins with the bytes of this one, as the original of a backup does.
 fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
-    let Some(mut copy) = part.open()?.filter(|_| part.bytes > 0) else {
+    let Some(copy) = part.open()?.filter(|_| part.bytes > 0) else {
         return Ok(false);
     };
     let may_be_original =
         |it: &&Part| !it.is_named_like(part) && it.modified + SLACK >= part.modified;
     for other in parts.iter().filter(may_be_original) {
-        if let Some(mut other) = other.open()?
-            && begins_with(&mut other, &mut copy)?
+        if let Some(other) = other.open()?
+            && begins_with(&other, &copy)?
         {
             return Ok(true);
         }
@@ -286,14 +279,11 @@ fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
 /// Returns the file itself, if it exists, and its older parts, the latest first.
 fn all(file: &Path) -> io::Result<Vec<Part>> {
     // A rotation renames one part after the other. A list made meanwhile can lack one.
-    let names = |parts: &[Part]| -> Vec<(PathBuf, Identity)> {
-        let names = parts.iter().map(|part| (part.path.clone(), part.identity));
-        names.collect()
-    };
+    let key = |part: &Part| (part.path.clone(), part.identity);
     let mut parts = list(file)?;
     loop {
         let again = list(file)?;
-        if names(&again) == names(&parts) {
+        if again.iter().map(key).eq(parts.iter().map(key)) {
             return Ok(again);
         }
         parts = again;
@@ -303,10 +293,9 @@ fn all(file: &Path) -> io::Result<Vec<Part>> {
 fn list(file: &Path) -> io::Result<Vec<Part>> {
     // A link may lead to another file each day. Then the files beside that one are the older parts.
     let is_link = fs::symlink_metadata(file).is_ok_and(|found| found.is_symlink());
-    let target = if is_link {
-        fs::canonicalize(file)?
-    } else {
-        file.to_owned()
+    let target = match is_link {
+        true => fs::canonicalize(file)?,
+        false => file.to_owned(),
     };
     let mut parts: Vec<Part> = Part::at(file)?.into_iter().collect();
     if let (Some(directory), Some(name)) = (target.parent(), target.file_name()) {
@@ -340,11 +329,7 @@ fn rank(part: &str, name: &str) -> Option<i128> {
             .strip_suffix(extension)?
             .strip_suffix('.')
             // access-10.0.0.12.log is a file of its own.
-            .filter(|it| {
-                it.trim_start_matches(['-', '_', '.'])
-                    .parse::<Ipv4Addr>()
-                    .is_err()
-            })
+            .filter(|it| Ipv4Addr::from_str(it.trim_start_matches(['-', '_', '.'])).is_err())
     };
     let added = part.strip_prefix(name).or_else(before_extension)?;
     if added == ".old" {
@@ -383,16 +368,12 @@ fn is_digit(character: char) -> bool {
 
 /// Returns the digits of a text as one number.
 fn number(text: &str) -> Option<i128> {
-    text.chars()
-        .filter(|&c| is_digit(c))
-        .collect::<String>()
-        .parse()
-        .ok()
+    text.replace(|c| !is_digit(c), "").parse().ok()
 }
 
 impl Known {
     /// Returns whether a file has the lines in their places.
-    fn is_in(&self, file: &mut File) -> io::Result<bool> {
+    fn is_in(&self, file: &File) -> io::Result<bool> {
         let bytes = file.metadata()?.len();
         // The last line may have ended without a newline.
         if self.end > bytes + 1 {
@@ -410,14 +391,6 @@ impl Known {
         }
         Ok(true)
     }
-}
-
-/// Reads as many bytes as there are from a position on, up to `bytes_max`.
-pub(super) fn read_at(file: &mut File, position: u64, bytes_max: u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.seek(SeekFrom::Start(position))?;
-    file.take(bytes_max).read_to_end(&mut bytes)?;
-    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -29,21 +29,16 @@ impl<'a> ProducerHistory<'a> {
             return Ok(None);
         };
         let mut start = last.offset;
-        search_back(
-            log,
-            last.offset.next(),
-            stopped,
-            |record| match sequence_of(record, id) {
-                Some(found) => {
-                    // Within a segment, this takes the last of the records that may come first.
-                    if record.offset() < start || found <= sequence {
-                        start = record.offset();
-                    }
-                    found <= sequence
-                }
-                None => false,
-            },
-        )?;
+        search_back(log, last.offset.next(), stopped, |record| {
+            let Some(found) = sequence_of(record, id) else {
+                return false;
+            };
+            // Within a segment, start at the last record whose sequence is not above the requested one.
+            if record.offset() < start || found <= sequence {
+                start = record.offset();
+            }
+            found <= sequence
+        })?;
         Ok(Some(Self {
             id,
             records: SkipDamaged::new(log, start..last.offset.next()),
@@ -95,13 +90,13 @@ pub(super) fn last_of(
     Ok(last)
 }
 
-/// Shows the records before `end` to `look`, a segment at a time, the last segment first. Stops after the segment in
-/// which `look` returned true.
+/// Shows the records before `end` to `visit`, a segment at a time, the last segment first. Stops after the segment in
+/// which `visit` returned true.
 fn search_back(
     log: &dyn Engine,
     mut end: Offset,
     stopped: &Stopped,
-    mut look: impl FnMut(&Record) -> bool,
+    mut visit: impl FnMut(&Record) -> bool,
 ) -> Result<()> {
     let segments = log.segments()?;
     let bytes = || segments.iter().map(|segment| segment.store_bytes).sum();
@@ -111,7 +106,7 @@ fn search_back(
         for record in SkipDamaged::new(log, segment.base..end) {
             let record = record?;
             progress.advance(record.frame().len() as u64);
-            is_found |= look(&record);
+            is_found |= visit(&record);
         }
         if is_found || stopped.exit().is_some() {
             break;

@@ -2,23 +2,21 @@
 
 use std::{
     fs::File,
-    io::{self, BufReader, Read, Seek, SeekFrom},
+    io,
     path::{Path, PathBuf},
 };
 
 use proglog::Offset;
 use serde::Serialize;
 
-use crate::cli::{failure::Failure, options::ENTRY_BYTES};
+use crate::cli::{failure::Failure, input::read_at, options::ENTRY_BYTES};
 
-/// An index file. Reading the entries in order is fast.
+/// An index file.
 pub(crate) struct IndexFile {
     path: PathBuf,
     /// `None` if the file is missing.
-    file: Option<BufReader<File>>,
+    file: Option<File>,
     bytes: u64,
-    /// The position in the file where the next read starts.
-    at: u64,
 }
 
 /// An entry as it is in the file, right or wrong.
@@ -48,63 +46,37 @@ impl IndexFile {
         let path = directory.join(format!("{base}.index"));
         let opened = File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file)));
         let (bytes, file) = match opened {
-            Ok((bytes, file)) => (bytes, Some(BufReader::new(file))),
+            Ok((bytes, file)) => (bytes, Some(file)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => (0, None),
             Err(error) => return Err(Failure::io("open", &path, &error)),
         };
-        Ok(Self {
-            path,
-            file,
-            bytes,
-            at: 0,
-        })
+        Ok(Self { path, file, bytes })
     }
 
     /// Returns entry `n`, or `None` if the file ends before it.
-    pub(crate) fn entry(&mut self, n: u64) -> Result<Option<Entry>, Failure> {
-        let start = n.saturating_mul(ENTRY_BYTES);
-        if start.saturating_add(ENTRY_BYTES) > self.bytes {
+    pub(crate) fn entry(&self, n: u64) -> Result<Option<Entry>, Failure> {
+        if n >= self.bytes / ENTRY_BYTES {
             return Ok(None);
         }
-        let Some(file) = &mut self.file else {
-            return Ok(None);
-        };
-        let mut entry = [0; 12];
-        let read = (|| {
-            if start != self.at {
-                file.seek(SeekFrom::Start(start))?;
-            }
-            file.read_exact(&mut entry)
-        })();
-        match read {
-            Ok(()) => self.at = start + ENTRY_BYTES,
-            // A writer has truncated the file since it was opened.
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                self.bytes = start;
-                self.at = u64::MAX;
-                return Ok(None);
-            }
-            Err(error) => return Err(Failure::io("read", &self.path, &error)),
-        }
-        let [a, b, c, d, position @ ..] = entry;
-        Ok(Some(Entry {
-            relative_offset: u32::from_be_bytes([a, b, c, d]),
-            position: u64::from_be_bytes(position),
-        }))
+        // The entry is incomplete if a writer has truncated the file.
+        let entry = self.read(n * ENTRY_BYTES, ENTRY_BYTES)?;
+        Ok(entry
+            .first_chunk::<12>()
+            .map(|&[a, b, c, d, position @ ..]| Entry {
+                relative_offset: u32::from_be_bytes([a, b, c, d]),
+                position: u64::from_be_bytes(position),
+            }))
     }
 
     /// Summarizes the index of a segment that has the offsets `base..end`.
-    pub(crate) fn summary(&mut self, base: Offset, end: Offset) -> Result<IndexSummary, Failure> {
+    pub(crate) fn summary(&self, base: Offset, end: Offset) -> Result<IndexSummary, Failure> {
+        const BLOCK_BYTES: u16 = 32 << 10;
         let entries = end.since(base).min(self.bytes / ENTRY_BYTES);
-        let start = entries * ENTRY_BYTES;
-        let zeros_after = match &mut self.file {
-            None => true,
-            Some(file) => file
-                .seek(SeekFrom::Start(start))
-                .and_then(|_| is_zeros(file))
-                .map_err(|error| Failure::io("read", &self.path, &error))?,
-        };
-        self.at = u64::MAX;
+        let (start, mut zeros_after) = (entries * ENTRY_BYTES, true);
+        for position in (start..self.bytes).step_by(BLOCK_BYTES.into()) {
+            let block = self.read(position, BLOCK_BYTES.into())?;
+            zeros_after &= block.iter().all(|&byte| byte == 0);
+        }
         Ok(IndexSummary {
             segment: base,
             file_bytes: self.file.as_ref().map(|_| self.bytes),
@@ -113,17 +85,11 @@ impl IndexFile {
             zeros_after,
         })
     }
-}
 
-fn is_zeros(mut source: impl Read) -> io::Result<bool> {
-    let mut block = [0; 8 << 10];
-    loop {
-        let bytes = source.read(&mut block)?;
-        if bytes == 0 {
-            return Ok(true);
-        }
-        if block[..bytes].iter().any(|&byte| byte != 0) {
-            return Ok(false);
-        }
+    fn read(&self, position: u64, bytes_max: u64) -> Result<Vec<u8>, Failure> {
+        let Some(file) = &self.file else {
+            return Ok(Vec::new());
+        };
+        read_at(file, position, bytes_max).map_err(|error| Failure::io("read", &self.path, &error))
     }
 }

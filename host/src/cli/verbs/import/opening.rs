@@ -12,53 +12,39 @@ impl Importer<'_> {
     /// Opens the log, if it exists, when the first offset of the input is known. Fails if the input cannot be imported
     /// into it. Later calls do nothing.
     pub(super) fn begin(&mut self, first: Offset) -> Result<(), Failure> {
-        if self.is_begun {
+        if self.expected.is_some() {
             return Ok(());
         }
         let (import, dir) = (self.import, self.import.dir.display());
         let may_exist = import.append || import.resume || import.renumber;
-        if !self.has_log()? {
-            (self.is_begun, self.next) = (true, first);
+        if self.next_of_log()?.is_none() {
+            self.next = first;
             return Ok(());
         }
         if !may_exist {
-            return Err(Failure::new(
-                "exists",
-                format!(
-                    "there is already a log in {dir}; give another directory, or --append or --renumber to add to \
-                     it, or --resume to continue an import"
-                ),
-            ));
+            let advice = "give another directory, or --append or --renumber to add to it, or --resume to continue an import";
+            let message = format!("there is already a log in {dir}; {advice}");
+            return Err(Failure::new("exists", message));
         }
         let log = open_to_write(&import.engine, &import.dir, import.options(first))?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
-        let fits = if import.resume {
-            first <= next
-        } else {
-            first == next
-        };
-        if !fits {
-            return Err(Failure::new(
-                "out_of_place",
-                format!(
-                    "the input begins at {first}, but the next offset of the log in {dir} is {next}; give an input \
-                     that begins there{}",
-                    if first < next && !import.resume {
-                        ", or --resume to skip records that the log already has"
-                    } else {
-                        ""
-                    }
-                ),
-            ));
+        if first > next || (first < next && !import.resume) {
+            let mut message = format!(
+                "the input begins at {first}, but the next offset of the log in {dir} is {next}; give an input that \
+                 begins there"
+            );
+            if first < next {
+                message += ", or --resume to skip records that the log already has";
+            }
+            return Err(Failure::new("out_of_place", message));
         }
         self.overlap = (first < next).then(|| Overlap::new(lowest, next, import.cut_batch));
-        (self.is_begun, self.next) = (true, next);
-        self.log = Some(log);
+        (self.log, self.next) = (Some(log), next);
         Ok(())
     }
 
     /// Creates the log if it does not exist yet. Called when there is something to write to it.
-    pub(super) fn make_log(&mut self) -> Result<(), Failure> {
+    pub(super) fn create_log(&mut self) -> Result<(), Failure> {
         if self.log.is_none() {
             let import = self.import;
             let options = import.options(self.next);
@@ -76,19 +62,11 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Returns the offset of the next record, which is 0 if there is no log yet.
-    pub(super) fn next_of_log(&self) -> Result<Offset, Failure> {
+    /// Returns the log's next offset, or `None` if there is no log yet.
+    pub(super) fn next_of_log(&self) -> Result<Option<Offset>, Failure> {
         match open_to_read(&self.import.engine, &self.import.dir) {
-            Ok(log) => Ok(log.next_offset()?),
-            Err(failure) if failure.is_not_found() => Ok(Offset(0)),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    fn has_log(&self) -> Result<bool, Failure> {
-        match open_to_read(&self.import.engine, &self.import.dir) {
-            Ok(_) => Ok(true),
-            Err(failure) if failure.is_not_found() => Ok(false),
+            Ok(log) => Ok(Some(log.next_offset()?)),
+            Err(failure) if failure.is_not_found() => Ok(None),
             Err(failure) => Err(failure),
         }
     }

@@ -5,12 +5,13 @@ use proglog::{Gap, GapCause, Offset};
 use proglog_host::{Engine, Error, ErrorKind};
 
 use crate::cli::{
-    exchange::{Carried, continues},
+    exchange::{CopiedRecord, continues},
     failure::Failure,
     offsets::Stretch,
 };
 
 /// The comparison of the input with the log, up to the offset where the log ended when the import began.
+#[derive(Default)]
 pub(super) struct Overlap {
     /// The lowest offset of the log. Anything below it cannot be compared.
     lowest: Offset,
@@ -32,10 +33,8 @@ pub(super) struct Overlap {
 
 /// Why the import cannot continue.
 pub(super) enum Mismatch {
-    /// The log differs from the input. The text says how.
-    Differs(String),
-    /// The log now begins at this offset, and has nothing that could be compared with the input.
-    NotComparable(Offset),
+    /// The input does not match the log. The text follows the name of the line or frame in the message.
+    OutOfPlace(String),
     Failed(Failure),
 }
 
@@ -45,11 +44,7 @@ impl Overlap {
             lowest,
             end,
             takes_parts,
-            batch: None,
-            passed_over: 0,
-            not_compared: 0,
-            begins_below: false,
-            is_compared: false,
+            ..Self::default()
         }
     }
 
@@ -62,7 +57,7 @@ impl Overlap {
     pub(super) fn pass_record(
         &mut self,
         log: &dyn Engine,
-        record: &Carried,
+        record: &CopiedRecord,
     ) -> Result<(), Mismatch> {
         self.passed_over += 1;
         let found = if record.offset < self.lowest {
@@ -89,7 +84,7 @@ impl Overlap {
     fn compare(
         &mut self,
         log: &dyn Engine,
-        record: &Carried,
+        record: &CopiedRecord,
     ) -> Result<Option<(u32, u32)>, Mismatch> {
         let offset = record.offset;
         let found = match log.read(offset) {
@@ -99,7 +94,7 @@ impl Overlap {
                     // If there is no gap here any more, there is nothing to compare the record with.
                     None => Ok(None),
                     Some(gap) if gap.cause == GapCause::Compacted => Ok(None),
-                    Some(gap) => Err(Mismatch::Differs(format!(
+                    Some(gap) => Err(differs(&format!(
                         "record {offset} {} in the log",
                         was(gap.cause)
                     ))),
@@ -109,7 +104,7 @@ impl Overlap {
         };
         if let Some(what) = record.difference(&found) {
             let what = format!("record {offset} has a different {what} in the log");
-            return Err(Mismatch::Differs(what));
+            return Err(differs(&what));
         }
         self.is_compared = true;
         Ok(Some((found.batch_remaining(), found.batch_records())))
@@ -126,12 +121,12 @@ impl Overlap {
                 log.read(at)?;
                 let was = was(gap.cause);
                 let what = format!("the log has record {at}, which {was} in the input");
-                return Err(Mismatch::Differs(what));
+                return Err(differs(&what));
             };
             if found.cause != gap.cause {
                 let (there, here) = (was(found.cause), was(gap.cause));
                 let what = format!("record {at} {there} in the log, but {here} in the input");
-                return Err(Mismatch::Differs(what));
+                return Err(differs(&what));
             }
             self.is_compared = true;
             at = found.next();
@@ -151,10 +146,7 @@ impl Overlap {
         let (mut at, to) = (from.max(self.lowest), to.min(self.end));
         while at < to {
             match log.read(at) {
-                Ok(_) => {
-                    let last = Offset(to.0 - 1);
-                    return Ok(Some(Stretch { first: at, last }));
-                }
+                Ok(_) => return Ok(Some(Stretch::of(at..to))),
                 Err(error) if error.kind() == ErrorKind::Gap => {
                     at = log.locate(at)?.gap.map_or(at.next(), |gap| gap.next());
                 }
@@ -171,7 +163,11 @@ impl Overlap {
     pub(super) fn finish(&mut self) -> Result<(), Mismatch> {
         self.end_batch()?;
         if self.begins_below && !self.is_compared {
-            return Err(Mismatch::NotComparable(self.lowest));
+            return Err(Mismatch::OutOfPlace(format!(
+                "and everything before it cannot be compared with the log, which now begins at {}; give an input that \
+                 goes beyond that offset, or use --append with one that continues the log",
+                self.lowest
+            )));
         }
         Ok(())
     }
@@ -189,7 +185,7 @@ struct Batch {
     /// How many records of the batch were compared so far.
     records: u64,
     /// The producer and `batch_remaining` of the last of these records.
-    last: Carried,
+    last: CopiedRecord,
     /// The first difference between the batch fields in the input and in the log.
     difference: Option<String>,
     parts: Parts,
@@ -198,7 +194,7 @@ struct Batch {
 impl Batch {
     /// Adds a record. `found` has the `batch_remaining` and `batch_records` of the log's record, or is `None` if the
     /// log does not have it.
-    fn add(&mut self, record: &Carried, found: Option<(u32, u32)>) {
+    fn add(&mut self, record: &CopiedRecord, found: Option<(u32, u32)>) {
         if let Some((remaining, records)) = found {
             self.parts.add(self.records, remaining, records);
             if found != Some((record.batch_remaining, record.batch_records)) {
@@ -226,13 +222,13 @@ impl Batch {
             return Ok(());
         };
         let parts = self.parts;
-        let is_within = parts.are_batches && parts.end < self.records;
-        let is_made =
-            is_within && parts.count == 1 && parts.is_whole && parts.end + 1 == self.records;
-        if is_made || (is_within && takes_parts) {
+        let is_within = !parts.is_invalid && parts.end < self.records;
+        let is_one_batch =
+            is_within && parts.count == 1 && !parts.is_incomplete && parts.end + 1 == self.records;
+        if is_one_batch || (is_within && takes_parts) {
             return Ok(());
         }
-        Err(Mismatch::Differs(if is_within && parts.count > 1 {
+        Err(differs(&if is_within && parts.count > 1 {
             format!("{what}; if it was imported with --cut-batch, use that option again")
         } else {
             what
@@ -241,29 +237,17 @@ impl Batch {
 }
 
 /// The batches of the log that hold the records of one batch of the input. The records are numbered from 0.
+#[derive(Default)]
 struct Parts {
     count: u64,
     /// The number of the first record in the current batch of the log.
     start: u64,
     /// The number of the last record in the current batch of the log.
     end: u64,
-    /// Whether these are valid batches: all records of a batch agree on where it ends, and no batch has more records
-    /// than it should.
-    are_batches: bool,
-    /// Whether every batch that has ended has all of its records. If not, some were compacted.
-    is_whole: bool,
-}
-
-impl Default for Parts {
-    fn default() -> Self {
-        Self {
-            count: 0,
-            start: 0,
-            end: 0,
-            are_batches: true,
-            is_whole: true,
-        }
-    }
+    /// Whether the records of a batch disagree on where it ends, or a batch declares more records than it can have.
+    is_invalid: bool,
+    /// Whether a batch that has ended lacks records, because they were compacted.
+    is_incomplete: bool,
 }
 
 impl Parts {
@@ -274,13 +258,18 @@ impl Parts {
             self.count += 1;
             self.end = end;
         }
-        self.are_batches &= end == self.end;
+        self.is_invalid |= end != self.end;
         if remaining == 0 {
-            let (found, said) = (at - self.start + 1, u64::from(records));
-            self.are_batches &= said.max(1) <= found;
-            self.is_whole &= said == if found == 1 { 0 } else { found };
+            let (found, declared) = (at - self.start + 1, u64::from(records));
+            self.is_invalid |= declared.max(1) > found;
+            self.is_incomplete |= declared != if found == 1 { 0 } else { found };
         }
     }
+}
+
+fn differs(what: &str) -> Mismatch {
+    let advice = "give the input that the log was imported from";
+    Mismatch::OutOfPlace(format!("does not match the log: {what}; {advice}"))
 }
 
 /// Returns the words for what happened to a record in a gap.

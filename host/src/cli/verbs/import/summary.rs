@@ -59,11 +59,8 @@ impl Importer<'_> {
         let (noun, number) = (self.import.format.noun(), self.decoder.number());
         let after = self.expected.and_then(|next| next.0.checked_sub(1));
         let after = after.map_or(String::new(), |last| format!(", after record {last},"));
-        let coding = self
-            .input
-            .coding()
-            .map(|it| format!(" ({})", it.describe()));
-        let coding = coding.unwrap_or_default();
+        let coding = self.input.coding();
+        let coding = coding.map_or(String::new(), |it| format!(" ({})", it.describe()));
         let message = format!("{noun} {number} of the input{coding}{after} {what}");
         self.with_advice(Failure::new(kind, message))
     }
@@ -87,48 +84,42 @@ impl Importer<'_> {
         format!("to continue, import the input without its first {done}")
     }
 
-    pub(super) fn tell_summary(&self) -> Result<(), Failure> {
+    pub(super) fn print_summary(&self) -> Result<(), Failure> {
         let overlap = self.overlap.as_ref();
         let passed_over = overlap.map_or(0, |overlap| overlap.passed_over);
         let not_compared = overlap.map_or(0, |overlap| overlap.not_compared);
+        let Appended { offsets, records } = self.summary.imported;
         if self.import.json {
             return print_json(&json!({
-                "first": self.summary.imported.offsets.map(|imported| imported.first),
-                "last": self.summary.imported.offsets.map(|imported| imported.last),
-                "records": self.summary.imported.records,
+                "first": offsets.map(|imported| imported.first),
+                "last": offsets.map(|imported| imported.last),
+                "records": records,
                 "absent": self.summary.absent,
                 "passed_over": passed_over,
                 "not_compared": not_compared,
             }));
         }
-        let imported = match self.summary.imported.offsets {
+        let mut line = match offsets {
             None => "imported nothing".to_owned(),
-            Some(Stretch { first, last }) => format!(
-                "imported {first}..={last} ({})",
-                count(self.summary.imported.records, "record")
-            ),
+            Some(Stretch { first, last }) => {
+                format!("imported {first}..={last} ({})", count(records, "record"))
+            }
         };
-        let absent = match self.summary.absent {
-            0 => String::new(),
-            offsets => format!("; {} in gaps", count(offsets, "offset")),
-        };
-        let had = match passed_over - not_compared {
-            0 => String::new(),
-            records => format!("; skipped {} already in the log", count(records, "record")),
-        };
-        let below = match not_compared {
-            0 => String::new(),
-            records => format!(
-                "; skipped {} below the log's lowest offset, without comparing",
-                count(records, "record")
-            ),
-        };
-        let was_to_exist = self.import.append || self.import.renumber;
-        let to = if was_to_exist && self.is_new {
-            " to a new log"
-        } else {
-            ""
-        };
-        print_report(&format!("{imported}{to}{absent}{had}{below}\n"))
+        if self.is_new && (self.import.append || self.import.renumber) {
+            line += " to a new log";
+        }
+        if self.summary.absent > 0 {
+            line += &format!("; {} in gaps", count(self.summary.absent, "offset"));
+        }
+        let below = "below the log's lowest offset, without comparing";
+        for (records, why) in [
+            (passed_over - not_compared, "already in the log"),
+            (not_compared, below),
+        ] {
+            if records > 0 {
+                line += &format!("; skipped {} {why}", count(records, "record"));
+            }
+        }
+        print_report(&(line + "\n"))
     }
 }

@@ -1,20 +1,15 @@
 //! What a server logs, as text for people or as lines of JSON.
 
-use std::{fmt::Write, io};
+use std::io;
 
 use clap::ValueEnum;
-use tracing::{
-    Event, Subscriber,
-    field::{Field, Visit},
-    level_filters::LevelFilter,
-};
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     Layer,
     filter::Targets,
-    fmt::{self, FmtContext, FormatEvent, FormatFields, format::Writer},
+    fmt::{self, format::debug_fn},
     layer::SubscriberExt,
     registry,
-    registry::LookupSpan,
     util::SubscriberInitExt,
 };
 
@@ -44,45 +39,21 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
         LogLevel::Info => LevelFilter::INFO,
         LogLevel::Debug => LevelFilter::DEBUG,
     };
-    // The libraries log what concerns their authors.
-    let own = Targets::new()
-        .with_target("proglog", level)
-        .with_target("proglog_host", level);
-    let log = fmt::layer().with_writer(io::stderr);
+    // Only this project's crates log. Their names all begin with `proglog`.
+    let own = Targets::new().with_target("proglog", level);
+    let log = fmt::layer().with_writer(io::stderr).with_target(false);
+    let text = debug_fn(|out, field, value| match field.name() {
+        "message" => write!(out, "proglog: {}", visible(format!("{value:?}").as_bytes())),
+        _ => Ok(()),
+    });
     let log = match format {
-        LogFormat::Text => log.event_format(Text).boxed(),
-        LogFormat::Json => log.json().flatten_event(true).with_target(false).boxed(),
+        LogFormat::Text => log
+            .without_time()
+            .with_level(false)
+            .fmt_fields(text)
+            .boxed(),
+        LogFormat::Json => log.json().flatten_event(true).boxed(),
     };
-    // This fails only if something logs already.
+    // This fails only if a logger is already installed.
     let _ = registry().with(log).with(own).try_init();
-}
-
-/// Writes the message of an event in the form of all other messages of the program.
-struct Text;
-
-impl<S, N> FormatEvent<S, N> for Text
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        _: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> std::fmt::Result {
-        /// The message of an event.
-        struct Message(String);
-        impl Visit for Message {
-            fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
-                if field.name() == "message" {
-                    // Writing to a string does not fail.
-                    let _ = write!(self.0, "{value:?}");
-                }
-            }
-        }
-        let mut message = Message(String::new());
-        event.record(&mut message);
-        writeln!(writer, "proglog: {}", visible(message.0.as_bytes()))
-    }
 }

@@ -14,7 +14,7 @@ use crate::cli::{
 };
 
 /// How often the server removes expired segments.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Options that limit how much a server keeps.
 #[derive(Clone, Copy, Debug, Args)]
@@ -24,13 +24,13 @@ pub(crate) struct RetentionArgs {
     ///
     /// Only the stores count. The active segment, which takes appends, is never removed. The server checks this every
     /// ten seconds.
-    #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
     /// Remove records once the log has had them for this long, such as 36h or 7d
     ///
     /// Records are removed in whole segments, so some stay up to a quarter longer. Their own timestamps do not matter.
     /// The server checks this every ten seconds.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, allow_hyphen_values = true)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retain_age: Option<Duration>,
 }
 
@@ -47,7 +47,7 @@ impl RetentionArgs {
 /// clock may be wrong, but not the same note twice in a row.
 pub(crate) async fn retain(log: Weak<Box<dyn Engine>>) {
     let mut told = String::new();
-    let mut ticks = interval(LOOK_EVERY);
+    let mut ticks = interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
         let Some(log) = log.upgrade() else { return };

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, BufReader, Read, Seek, SeekFrom},
+    io,
     num::NonZero,
     path::{Path, PathBuf},
     thread,
@@ -11,13 +11,13 @@ use std::{
 use bytes::Bytes;
 use proglog::{
     Access, Backend, FsBackend, FsFile, IndexState, Log, Offset, Options, Record, Report,
-    SegmentReport,
 };
 use proglog_host::ErrorKind;
 use serde::Serialize;
 
 use crate::cli::{
     failure::Failure,
+    input::read_at,
     open::{base_in_name, files_to_read, require_directory},
 };
 
@@ -36,7 +36,7 @@ pub(crate) struct BookLog {
     /// The indexes that are missing, incomplete or wrong.
     pub(crate) indexes: Vec<FoundIndex>,
     /// The base offsets of empty segments that lie within an earlier segment. These segments are hidden from the log.
-    pub(crate) in_the_way: Vec<Offset>,
+    pub(crate) hidden_empty: Vec<Offset>,
     /// The offsets of missing segments after the last record. An empty segment after them shows that they existed.
     pub(crate) missing: Option<Missing>,
     /// The base offsets of all empty segments.
@@ -57,7 +57,7 @@ pub(crate) struct Missing {
 }
 
 /// The highest number, which no record can have as its offset. A segment with this base offset has no valid records.
-const BASE_OF_NONE: Offset = Offset(u64::MAX);
+const INVALID_OFFSET: Offset = Offset(u64::MAX);
 
 /// An index that is missing, incomplete or wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -66,7 +66,7 @@ pub(crate) struct FoundIndex {
     pub(crate) state: IndexState,
 }
 
-/// A whole record with an offset that it cannot have: the offset belongs to another record, or is [`BASE_OF_NONE`].
+/// A whole record with an offset that it cannot have: the offset belongs to another record, or is [`INVALID_OFFSET`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Orphan {
     pub(crate) segment: Offset,
@@ -84,20 +84,20 @@ impl BookLog {
     /// Indexes that do not match their store are hidden too. If the book's program created an index again after it was
     /// missing, that index does not have the earlier records.
     pub(crate) fn open(directory: &Path) -> Result<Self, Failure> {
-        require_directory(directory).map_err(|failure| failure.of_work_on(directory))?;
-        let (mut empty, mut lowest, mut has_none) = (Vec::new(), Offset(u64::MAX), false);
+        require_directory(directory).map_err(|failure| failure.needing_log(directory))?;
+        let (mut empty, mut lowest, mut has_invalid) = (Vec::new(), Offset(u64::MAX), false);
         for (name, bytes) in names(directory)? {
             match (base_in_name(&name, ".store"), bytes) {
-                (Some(BASE_OF_NONE), Some(_)) => has_none = true,
+                (Some(INVALID_OFFSET), Some(_)) => has_invalid = true,
                 (Some(base), Some(0)) => empty.push(base),
                 (Some(base), Some(_)) => lowest = lowest.min(base),
                 _ => {}
             }
         }
         empty.sort_unstable();
-        if has_none && empty.is_empty() && lowest == BASE_OF_NONE {
+        if has_invalid && empty.is_empty() && lowest == INVALID_OFFSET {
             let message = format!(
-                "the only store in {} is {BASE_OF_NONE}.store, and no record can have that offset; there is nothing to \
+                "the only store in {} is {INVALID_OFFSET}.store, and no record can have that offset; there is nothing to \
                  upgrade",
                 directory.display()
             );
@@ -105,10 +105,9 @@ impl BookLog {
         }
         let all_empty = empty.clone();
         empty.retain(|&base| base > lowest);
-        let without = |empty: &[Offset]| {
-            let mut hidden = store_names(empty);
-            hidden.extend(store_names(&[BASE_OF_NONE]));
-            hidden
+        let without = |empty: &[Offset]| -> Vec<String> {
+            let bases = empty.iter().chain([&INVALID_OFFSET]);
+            bases.map(|base| format!("{base}.store")).collect()
         };
         let next = open_without(directory, without(&empty))?.next_offset();
         empty.retain(|&base| base < next);
@@ -116,22 +115,16 @@ impl BookLog {
 
         let mut log = open_without(directory, hidden.clone())?;
         let mut found = verify(&log)?;
-        let not_in_order = |segment: &SegmentReport| segment.index != IndexState::Sound;
-        let indexes = found
-            .segments
-            .iter()
-            .filter(|segment| not_in_order(segment));
-        let indexes: Vec<FoundIndex> = indexes
-            .map(|segment| FoundIndex {
-                segment: segment.base,
-                state: segment.index,
-            })
-            .collect();
-        let disagree = indexes
-            .iter()
-            .filter(|index| index.state == IndexState::Disagrees);
         let hidden_before = hidden.len();
-        hidden.extend(disagree.map(|index| format!("{}.index", index.segment)));
+        let mut indexes = Vec::new();
+        for (segment, state) in found.segments.iter().map(|it| (it.base, it.index)) {
+            if state != IndexState::Sound {
+                indexes.push(FoundIndex { segment, state });
+            }
+            if state == IndexState::Disagrees {
+                hidden.push(format!("{segment}.index"));
+            }
+        }
         if hidden.len() > hidden_before {
             log = open_without(directory, hidden)?;
             found = verify(&log)?;
@@ -141,7 +134,7 @@ impl BookLog {
             log,
             found,
             indexes,
-            in_the_way: empty,
+            hidden_empty: empty,
             empty: all_empty,
             directory: directory.to_owned(),
         })
@@ -183,12 +176,12 @@ impl BookLog {
                 orphans.extend(whole.into_iter().filter(|whole| whole.offset < expected));
             }
         }
-        orphans.extend(self.records_of_none()?);
+        orphans.extend(self.records_at_invalid_offset()?);
         Ok(orphans)
     }
 
-    /// Returns the records with the offset [`BASE_OF_NONE`]. They follow all others, or are in a segment of their own.
-    fn records_of_none(&self) -> Result<Vec<Orphan>, Failure> {
+    /// Returns the records with the offset [`INVALID_OFFSET`]. They follow all others, or are in a segment of their own.
+    fn records_at_invalid_offset(&self) -> Result<Vec<Orphan>, Failure> {
         let last = Offset(u64::MAX - 1);
         let after_all = self.log.read(last).ok().and_then(|record| {
             let place = self.log.locate(last).ok()?;
@@ -196,7 +189,7 @@ impl BookLog {
             Some((place.segment, place.position + frame_bytes))
         });
         let mut found = Vec::new();
-        for (segment, position) in after_all.into_iter().chain([(BASE_OF_NONE, 0)]) {
+        for (segment, position) in after_all.into_iter().chain([(INVALID_OFFSET, 0)]) {
             let path = self.directory.join(format!("{segment}.store"));
             match whole_records(&path, segment, position, u64::MAX) {
                 Ok(whole) => found.extend(whole),
@@ -204,7 +197,7 @@ impl BookLog {
                 Err(error) => return Err(Failure::io("read", &path, &error)),
             }
         }
-        found.retain(|record| record.offset == BASE_OF_NONE);
+        found.retain(|record| record.offset == INVALID_OFFSET);
         Ok(found)
     }
 }
@@ -232,23 +225,16 @@ fn whole_records(
     bytes: u64,
 ) -> io::Result<Vec<Orphan>> {
     let file = File::open(path)?;
-    let bytes = bytes.min(file.metadata()?.len().saturating_sub(position));
-    let mut store = BufReader::new(file);
-    store.seek(SeekFrom::Start(position))?;
-    let mut store = store.take(bytes);
+    let end = position.saturating_add(bytes).min(file.metadata()?.len());
     let mut records = Vec::new();
     loop {
-        let mut frame = Vec::new();
-        store.by_ref().take(8).read_to_end(&mut frame)?;
-        let length = frame.first_chunk();
-        let length = length.map_or(0, |&length| u64::from_be_bytes(length));
+        let length = read_at(&file, position, 8)?.first_chunk().copied();
+        let bytes = length.map_or(0, u64::from_be_bytes).saturating_add(8);
         // Stop at zeros, and at a length beyond the end of this part.
-        if length == 0 || length > store.limit() {
+        if bytes == 8 || bytes > end.saturating_sub(position) {
             return Ok(records);
         }
-        store.by_ref().take(length).read_to_end(&mut frame)?;
-        let bytes = frame.len() as u64;
-        let Ok(record) = Record::from_frame(Bytes::from(frame)) else {
+        let Ok(record) = Record::from_frame(Bytes::from(read_at(&file, position, bytes)?)) else {
             return Ok(records);
         };
         records.push(Orphan {
@@ -262,12 +248,7 @@ fn whole_records(
 
 fn verify(log: &Log<BookFiles>) -> Result<Report, Failure> {
     let threads = thread::available_parallelism().unwrap_or(NonZero::<usize>::MIN);
-    let found = log.verify_with(threads, |_| {});
-    found.map_err(|error| proglog_host::Error::from(error).into())
-}
-
-fn store_names(bases: &[Offset]) -> Vec<String> {
-    bases.iter().map(|base| format!("{base}.store")).collect()
+    Ok(log.verify_with(threads, |_| {})?)
 }
 
 fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>, Failure> {
@@ -276,7 +257,7 @@ fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>,
     opened.map_err(|error| match proglog_host::Error::from(error) {
         // The options are valid, so this error means that the directory has no log.
         error if error.kind() == ErrorKind::InvalidArgument => {
-            Failure::no_log(directory).of_work_on(directory)
+            Failure::no_log(directory).needing_log(directory)
         }
         error => error.into(),
     })
@@ -284,15 +265,12 @@ fn open_without(directory: &Path, hidden: Vec<String>) -> Result<Log<BookFiles>,
 
 /// Lists a directory: the names, and the sizes of regular files in bytes.
 fn names(directory: &Path) -> Result<Vec<(String, Option<u64>)>, Failure> {
-    let listed: io::Result<_> = (|| {
-        let entries = fs::read_dir(directory)?.map(|entry| {
-            let entry = entry?;
-            let (name, found) = (entry.file_name(), entry.metadata()?);
-            let bytes = found.is_file().then_some(found.len());
-            Ok((name.to_string_lossy().into_owned(), bytes))
-        });
-        entries.collect()
-    })();
+    let describe = |entry: fs::DirEntry| -> io::Result<_> {
+        let (name, found) = (entry.file_name(), entry.metadata()?);
+        let bytes = found.is_file().then_some(found.len());
+        Ok((name.to_string_lossy().into_owned(), bytes))
+    };
+    let listed = fs::read_dir(directory).and_then(|all| all.map(|it| describe(it?)).collect());
     listed.map_err(|error| Failure::io("list", directory, &error))
 }
 
