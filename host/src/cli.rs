@@ -54,7 +54,7 @@ pub(crate) fn run() -> ExitCode {
     verb.run(command)
 }
 
-/// Parses the command line. Returns an exit code if that printed a help text or an error instead.
+/// Parses the command line. After printing help or an error, returns the exit code instead.
 fn parse() -> Result<Cli, ExitCode> {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(env::args_os());
@@ -69,7 +69,8 @@ fn parse() -> Result<Cli, ExitCode> {
         })
 }
 
-/// Refuses `--nats-url` without `--engine nats`. Otherwise records that were meant for a cluster would go to a directory.
+/// Refuses `--nats-url` without `--engine nats`. Otherwise records that were meant for a cluster would go to a
+/// directory.
 fn refuse_unused_nats_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error> {
     if let Some((_, verb)) = matches.subcommand()
         && verb.ids().any(|id| id == "nats_url")

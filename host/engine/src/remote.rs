@@ -33,12 +33,12 @@ use crate::{
     wire::{RecordView, kind_name},
 };
 
-/// How long a server may take to begin an answer. A large compaction takes long.
-const ANSWER_WAIT: Duration = Duration::from_secs(600);
-const CONNECT_WAIT: Duration = Duration::from_secs(10);
+/// Timeout for the start of a response. It is long enough for a large compaction.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits for new records.
 const WAIT_MS: u64 = 5000;
-/// How often, and after what time, a subscription tries again to reach a server that does not answer.
+/// How many times, and after what delay, a subscription retries an unreachable server.
 const RETRIES: u32 = 60;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const STREAMS: &str = "/v1/stream/";
@@ -50,9 +50,9 @@ const REFUSALS: [&str; 3] = ["stream_full", "disk_full", "busy"];
 pub struct RemoteAccess {
     /// The token to send.
     pub token: Option<String>,
-    /// A PEM file with the certificates of authorities to trust, instead of the usual ones.
+    /// A PEM file with the certificate authorities to trust, instead of the default ones.
     pub authorities: Option<PathBuf>,
-    /// PEM files with the certificate and the key to show to the server.
+    /// PEM files with the client certificate and its key.
     pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
@@ -79,7 +79,7 @@ pub struct RemoteLog {
     durability: Durability,
 }
 
-/// What the server tells about a log.
+/// The response of `GET /v1/info`.
 #[derive(Deserialize)]
 struct Info {
     lowest_offset: Offset,
@@ -137,26 +137,32 @@ impl RemoteLog {
                     log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
                 }
             }
-            told => drop(told?),
+            info => drop(info?),
         }
         Ok(log)
     }
 
-    fn ask(&self, method: Method, path: &str, sent: &str, body: Vec<u8>) -> Result<Vec<u8>> {
-        Ok(self.answer(method, path, sent, body)?.into_body())
+    fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Vec<u8>,
+    ) -> Result<Vec<u8>> {
+        Ok(self.answer(method, path, content_type, body)?.into_body())
     }
 
     fn answer(
         &self,
         method: Method,
         path: &str,
-        sent: &str,
+        content_type: &str,
         body: Vec<u8>,
     ) -> Result<Response<Vec<u8>>> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.server))
-            .header("content-type", sent);
+            .header("content-type", content_type);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -187,7 +193,7 @@ impl RemoteLog {
         parsed(&self.ask(Method::GET, &path, "application/json", Vec::new())?)
     }
 
-    /// Returns records, and where to go on if there are none.
+    /// Returns frames, and the offset of the next read if they are empty.
     fn frames(&self, from: Offset, bytes_max: usize, wait_ms: u64) -> Result<(Frames, Offset)> {
         let name = &self.name;
         let path = format!("/v1/records{name}?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
@@ -203,8 +209,8 @@ pub fn agent(access: &RemoteAccess) -> Result<Agent> {
         .http_status_as_error(false)
         .max_redirects(0)
         .max_redirects_will_error(false)
-        .timeout_connect(Some(CONNECT_WAIT))
-        .timeout_recv_response(Some(ANSWER_WAIT));
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_recv_response(Some(RESPONSE_TIMEOUT));
     #[cfg(feature = "tls")]
     let config = config.tls_config(tls(access)?);
     #[cfg(not(feature = "tls"))]
@@ -236,8 +242,8 @@ fn tls(access: &RemoteAccess) -> Result<ureq::tls::TlsConfig> {
     if let Some((certificate, key)) = &access.certificate {
         let key = PrivateKey::from_pem(&read(key)?)
             .map_err(|error| invalid(format!("{} is not a key: {error}", key.display())))?;
-        let shown = ClientCert::new_with_certs(&certificates(certificate)?, key);
-        config = config.client_cert(Some(shown));
+        let client = ClientCert::new_with_certs(&certificates(certificate)?, key);
+        config = config.client_cert(Some(client));
     }
     Ok(config.build())
 }
@@ -253,16 +259,16 @@ fn invalid(message: String) -> Error {
 
 fn parsed<T: DeserializeOwned>(answer: &[u8]) -> Result<T> {
     serde_json::from_slice(answer).map_err(|error| {
-        let message = format!("the server's answer is not that of a proglog server: {error}");
+        let message = format!("the response is not from a proglog server: {error}");
         Error::new(ErrorKind::Io, message)
     })
 }
 
-/// Converts a problem that the server has told.
+/// Converts an error response.
 fn problem(status: StatusCode, answer: &[u8]) -> Error {
     #[derive(Default, Deserialize)]
     #[serde(default)]
-    struct Told {
+    struct ErrorBody {
         error: Option<String>,
         kind: String,
         expected_next_offset: Option<Offset>,
@@ -287,35 +293,35 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
         ErrorKind::Full,
         ErrorKind::Unsupported,
     ];
-    let told: Told = serde_json::from_slice(answer).unwrap_or_default();
-    let known = KINDS.into_iter().find(|&kind| kind_name(kind) == told.kind);
+    let body: ErrorBody = serde_json::from_slice(answer).unwrap_or_default();
+    let known = KINDS.into_iter().find(|&kind| kind_name(kind) == body.kind);
     let kind = known.unwrap_or(match status {
         StatusCode::NOT_FOUND => ErrorKind::NotFound,
         status if status.is_server_error() => ErrorKind::Io,
         _ => ErrorKind::Refused,
     });
-    let told_error = match status {
+    let message = match status {
         StatusCode::UNAUTHORIZED => Some(
-            "the server needs a token that it knows; the command line takes it from PROGLOG_TOKEN"
+            "the server requires a valid token; the command line reads it from PROGLOG_TOKEN"
                 .to_owned(),
         ),
-        _ => told.error,
+        _ => body.error,
     };
-    let message = told_error.unwrap_or_else(|| {
+    let message = message.unwrap_or_else(|| {
         format!("the server answered {status}; give the URL of a proglog server")
     });
-    let conflict = match (told.expected_next_offset, told.last_sequence) {
+    let conflict = match (body.expected_next_offset, body.last_sequence) {
         (Some(expected), _) => Some(Conflict::Offset {
             expected,
-            next_offset: told.next_offset,
+            next_offset: body.next_offset,
         }),
         (_, Some(last_sequence)) => Some(Conflict::Sequence {
             last_sequence,
-            last_offset: told.last_offset,
+            last_offset: body.last_offset,
         }),
         _ => None,
     };
-    let is_refusal = status.is_client_error() || REFUSALS.contains(&&*told.kind);
+    let is_refusal = status.is_client_error() || REFUSALS.contains(&&*body.kind);
     Error::new(kind, message)
         .with_conflict(conflict)
         .with_refusal(is_refusal)
@@ -395,7 +401,7 @@ impl Engine for RemoteLog {
             log: self.clone(),
             next: from,
             frames: None,
-            asked: None,
+            pending: None,
             ended: false,
         })
     }
@@ -458,8 +464,8 @@ impl Engine for RemoteLog {
         if let Some(age) = retention.age_max {
             query += &format!("retain_seconds={}", age.as_secs());
         }
-        let told = self.info(query.trim_end_matches(['?', '&']))?;
-        Ok(told.retained_from.unwrap_or(told.lowest_offset))
+        let info = self.info(query.trim_end_matches(['?', '&']))?;
+        Ok(info.retained_from.unwrap_or(info.lowest_offset))
     }
 
     fn lowest_offset(&self) -> Result<Offset> {
@@ -504,7 +510,7 @@ impl Engine for RemoteLog {
     fn close(self: Box<Self>) -> Result<()> {
         match self.durability {
             Durability::Synced => Ok(()),
-            // A server on NATS nodes that do not sync has kept its promise all the same.
+            // NATS nodes that do not sync cannot offer more than the requested durability.
             _ => self.sync().or_else(|error| match error.kind() {
                 ErrorKind::Unsupported => Ok(()),
                 _ => Err(error),
@@ -514,15 +520,15 @@ impl Engine for RemoteLog {
 }
 
 fn needs_directory() -> Error {
-    invalid("this needs the log's directory; run it on the server".to_owned())
+    invalid("this operation needs the log's directory; run it on the server".to_owned())
 }
 
 struct RemoteSubscription {
     log: RemoteLog,
     next: Offset,
     frames: Option<Frames>,
-    /// The answer to the request for the next records, which a thread waits for.
-    asked: Option<Receiver<Result<(Frames, Offset)>>>,
+    /// Receives the result of the pending request, which runs on its own thread.
+    pending: Option<Receiver<Result<(Frames, Offset)>>>,
     ended: bool,
 }
 
@@ -545,7 +551,7 @@ impl Subscription for RemoteSubscription {
                 continue;
             }
             let (log, from) = (&self.log, self.next);
-            let asked = self.asked.get_or_insert_with(|| {
+            let pending = self.pending.get_or_insert_with(|| {
                 let (answer, answered) = sync_channel(1);
                 let log = log.clone();
                 thread::spawn(move || {
@@ -554,7 +560,7 @@ impl Subscription for RemoteSubscription {
                         if !matches!(&frames, Err(error) if error.kind().leaves_outcome_unknown()) {
                             break;
                         }
-                        // The server may just be starting again.
+                        // The server may be restarting.
                         thread::sleep(RETRY_AFTER);
                         frames = log.frames(from, READ_BYTES, WAIT_MS);
                     }
@@ -564,11 +570,11 @@ impl Subscription for RemoteSubscription {
                 answered
             });
             let left = deadline.saturating_duration_since(Instant::now());
-            match asked.recv_timeout(left) {
+            match pending.recv_timeout(left) {
                 Err(RecvTimeoutError::Timeout) => return Ok(Next::NotYet),
-                Err(RecvTimeoutError::Disconnected) => self.asked = None,
+                Err(RecvTimeoutError::Disconnected) => self.pending = None,
                 Ok(frames) => {
-                    self.asked = None;
+                    self.pending = None;
                     self.ended = frames.is_err();
                     let (frames, next) = frames?;
                     self.next = next;
@@ -586,7 +592,7 @@ impl Subscription for RemoteSubscription {
     fn seek(&mut self, to: Offset) {
         self.next = to;
         self.frames = None;
-        self.asked = None;
+        self.pending = None;
         self.ended = false;
     }
 }

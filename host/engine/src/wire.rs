@@ -1,4 +1,4 @@
-//! The forms that the server, its client and the command line exchange: records, errors and times.
+//! The formats that the server, its client and the command line exchange: records, errors and times.
 
 mod error;
 #[doc(hidden)]

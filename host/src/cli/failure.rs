@@ -169,8 +169,7 @@ pub(crate) fn in_flags(error: &Error) -> String {
     message.replace(library, command_line)
 }
 
-/// Removes the system's error number from a message. The words before it say the same, and messages of the wasm engine
-/// have no number.
+/// Removes ` (os error N)` from a message, so that both engines report an error in the same words.
 fn without_error_number(mut message: String) -> String {
     const NUMBER: &str = " (os error ";
     while let Some(start) = message.find(NUMBER)
@@ -186,7 +185,7 @@ fn without_logins(message: &str) -> String {
     let parts = message.split("://").enumerate().map(|(at, part)| {
         let authority = part.split([' ', '/']).next().unwrap_or_default();
         match authority.rfind('@') {
-            // Advice has this placeholder.
+            // `USER:` is a placeholder in advice, not a login.
             Some(end) if at > 0 && !part.starts_with("USER:") => &part[end + 1..],
             _ => part,
         }
@@ -218,7 +217,7 @@ impl From<proglog::Error> for Failure {
     }
 }
 
-/// Converts an error of standard output. Verbs must not use `?` on any other I/O errors.
+/// Converts an error of writing to standard output. Verbs must not use `?` on any other I/O error.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Self::of_output(&error)

@@ -37,10 +37,10 @@ pub(crate) struct Input {
     decoded: Decoded,
 }
 
-/// The coding of the first file that was decoded.
+/// The encoding of the first file that was decoded.
 type Decoded = Arc<OnceLock<Coding>>;
 
-/// A piece of the input, or the reason why there is none.
+/// A block of input, or an event between blocks.
 pub(crate) enum Piece {
     Bytes(Vec<u8>),
     /// No input has arrived for a while. A regular file never pauses, so the same file always gives the same batches
@@ -55,12 +55,12 @@ pub(crate) enum Piece {
 }
 
 impl Input {
-    /// Opens files. `-` or an empty list means standard input. With `decode`, decompresses the files and converts UTF-16.
-    /// Otherwise prints a note about such files.
+    /// Opens files. `-` or an empty list means standard input. With `decode`, decompresses the files and converts
+    /// UTF-16. Otherwise prints a note about such files.
     pub(crate) fn open(paths: &[PathBuf], decode: bool) -> Result<Self, Failure> {
         let stdin = [PathBuf::from(STDIN)];
         let paths = if paths.is_empty() { &stdin } else { paths };
-        // Look whether all of them are there before anything is appended.
+        // Check that all files exist before anything is appended.
         let sources = paths.iter().map(|path| Source::open(path));
         let sources: Vec<Source> = sources.collect::<Result<_, _>>()?;
         let bytes = sources.iter().map(|source| source.bytes).sum();
@@ -84,12 +84,12 @@ impl Input {
         Progress::new(!self.is_terminal, self.bytes)
     }
 
-    /// Returns how the input was coded, if its bytes were decoded.
+    /// Returns the encoding of the input, if it was decoded.
     pub(crate) fn coding(&self) -> Option<Coding> {
         self.decoded.get().copied()
     }
 
-    /// Prints a note on what to type, if the input is a terminal.
+    /// Prints a hint, if the input is a terminal.
     pub(crate) fn prompt(&self, what: &str) {
         if self.is_terminal && io::stderr().is_terminal() {
             note(what);
@@ -119,7 +119,7 @@ impl Input {
 /// A file to read, or standard input.
 struct Source {
     path: PathBuf,
-    /// `None` for a regular file: there may be more of them than a process can have open.
+    /// `None` for a regular file. It is reopened when its turn comes, to stay below the limit on open files.
     reader: Option<Box<dyn Read + Send>>,
     /// How many bytes there are to read, if it is a regular file.
     bytes: Option<u64>,
@@ -156,7 +156,7 @@ impl Source {
         })
     }
 
-    /// Returns a reader of the plain bytes, or of the bytes as they are.
+    /// Returns a reader of the file, which decodes it if `decode` is set.
     fn decoded(&mut self, decode: bool, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
@@ -206,7 +206,7 @@ fn send_files(sources: Vec<Source>, decode: bool, decoded: &Decoded, sender: &Sy
     }
 }
 
-/// Sends a whole file. If nobody receives it any more, the next call of [`SyncSender::send`] will tell.
+/// Sends a whole file. Stops without an error if the receiver is gone; the caller's next send detects that.
 fn send_blocks(mut source: impl Read, sender: &SyncSender<Piece>) -> io::Result<()> {
     loop {
         let mut block = vec![0; BLOCK_BYTES];

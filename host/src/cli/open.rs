@@ -1,4 +1,4 @@
-//! Opens the log in the directory given on the command line.
+//! Opens the log that the command line names: a directory, a URL, or a log on NATS.
 
 pub(crate) mod engine;
 pub(crate) mod nats;
@@ -35,7 +35,7 @@ pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(),
     )))
 }
 
-/// Connects to a log on a server. Environment variables say what to show to it.
+/// Connects to a log on a server. Credentials come from environment variables.
 fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine>, Failure> {
     let file = |name| env::var_os(name).map(PathBuf::from);
     if file("PROGLOG_CERT").is_some() != file("PROGLOG_KEY").is_some() {
@@ -77,8 +77,8 @@ pub(crate) fn open_to_read(
         })
 }
 
-/// Returns the base offsets of indexes that have entries but no store. There can be one if a removal was interrupted.
-/// Otherwise someone removed or did not copy the store.
+/// Returns the base offsets of indexes that have entries but no store. Either a removal was interrupted, or the store
+/// was deleted or not copied.
 pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     let has_entries =
         |base| fs::metadata(directory.join(format!("{base}.index"))).is_ok_and(|it| it.len() > 0);
@@ -192,7 +192,7 @@ pub(crate) fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
     Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
 }
 
-/// Returns the files of a log for reading, without a lock. They are not mapped either: see [`files_to_write`].
+/// Returns the files of a log for reading, without a lock. As in [`files_to_write`], they are not mapped.
 pub(crate) fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
     Ok(FsBackend::open_read_only(directory)?.file_access(FileAccess::Calls))
 }
@@ -216,7 +216,7 @@ pub(crate) fn identity(found: &fs::Metadata) -> Identity {
     })
 }
 
-/// The contents of a directory before a log is opened in it. After a failure, this is used to remove what was created.
+/// The state of a directory before a log is opened in it, for removing a new, empty log after a failure.
 pub(crate) struct Rollback {
     directory: PathBuf,
     had_log: bool,
@@ -274,7 +274,7 @@ fn is_of_segment(name: &str) -> bool {
     base.or_else(|| base_in_name(name, ".index")).is_some()
 }
 
-/// Tells that a log is new, for commands that keep running. Its name may be mistyped.
+/// Prints a note if a log is new, in case its name was mistyped. For commands that keep running.
 pub(crate) fn note_if_new(log: &dyn Engine, directory: &Path) {
     if log.next_offset() == Ok(Offset(0)) {
         note(&format!("{} is a new log", directory.display()));

@@ -48,7 +48,7 @@ impl SizeArgs {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Storage")]
 pub(crate) struct StorageArgs {
-    /// What acknowledged records survive: power loss (synced), a killed process (written), neither (buffered)
+    /// Failure that acknowledged records survive: power loss (synced), a killed process (written), neither (buffered)
     ///
     /// Whichever you choose, all records are on stable storage once the log is closed: at the end of the input, and
     /// after the first Ctrl-C or SIGTERM.
@@ -86,7 +86,7 @@ enum DurabilityArg {
     /// Records are on stable storage, and survive power loss and a killed process
     #[default]
     Synced,
-    /// Records are with the operating system, and survive a killed process, but not power loss
+    /// Records are in the operating system's cache, and survive a killed process, but not power loss
     Written,
     /// Records are in memory until the buffer is full or --sync-interval-ms has passed, and survive neither event
     Buffered,
@@ -156,7 +156,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let advice = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
-    // Smaller numbers would be milliseconds before 1973. They are meant as seconds, minutes or a date.
+    // As milliseconds, these numbers are before 1973. The user probably meant seconds, minutes or a date.
     if text
         .parse()
         .is_ok_and(|ms: u64| (1..100_000_000_000).contains(&ms))

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::cli::{failure::Failure, text::visible};
 
-/// Prints a note on standard error: something worth knowing that is not a failure.
+/// Prints a warning or a hint on standard error, or logs it if a server is running.
 pub(crate) fn note(text: &str) {
     if tracing::dispatcher::has_been_set() {
         tracing::warn!("{text}");
@@ -20,13 +20,13 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "proglog: {}", visible(text.as_bytes()));
 }
 
-/// Prints a report of what was done. The user cannot request it again, so if standard output fails, prints it on
-/// standard error.
+/// Prints the result of a command that changed something. Falls back to standard error if standard output fails,
+/// because the command cannot simply be repeated.
 pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let written = out.write_all(report.as_bytes()).and_then(|()| out.flush());
     match written {
-        // A broken pipe is no failure: the reader is gone.
+        // A broken pipe only means that the reader has exited.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             let _ = io::stderr().write_all(report.as_bytes());
             Err(Failure::of_output(&error).context("the work itself was done, as reported above"))

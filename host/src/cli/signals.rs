@@ -70,7 +70,7 @@ pub(crate) fn take_file_size_signal() {
     }
 }
 
-/// Tells a long operation whether a signal has asked it to stop.
+/// A flag that is set by the first signal. Long operations poll it.
 pub(crate) struct Stopped(Arc<AtomicU8>);
 
 impl Stopped {

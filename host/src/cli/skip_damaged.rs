@@ -1,4 +1,4 @@
-//! Reads a log past its damage.
+//! Scans a log and skips damaged records.
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ pub(crate) struct SkipDamaged<'a> {
     log: &'a dyn Engine,
     offsets: Range<Offset>,
     scan: Option<Records<'a>>,
-    /// What was skipped.
+    /// The offsets that were skipped.
     pub(crate) damaged: Vec<Stretch>,
 }
 

@@ -41,7 +41,7 @@ pub(crate) fn bytes(number: u64) -> String {
     text
 }
 
-/// Formats the offsets of a log or segment: `0..=41`, or a text that says that there are none.
+/// Formats the offsets of a log or segment: `0..=41`, or `none` with the next offset.
 pub(crate) fn offsets(lowest: Offset, next: Offset) -> String {
     if next <= lowest {
         return format!("none; the next record will be {next}");

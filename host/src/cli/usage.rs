@@ -1,4 +1,4 @@
-//! The general help texts. Reports an invalid command line in the same form as every other error.
+//! General help texts, and the error message for an invalid command line.
 
 use std::process::ExitCode;
 
@@ -9,7 +9,7 @@ use clap::{
 
 use crate::cli::failure::{Failure, exit};
 
-/// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares the table in
+/// The exit codes of all verbs, for `proglog help` and the manual pages. A test compares them with the table in
 /// docs/command-line.md.
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
@@ -37,7 +37,7 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
     let as_json = args.iter().any(|arg| arg == "--json");
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            // This fails if the reader is gone, as in `proglog --help | head -1`. That is no error.
+            // Ignore a closed pipe, as in `proglog --help | head -1`.
             let _ = error.print();
             ExitCode::SUCCESS
         }

@@ -185,7 +185,11 @@ fn lines_of_a_producer_are_appended_once(engine: &str) {
     }
     let output = append(&["--producer-sequence", &u64::MAX.to_string()], b"a\nb\n");
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
-    assert!(stderr(&output).contains("used up"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("would overflow"),
+        "{}",
+        stderr(&output)
+    );
 }
 
 /// Runs an append with `--acks` and returns its standard output: the acknowledgements, without the summary.

@@ -22,7 +22,7 @@ on_both_engines!(
     each_line_is_appended_once_through_rotations,
     a_follower_waits_for_whole_lines_and_files,
     no_line_is_lost_or_doubled_by_kills,
-    a_lost_part_is_told,
+    a_lost_part_is_reported,
     a_part_is_known_once_it_is_compressed,
     one_bad_file_stops_no_other,
     names_tell_the_order_of_parts,
@@ -114,7 +114,7 @@ fn each_line_is_appended_once_through_rotations(engine: &str) {
     );
 }
 
-fn a_lost_part_is_told(engine: &str) {
+fn a_lost_part_is_reported(engine: &str) {
     let log = NewLog::new(engine);
     let file = log.path().join("access.log");
     let resume = || run(log.verb("append", &[&file, &"--resume"]), b"");
@@ -127,7 +127,7 @@ fn a_lost_part_is_told(engine: &str) {
     fs::write(&file, "3\n").unwrap();
     let told = resume();
     assert!(
-        stderr(&told).contains("access.log that was appended last is gone"),
+        stderr(&told).contains("access.log that was read no longer exists"),
         "{told:?}"
     );
     assert_eq!(log.all(&[]), b"1\n2\n3\n");
@@ -399,7 +399,7 @@ fn misleading_names_and_copies_double_no_line() {
         assert!(exit == 2 && told.contains("twice"), "{told}");
         assert_eq!(log.all(&[]), b"1\n2\n3\n4\n5\n", "{parts:?}");
         let redacted = run(log.verb("redact", &[&"4"]), b"");
-        assert!(stderr(&redacted).contains("remove it there too"));
+        assert!(stderr(&redacted).contains("also remove it at the source"));
     }
 }
 
@@ -470,7 +470,7 @@ fn a_file_that_is_rotated_before_its_server_starts_loses_no_line() {
 }
 
 #[test]
-fn lines_that_are_left_out_or_may_come_again_are_told() {
+fn lines_that_are_left_out_or_may_come_again_are_reported() {
     let log = NewLog::new("native");
     let (file, path) = (log.path().join("a.log"), |name: &str| log.path().join(name));
     let resume = || stderr(&run(log.verb("append", &[&file, &"--resume"]), b"")).to_owned();
@@ -493,5 +493,5 @@ fn lines_that_are_left_out_or_may_come_again_are_told() {
     assert_eq!(log.all(&[]), b"1\n2\n");
     assert_eq!(resume(), "");
     printed(log.verb("truncate", &[&"--before", &"2"]), b"");
-    assert!(resume().contains("they come again"));
+    assert!(resume().contains("are appended again"));
 }

@@ -16,7 +16,7 @@ use crate::program::{
 on_both_engines!(
     a_gap_is_refused_or_kept_but_never_closed,
     a_gap_at_either_end_is_kept_too,
-    what_is_left_of_a_batch_is_told,
+    what_is_left_of_a_batch_is_reported,
     gaps_and_producers_come_out_the_same,
     an_import_of_gaps_goes_on,
     a_part_of_a_gap_is_exported,
@@ -141,7 +141,7 @@ fn a_gap_at_either_end_is_kept_too(engine: &str) {
     assert_eq!((&lines[0], &lines[2]), (&gap(0, 0), &gap(2, 2)));
 }
 
-fn what_is_left_of_a_batch_is_told(engine: &str) {
+fn what_is_left_of_a_batch_is_reported(engine: &str) {
     let log = NewLog::new(engine);
     let writer = Log::open(&log.dir, Options::new()).unwrap();
     writer.append_batch(["a", "b", "c"]).unwrap();

@@ -105,9 +105,9 @@ on_both_engines!(failures_are_json_where_that_is_asked_for);
 
 #[cfg(target_os = "linux")]
 mod full_output {
-    use super::{a_report_that_standard_output_does_not_take_is_told, on_both_engines};
+    use super::{a_report_that_standard_output_does_not_take_is_reported, on_both_engines};
 
-    on_both_engines!(a_report_that_standard_output_does_not_take_is_told);
+    on_both_engines!(a_report_that_standard_output_does_not_take_is_reported);
 }
 
 fn failures_are_json_where_that_is_asked_for(engine: &str) {
@@ -189,7 +189,7 @@ fn help_says_what_survives_what() {
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
         for said in [
             "synced: Records are on stable storage, and survive power loss and a killed process",
-            "written: Records are with the operating system, and survive a killed process, but not power loss",
+            "written: Records are in the operating system's cache, and survive a killed process, but not power loss",
             "buffered: Records are in memory until the buffer is full or --sync-interval-ms has passed, and survive \
              neither event",
         ] {
@@ -215,7 +215,7 @@ fn exit_codes(help: &str) -> Vec<(u8, &str)> {
 
 /// The command has done its work by then and cannot be repeated, so its report goes to standard error instead.
 #[cfg(target_os = "linux")]
-fn a_report_that_standard_output_does_not_take_is_told(engine: &str) {
+fn a_report_that_standard_output_does_not_take_is_reported(engine: &str) {
     let on_full = |verb: &str, args: &[&dyn AsRef<OsStr>]| {
         let mut command = proglog(engine, verb, args);
         let full = File::options().write(true).open("/dev/full").unwrap();

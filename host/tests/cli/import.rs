@@ -11,12 +11,12 @@ use crate::program::{NewLog, files, json_lines, on_both_engines, proglog, run, s
 on_both_engines!(
     whatever_differs_from_the_log_is_refused,
     what_the_log_does_not_say_otherwise_is_passed_over,
-    what_lies_below_the_log_is_told,
-    records_that_the_input_leaves_out_are_told,
+    what_lies_below_the_log_is_reported,
+    records_that_the_input_leaves_out_are_reported,
     batches_are_compared,
     a_failed_import_leaves_no_log_behind,
     a_producer_without_an_id_is_refused,
-    offsets_beyond_the_wasm_engines_are_told,
+    offsets_beyond_the_wasm_engines_are_reported,
     it_takes_files_as_people_save_them,
     it_names_json_that_is_spread_over_lines,
     it_can_give_new_offsets,
@@ -207,7 +207,7 @@ fn what_the_log_does_not_say_otherwise_is_passed_over(engine: &str) {
     }
 }
 
-fn what_lies_below_the_log_is_told(engine: &str) {
+fn what_lies_below_the_log_is_reported(engine: &str) {
     let log = NewLog::new(engine);
     source(&log.dir);
     let mut lines = exported(engine, &log.dir);
@@ -249,7 +249,7 @@ fn what_lies_below_the_log_is_told(engine: &str) {
     assert_eq!(import(engine, &copy, &["--append"], rest).0, 0);
 }
 
-fn records_that_the_input_leaves_out_are_told(engine: &str) {
+fn records_that_the_input_leaves_out_are_reported(engine: &str) {
     let log = NewLog::new(engine);
     source(&log.dir);
     let lines = exported(engine, &log.dir);
@@ -424,12 +424,15 @@ fn a_producer_without_an_id_is_refused(engine: &str) {
         assert_eq!(exit, 4);
         let said = "line 1 of the input is invalid: the `id` of a `producer` has ";
         assert!(error.contains(said), "{error}");
-        assert!(error.contains(" bytes; give 1 to 32; nothing"), "{error}");
+        assert!(
+            error.contains(" bytes; it must have 1 to 32; nothing"),
+            "{error}"
+        );
         assert!(!log.dir.exists());
     }
 }
 
-fn offsets_beyond_the_wasm_engines_are_told(engine: &str) {
+fn offsets_beyond_the_wasm_engines_are_reported(engine: &str) {
     const LAST: u64 = i64::MAX as u64 - 1;
     for offsets in [[LAST + 1, LAST + 2], [LAST, LAST + 1]] {
         let log = NewLog::new(engine);

@@ -9,9 +9,9 @@ use crate::program::{NewLog, Running, flip_a_bit, on_both_engines, printed, run}
 
 on_both_engines!(
     it_says_what_there_is,
-    offsets_that_are_told_of_are_no_damage,
+    offsets_that_are_reported_of_are_no_damage,
     damage_in_a_sealed_segment_is_not_counted_as_records,
-    damage_that_was_met_is_told,
+    damage_that_was_met_is_reported,
     a_killed_log_that_is_in_order_needs_no_recovery,
     an_empty_log_has_no_records,
 );
@@ -55,7 +55,7 @@ fn it_says_what_there_is(engine: &str) {
     assert_eq!(log.info()["missing"], missing);
 }
 
-fn offsets_that_are_told_of_are_no_damage(engine: &str) {
+fn offsets_that_are_reported_of_are_no_damage(engine: &str) {
     let log = NewLog::new(engine);
     let lines = br#"{"offset":0,"value":"YQ=="}
 {"gap":{"first":1,"last":3,"cause":"skipped"}}
@@ -78,7 +78,7 @@ fn damage_in_a_sealed_segment_is_not_counted_as_records(engine: &str) {
     assert_eq!(log.info()["records"], json!(null));
 }
 
-fn damage_that_was_met_is_told(engine: &str) {
+fn damage_that_was_met_is_reported(engine: &str) {
     let log = NewLog::new(engine);
     for line in [b"zero", b"once", b"twos"] {
         log.append(&[], line);

@@ -421,7 +421,7 @@ fn certificates_are_checked_on_both_sides(engine: &str) {
 }
 
 #[test]
-fn a_server_logs_json_if_it_is_told_to() {
+fn a_server_logs_json_on_request() {
     let root = tempdir().unwrap();
     let args = ["--log-format", "json", "--log-level", "debug"];
     let mut served = Served::start("native", root.path(), "127.0.0.1:0", &args);

@@ -34,9 +34,9 @@ on_both_engines!(
     records_that_were_in_a_buffer,
     terms_and_types,
     lost_records_stay_lost,
-    a_store_far_away_is_told,
-    a_segment_that_is_not_there_before_an_empty_last_one_is_told,
-    a_record_of_the_last_number_is_told,
+    a_store_far_away_is_reported,
+    a_segment_that_is_not_there_before_an_empty_last_one_is_reported,
+    a_record_of_the_last_number_is_reported,
     what_a_truncation_or_a_reset_leaves,
     a_log_with_checksums_keeps_all_it_has,
     nothing_is_left_where_it_fails,
@@ -464,7 +464,7 @@ fn lost_records_stay_lost(engine: &str) {
 }
 
 /// A store with a much higher offset may belong to another log. All offsets before it are still reported as lost.
-fn a_store_far_away_is_told(engine: &str) {
+fn a_store_far_away_is_reported(engine: &str) {
     let files = [
         ("0.store", store(0..3)),
         ("9000000000.store", b"x".to_vec()),
@@ -476,7 +476,7 @@ fn a_store_far_away_is_told(engine: &str) {
 }
 
 /// The book's program had closed this log, so the index of the empty segment is empty too.
-fn a_segment_that_is_not_there_before_an_empty_last_one_is_told(engine: &str) {
+fn a_segment_that_is_not_there_before_an_empty_last_one_is_reported(engine: &str) {
     let empty = || [("5.store", vec![]), ("5.index", vec![])];
     let mut found = vec![("0.store", store(0..3)), ("0.index", index(0..3))];
     found.extend(empty());
@@ -511,7 +511,7 @@ fn a_segment_that_is_not_there_before_an_empty_last_one_is_told(engine: &str) {
 }
 
 /// `u64::MAX` cannot be the offset of a record, because the log's next offset would not fit.
-fn a_record_of_the_last_number_is_told(engine: &str) {
+fn a_record_of_the_last_number_is_reported(engine: &str) {
     const LAST: u64 = u64::MAX;
     let segment = format!("{}.store", LAST - 1);
     let none = format!("{LAST}.store");

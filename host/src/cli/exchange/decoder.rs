@@ -66,7 +66,7 @@ impl Decoder {
         self.end
     }
 
-    /// Returns the next item, or `None` if that needs more of the input or the input has ended.
+    /// Returns the next item, or `None` if more input is needed or the input has ended.
     pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
         match self.format {
             Format::Ndjson => loop {
@@ -160,15 +160,13 @@ impl Decoder {
     }
 }
 
-/// Says what is wrong with a line that is in another form than an export.
+/// Returns conversion advice for a line in a common format that is not an export.
 fn other_form(line: &[u8]) -> Option<&'static str> {
     match line.trim_ascii() {
         [b'[', ..] => Some(
-            "it begins a JSON array, but each record needs a line of its own; `jq -c '.[]' FILE` writes them so",
+            "it begins a JSON array, but each record needs a line of its own; `jq -c '.[]' FILE` converts it",
         ),
-        b"{" => Some(
-            "its record goes on in the next line, but needs a single one; `jq -c . FILE` writes them so",
-        ),
+        b"{" => Some("its record spans several lines; `jq -c . FILE` puts each record on one line"),
         [b'{', 0, ..] | [0, b'{', ..] => {
             Some("it is UTF-16 without a byte-order mark; convert it to UTF-8 with `iconv`")
         }

@@ -86,8 +86,8 @@ pub(crate) fn continues_batch(batch: &[CopiedRecord], record: &CopiedRecord) -> 
 /// of the batch so far, including `before`.
 pub(crate) fn continues(before: &CopiedRecord, records: u64, record: &CopiedRecord) -> bool {
     before.batch_remaining.checked_sub(1) == Some(record.batch_remaining)
-        // The last record of a batch has the size of the batch. If it is missing, this is a single record after an
-        // incomplete batch.
+        // The last record of a batch states the batch's size. Without that, this is a single record after an incomplete
+        // batch.
         && (record.batch_remaining > 0 || u64::from(record.batch_records) > records)
         && match (&before.fields.producer, &record.fields.producer) {
             (None, None) => true,

@@ -48,7 +48,7 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
         });
     }
     if line.export_begin.is_some() {
-        return Err("a line with `export_begin` has only `export_end` besides".to_owned());
+        return Err("a line with `export_begin` has only `export_end` as its other key".to_owned());
     }
     Ok(Item::Record(CopiedRecord {
         offset: line.offset().ok_or("it has no `offset`")?,

@@ -9,7 +9,7 @@ use ruzstd::decoding::{
     errors::{FrameDecoderError, ReadFrameHeaderError},
 };
 
-/// How an input is coded, if it is no plain text.
+/// The compression or text encoding of an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Coding {
     Gzip,
@@ -17,14 +17,14 @@ pub(crate) enum Coding {
     Xz,
     Utf16Le,
     Utf16Be,
-    /// This program does not decode it. Another one, named here, does.
+    /// An unsupported encoding, with a command that decodes it.
     Other(&'static str),
 }
 
 const UTF_32: &str = "iconv -f UTF-32 -t UTF-8";
 
-/// The bytes that each coding begins with. The first match counts, and `?` matches any byte.
-const BEGINNINGS: [(&[u8], Coding); 10] = [
+/// The magic bytes of each encoding. The first match wins, and `?` matches any byte.
+const SIGNATURES: [(&[u8], Coding); 10] = [
     (b"\xff\xfe\0\0", Coding::Other(UTF_32)),
     (b"\0\0\xfe\xff", Coding::Other(UTF_32)),
     (b"BZh?1AY&SY", Coding::Other("bunzip2 -c")),
@@ -39,7 +39,7 @@ const BEGINNINGS: [(&[u8], Coding); 10] = [
 ];
 
 impl Coding {
-    /// Returns what the input is, for messages.
+    /// Describes the encoding in messages.
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Gzip => "compressed with gzip",
@@ -81,30 +81,31 @@ impl Coding {
     }
 }
 
-/// Returns whether an input matches one of the [`BEGINNINGS`], as far as both go.
-fn agree(pattern: &[u8], input: &[u8]) -> bool {
+/// Returns whether an input matches one of the [`SIGNATURES`], up to the length of the shorter one.
+fn matches_signature(pattern: &[u8], input: &[u8]) -> bool {
     let mut pairs = pattern.iter().zip(input);
     pairs.all(|(wanted, byte)| wanted == byte || *wanted == b'?')
 }
 
-/// An input whose first bytes were read before.
+/// An input with its first bytes, which were already read, put back in front.
 type Whole<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
-/// Reads the first bytes of an input, as few as are needed to tell its coding. Returns a reader of the whole input.
+/// Reads the first bytes of an input, as few as are needed to detect its encoding. Returns a reader of the whole input.
 pub(crate) fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, Whole<R>)> {
     let mut beginning = Vec::new();
     let may_be_coded = |read: &[u8]| {
-        BEGINNINGS
+        SIGNATURES
             .iter()
-            .any(|(bytes, _)| bytes.len() > read.len() && agree(bytes, read))
+            .any(|(bytes, _)| bytes.len() > read.len() && matches_signature(bytes, read))
     };
     while may_be_coded(&beginning) {
         if (&mut source).take(1).read_to_end(&mut beginning)? == 0 {
             break;
         }
     }
-    let is_match = |bytes: &[u8]| beginning.len() >= bytes.len() && agree(bytes, &beginning);
-    let found = BEGINNINGS.into_iter().find(|(bytes, _)| is_match(bytes));
+    let is_match =
+        |bytes: &[u8]| beginning.len() >= bytes.len() && matches_signature(bytes, &beginning);
+    let found = SIGNATURES.into_iter().find(|(bytes, _)| is_match(bytes));
     let coding = found.map(|(_, coding)| coding);
     Ok((coding, Cursor::new(beginning).chain(source)))
 }
@@ -116,7 +117,7 @@ struct Zstd<R> {
 }
 
 impl<R: Read> Zstd<R> {
-    /// Begins the next frame, unless it has no data.
+    /// Reads the header of the next frame. Skips a skippable frame.
     fn begin_frame(&mut self) -> io::Result<()> {
         match self.decoder.init(&mut self.source) {
             Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
@@ -131,8 +132,8 @@ impl<R: Read> Zstd<R> {
     }
 
     fn check_frame(&self) -> io::Result<()> {
-        let told = self.decoder.get_checksum_from_data();
-        match told.is_none() || told == self.decoder.get_calculated_checksum() {
+        let stored = self.decoder.get_checksum_from_data();
+        match stored.is_none() || stored == self.decoder.get_calculated_checksum() {
             true => Ok(()),
             false => Err(io::Error::other("the zstd checksum does not match")),
         }
@@ -160,7 +161,7 @@ impl<R: Read> Read for Zstd<R> {
     }
 }
 
-/// Converts UTF-16 to UTF-8, without the byte-order mark. What is no UTF-16 becomes U+FFFD.
+/// Converts UTF-16 to UTF-8, without the byte-order mark. Invalid sequences become U+FFFD.
 struct Utf16<R> {
     source: BufReader<R>,
     is_big_endian: bool,
@@ -169,21 +170,26 @@ struct Utf16<R> {
 }
 
 impl<R: Read> Utf16<R> {
-    /// Converts what has arrived. Returns an empty text at the end.
+    /// Converts the buffered bytes. Returns an empty string at the end of the input.
     fn next_text(&mut self) -> io::Result<String> {
         let unit = |bytes: &[u8]| match *bytes {
             [a, b] if self.is_big_endian => u16::from_be_bytes([a, b]),
             [a, b] => u16::from_le_bytes([a, b]),
-            // Half a unit at the end. This unit alone is no character.
+            // An odd byte at the end becomes an unpaired surrogate, and so U+FFFD.
             _ => 0xd800,
         };
-        let is_half = |unit: u16| (0xd800..0xdc00).contains(&unit);
+        let is_high_surrogate = |unit: u16| (0xd800..0xdc00).contains(&unit);
         let arrived = self.source.fill_buf()?.len() as u64;
         let mut bytes = Vec::new();
         (&mut self.source)
             .take((arrived & !1).max(2))
             .read_to_end(&mut bytes)?;
-        if bytes.chunks(2).last().map(unit).is_some_and(is_half) {
+        if bytes
+            .chunks(2)
+            .last()
+            .map(unit)
+            .is_some_and(is_high_surrogate)
+        {
             (&mut self.source).take(2).read_to_end(&mut bytes)?;
         }
         let units = bytes.chunks(2).map(unit);
@@ -205,7 +211,7 @@ impl<R: Read> Read for Utf16<R> {
                 return Ok(read);
             }
             let text = self.next_text()?;
-            // Only the mark may be without text.
+            // Empty text means the end, except at the start, where only the byte-order mark may have arrived.
             if text.is_empty() && self.is_begun {
                 return Ok(0);
             }

@@ -43,7 +43,7 @@ impl EngineArgs {
         }
     }
 
-    /// Returns whether the log of this argument is on NATS.
+    /// Returns whether the argument names a log on NATS.
     pub(crate) fn is_nats(&self, log: &Path) -> bool {
         log.to_str().and_then(split_url).is_some()
             || (self.engine == EngineArg::Nats && url_in(log).is_none())
@@ -77,7 +77,7 @@ impl EngineArgs {
             (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
                 (Some(servers), Some(name)) => self.nats.home(servers, name),
                 (None, _) => Err(Failure::usage(
-                    "--engine nats needs to know the nodes; give --nats-url nats://HOST:PORT",
+                    "--engine nats needs the URLs of the nodes; give --nats-url nats://HOST:PORT",
                 )),
                 (_, None) => Err(Failure::usage("the log's name is not UTF-8; give another")),
             },

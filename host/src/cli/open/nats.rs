@@ -15,19 +15,19 @@ pub(crate) const HEADING: &str = "NATS (also as variables, such as PROGLOG_NATS_
 /// How to connect to NATS, and how to create logs there.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct NatsArgs {
-    /// The nodes, with commas between them: nats://USER:PASSWORD@HOST:PORT
+    /// Comma-separated URLs of the nodes: nats://USER:PASSWORD@HOST:PORT
     #[arg(long, value_name = "URLS")]
     pub(crate) nats_url: Option<String>,
-    /// Monitoring URLs of all nodes, with commas between them, to check that they sync each write
+    /// Comma-separated monitoring URLs of all nodes, to check that they sync each write
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
     nats_monitor: Vec<String>,
-    /// Trust without --nats-monitor that all nodes have `sync_interval: always`
+    /// Assume that all nodes have `sync_interval: always`, instead of checking with --nats-monitor
     #[arg(long, value_parser = BoolishValueParser::new())]
     nats_assume_synced: bool,
-    /// Number of nodes that keep a log [default: 3 in a cluster, otherwise 1]
+    /// Number of replicas of a log [default: 3 in a cluster, otherwise 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=5))]
     nats_replicas: Option<u8>,
-    /// Where the nodes keep a new log; memory needs --durability written
+    /// Storage type of a new log; memory needs --durability written
     #[arg(long, value_name = "STORAGE", default_value = "file", value_parser = ["file", "memory"])]
     nats_storage: String,
     /// Size at which a new log refuses appends; 0 for no limit
@@ -39,13 +39,13 @@ pub(crate) struct NatsArgs {
     /// Log in with this .creds file
     #[arg(long, value_name = "FILE")]
     nats_credentials: Option<PathBuf>,
-    /// Require TLS, and trust the authorities in this PEM file
+    /// Require TLS, and trust the certificate authorities in this PEM file
     #[arg(long, value_name = "FILE")]
     nats_ca: Option<PathBuf>,
-    /// Require TLS, and show this certificate, a PEM file
+    /// Require TLS, and use the client certificate in this PEM file
     #[arg(long, value_name = "FILE", requires = "nats_key")]
     nats_cert: Option<PathBuf>,
-    /// Key of that certificate, a PEM file
+    /// PEM file with the key of --nats-cert
     #[arg(long, value_name = "FILE", requires = "nats_cert")]
     nats_key: Option<PathBuf>,
 }

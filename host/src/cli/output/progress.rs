@@ -30,8 +30,8 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Returns the progress of an operation on `bytes_total` bytes, if that number is known. Without `is_wanted`, no bar
-    /// is shown.
+    /// Returns the progress of an operation on `bytes_total` bytes, if that number is known. Without `is_wanted`, no
+    /// bar is shown.
     pub(crate) fn new(is_wanted: bool, bytes_total: Option<u64>) -> Self {
         Self {
             bytes_total,
@@ -69,7 +69,7 @@ impl Progress {
         }
     }
 
-    /// Runs `work`, and updates the bar while it runs. `bytes` returns how many bytes the work has done so far.
+    /// Runs `work`, and updates the bar while it runs. `bytes` returns the number of bytes processed so far.
     pub(crate) fn meanwhile<T>(
         &mut self,
         bytes: impl Fn() -> u64 + Send,
@@ -108,7 +108,7 @@ impl Progress {
     }
 }
 
-/// Returns how many bytes this process has read, or 0 where that is unknown.
+/// Returns how many bytes this process has read, or 0 on systems without `/proc`.
 fn bytes_read() -> u64 {
     let counts = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
     let read = counts.lines().find_map(|line| line.strip_prefix("rchar: "));

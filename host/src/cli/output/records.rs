@@ -27,8 +27,8 @@ pub(crate) struct OutputArgs {
     /// Print each record as a line of JSON
     ///
     /// The line has value and offset, and also timestamp_ms, appended_ms, key, headers and producer if the record has
-    /// them. Values, keys and header values are base64. appended_ms, the time when the log got the record, is left out
-    /// if it is the same as timestamp_ms.
+    /// them. Values, keys and header values are base64. appended_ms, the time of the append, is omitted if it equals
+    /// timestamp_ms.
     #[arg(long)]
     pub(crate) json: bool,
     /// Print each record's time before its value
@@ -37,9 +37,9 @@ pub(crate) struct OutputArgs {
     /// Print each record's key before its value, in quotes
     #[arg(long, conflicts_with_all = ["raw", "json"])]
     keys: bool,
-    /// Leave out damaged records instead of stopping at them
+    /// Skip damaged records instead of stopping at them
     ///
-    /// Standard error says which.
+    /// Their offsets are printed on standard error.
     #[arg(long)]
     pub(crate) skip_damaged: bool,
 }
@@ -48,7 +48,7 @@ pub(crate) struct OutputArgs {
 pub(crate) struct RecordWriter {
     out: BufWriter<StdoutLock<'static>>,
     format: OutputArgs,
-    /// Whether values are shown on a terminal, which must not obey what is in them.
+    /// Whether control characters are escaped, because the output is a terminal.
     escapes: bool,
 }
 
@@ -88,7 +88,7 @@ impl RecordWriter {
             && let Some(record) = records.next()
         {
             let record = record?;
-            // An ordinary gap between two records needs no note, but records that were truncated in the meantime do.
+            // Report records that a concurrent truncation removed, but not ordinary gaps.
             if record.offset() > *next && log.lowest_offset()? > *next {
                 note_removed(*next, record.offset());
             }

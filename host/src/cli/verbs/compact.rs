@@ -36,7 +36,7 @@ pub(crate) struct Compact {
     dir: PathBuf,
     /// Keep records that delete a key (tombstones) for this long
     ///
-    /// Readers that follow the log need tombstones to see the deletion. The time starts when the log gets the
+    /// Readers that follow the log need tombstones to see the deletion. The time counts from the append of the
     /// tombstone. With 0s, tombstones are removed at once.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     tombstones_kept: Duration,
@@ -120,7 +120,7 @@ impl Compact {
     }
 }
 
-/// Returns the exit code of a damaged log if damage is the only reason why segments were left as they are.
+/// Returns 1 if all skipped segments are damaged, and 4 if one was skipped for another reason.
 fn exit_code(left_alone: &[LeftAlone]) -> ExitCode {
     let is_damage = |left: &LeftAlone| matches!(left.reason, LeftAloneReason::Damaged);
     match left_alone {

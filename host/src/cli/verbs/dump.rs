@@ -78,7 +78,7 @@ enum Item<'a> {
         /// `sound`, or `none` for a record of the book's program.
         checksum: &'static str,
         batch_remaining: u32,
-        /// With `--segment`, the record's index entry. The inner `None` says that the index has none.
+        /// With `--segment`, the record's index entry. `Some(None)` if the index has no entry for it.
         #[serde(skip_serializing_if = "Option::is_none")]
         index_entry: Option<Option<Entry>>,
         #[serde(flatten)]
@@ -163,7 +163,7 @@ struct Dumper<'a> {
     index: Option<IndexFile>,
     next: Offset,
     records_left: u64,
-    /// The report of all damage. It is made only when damage is found, because it requires reading the whole log.
+    /// The result of verifying the log. Computed at the first damage, because it reads the whole log.
     verified: Option<Report>,
     met_damage: bool,
     /// The segment and position where the last item ends.

@@ -34,7 +34,7 @@ const WRITE_BYTES: usize = 256 << 10;
 ///
 /// Keys, values, header values and producer ids are base64. Fields that a record does not have are left out.
 /// batch_remaining is the number of records that follow in the same batch. The last record of a batch has batch_records
-/// instead, the size of the batch. appended_ms is the time when the log got the record, if that is not timestamp_ms.
+/// instead, the size of the batch. appended_ms is the time of the append, if it differs from timestamp_ms.
 ///
 /// Offsets that were compacted, lost or skipped are exported as a gap. In JSON, a gap is a line like this:
 ///
@@ -45,7 +45,7 @@ const WRITE_BYTES: usize = 256 << 10;
 /// rejects.
 ///
 /// If the log is empty because its records were removed, the only line is {"export_begin":42,"export_end":42}, so that
-/// the copy continues at the same offset, 42. The binary format has nothing for this.
+/// the copy continues at the same offset, 42. A binary export is empty in this case.
 ///
 /// Records that are appended while the export runs are not included. If another process removes records before they are
 /// exported, the exit code is 3.
@@ -71,10 +71,10 @@ pub(crate) struct Export {
     /// Export up to and including this offset [default: the last]
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     to: Option<Offset>,
-    /// Leave out damaged records instead of stopping at them
+    /// Skip damaged records instead of stopping at them
     ///
-    /// The offsets that were left out are printed on standard error. In JSON, the line {"damaged":{"first":3,"last":4}}
-    /// is in their place; the binary format has nothing there. Without this option, the export stops before a damaged
+    /// The skipped offsets are printed on standard error. In JSON, the line {"damaged":{"first":3,"last":4}}
+    /// replaces them; the binary format has no such marker. Without this option, the export stops before a damaged
     /// record, with exit code 1.
     #[arg(long)]
     skip_damaged: bool,
@@ -93,7 +93,7 @@ impl Export {
         let log = open_to_read(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);
-        // If the log does not have the offset, this returns the right error.
+        // Read the missing offset to get the log's error message.
         if from < lowest || from > next {
             log.read(from)?;
         }
@@ -167,7 +167,7 @@ struct Exporter<'a> {
     /// How many records follow the last exported one in its batch.
     last_remaining: u32,
     damaged: Vec<Stretch>,
-    /// The report of all damage. It is made only when damage is found, because it requires reading the whole log.
+    /// The result of verifying the log. Computed at the first damage, because it reads the whole log.
     verified: Option<Report>,
 }
 
@@ -272,8 +272,8 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Returns the last of the damaged offsets that begin at the next one, at most `limit`. Only files can be verified, so
-    /// for a remote log this reads one offset after the other.
+    /// Returns the last offset of the damage at `self.next`, at most `limit`. A remote log cannot be verified, so this
+    /// reads each offset.
     fn probe_damage(&self, limit: Offset) -> Offset {
         let is_damaged = |offset| {
             self.log

@@ -76,7 +76,7 @@ pub(crate) struct Import {
     append: bool,
     /// Give the records new offsets, after those of an existing log
     ///
-    /// Gaps of the input are left out, and so are the headers in which a stream keeps its producers and its closure. A
+    /// Gaps in the input are dropped, and so are the headers that store a stream's producer state and closure. A
     /// record loses its producer if the log already has that sequence or a later one.
     #[arg(long, conflicts_with_all = ["append", "resume", "keep_gaps"])]
     renumber: bool,
@@ -86,12 +86,12 @@ pub(crate) struct Import {
     /// too. Records below the log's lowest offset cannot be compared; the summary says how many there were.
     #[arg(long, conflicts_with = "append")]
     resume: bool,
-    /// Make gaps of offsets that are missing from the input or marked as damaged
+    /// Create gaps for offsets that are missing from the input or marked as damaged
     ///
     /// By default, the import stops at them. With --resume, records that the log already has at these offsets are kept.
     #[arg(long)]
     keep_gaps: bool,
-    /// If the input ends in the middle of a batch, import the part that is there
+    /// If the input ends in the middle of a batch, import the partial batch
     ///
     /// With --resume, this also accepts a batch that was imported in parts before.
     #[arg(long)]
@@ -175,9 +175,9 @@ struct Importer<'a> {
     is_new: bool,
     /// The offset after the last item of the input. `None` before the first item.
     expected: Option<Offset>,
-    /// The offset after the last item as the input gives it.
+    /// The offset after the last item of the input, before renumbering.
     read_to: Offset,
-    /// With `--resume`, compares the input with what the log already had.
+    /// With `--resume`, compares the input with the existing records.
     overlap: Option<Overlap>,
     /// With `--renumber`, the last sequence that the log had of each producer of the input.
     sequences: HashMap<Vec<u8>, Option<u64>>,
@@ -193,7 +193,7 @@ struct Importer<'a> {
     is_after_gap: bool,
     /// The log's next offset.
     next: Offset,
-    /// What was imported so far.
+    /// The counts of the import so far.
     summary: Summary,
     unsynced_bytes: u64,
     /// The summary and the log's next offset at the time of the last sync.
@@ -287,14 +287,14 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Takes a record at the next offset of the log, whatever its own was.
+    /// Imports a record at the log's next offset, ignoring its original offset.
     fn take_renumbered(&mut self, item: Item) -> Result<(), Failure> {
         let Item::Record(mut record) = item else {
             self.append_batch(Cut::ByGap)?;
             self.is_after_gap = true;
             return Ok(());
         };
-        // They would close the stream that gets the record, or make it drop the appends of its own producers.
+        // State headers could close the target stream, or make it drop its own producers' appends as duplicates.
         record
             .fields
             .headers
@@ -308,13 +308,13 @@ impl Importer<'_> {
         if let Some((id, sequence)) = &record.fields.producer
             && self.sequence_before(id)? >= Some(*sequence)
         {
-            // The producer would go back to this record, and send the later ones again.
+            // Otherwise the producer would be rewound to this record, and would resend the later ones.
             record.fields.producer = None;
         }
         self.take_record(record)
     }
 
-    /// Returns the last sequence that the log remembered of a producer before this import.
+    /// Returns a producer's last sequence in the log before this import.
     fn sequence_before(&mut self, id: &[u8]) -> Result<Option<u64>, Failure> {
         let Some(log) = self.log.as_ref().filter(|_| !self.is_new) else {
             return Ok(None);
@@ -383,7 +383,7 @@ impl Importer<'_> {
         self.widen_gap(Gap::of(gap.first.max(self.next)..=gap.last, gap.cause))
     }
 
-    /// Handles the export of an empty log: the log that is imported into continues at the same offset.
+    /// Handles the export of an empty log: the target log continues at the same offset.
     fn take_empty(&mut self, next: Offset) -> Result<(), Failure> {
         self.append_batch(Cut::No)?;
         self.end_gap()?;
@@ -538,7 +538,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Called before each append. If everything is synced, keeps the counts for [`Importer::recount`].
+    /// Called before each append. If everything is synced, saves the counts for [`Importer::recount`].
     fn checkpoint(&mut self) {
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);
@@ -567,7 +567,7 @@ impl Importer<'_> {
     }
 }
 
-/// Whether a gap explains why the last records of a batch are missing.
+/// Whether a batch is cut short by a gap.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cut {
     /// The batch is complete, or is incomplete without a gap after it.

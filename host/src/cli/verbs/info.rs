@@ -22,8 +22,8 @@ use crate::cli::{
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
 ///
-/// The command checks only as much as opening the log does. After a clean stop, that is at most the last record, and
-/// the records are not counted. `proglog verify` checks every byte.
+/// The command makes only the checks that opening the log requires. After a clean stop, that is at most the last
+/// record, and the records are not counted. `proglog verify` checks every byte.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -55,8 +55,8 @@ struct Summary<'a> {
     missing: Vec<Stretch>,
     store_bytes: u64,
     index_bytes: u64,
-    /// Whether opening the log for appending has to check or repair anything. This is not needed after a clean stop, or
-    /// after another stop that left the files in the same state.
+    /// Whether opening the log for appending has to check or repair anything. False after a clean stop, and after a
+    /// crash that left the files in a clean state.
     needs_recovery: bool,
     #[serde(skip)]
     is_remote: bool,

@@ -35,7 +35,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// where the copy ends. While it copies, it prints its progress and lag on standard error every two seconds.
 ///
 /// Records and streams that are removed from the original after they were copied stay in the copy.
-/// If the copy is not the beginning of the original, the exit code is 6.
+/// If the copy is not a prefix of the original, the exit code is 6.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("direction").required(true)), after_help = "\
 Examples:

@@ -13,12 +13,12 @@ use crate::cli::{
     output::records::{OutputArgs, RecordWriter, with_advice},
 };
 
-/// Print the record at an offset, or several records from there on
+/// Print the record at an offset, or several records starting there
 ///
 /// The command stops at the end of the log. It also stops before a damaged record, with exit code 1.
 ///
-/// If the record at the offset was compacted, given up or skipped, a single read fails with exit code 3. With a larger
-/// --count, the command starts at the next record instead.
+/// If the record at the offset is in a gap (compacted, redacted, lost or skipped), a single read fails with exit code
+/// 3. With a larger --count, the command starts at the next record instead.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -32,7 +32,7 @@ pub(crate) struct Read {
     /// Offset of the first record to print
     #[arg(value_parser = parse_offset, required_unless_present = "since", conflicts_with = "since")]
     offset: Option<Offset>,
-    /// Begin at the first record since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
+    /// Start at the first record since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// Print at most this many records
@@ -56,7 +56,7 @@ impl Read {
                 "the log has no record since that time; give an earlier one",
             ));
         }
-        // A scan may start at the end of the log, but here a record was requested. Reading it returns the right error.
+        // A scan accepts the end of the log as its start, so read the missing record to get the log's error.
         if next < log.lowest_offset()? || next >= log.next_offset()? {
             log.read(next)?;
         }

@@ -13,14 +13,14 @@ use crate::cli::{
     output::{note, print_json, print_report},
 };
 
-/// Remove one record for good, such as one with personal data
+/// Permanently remove one record, such as one with personal data
 ///
 /// No file of the log has the record's bytes afterwards. Its offset becomes a gap, and all other records keep theirs.
-/// The record's segment is copied without it, which needs as much free space.
+/// The record's segment is copied without it, which needs free space for one segment.
 ///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. The command
-/// says if a snapshot shares the file; redact the record there too. The disk may hold the bytes until it needs the space
-/// for other files.
+/// warns if a snapshot shares the file; redact the record there too. The bytes may stay on the disk until the file
+/// system reuses the space.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -54,8 +54,8 @@ impl Redact {
         closed?;
         if last.is_some_and(|last| last.offset == self.offset) {
             note(
-                "this was the last record of its producer, which can now append it again; remove it there too, such as \
-                 from a file that is followed",
+                "this was the last record of its producer, which can now append it again; also remove it at the source, \
+                 such as a followed file",
             );
         }
         if self.dir.join("stream.json").exists() {

@@ -60,7 +60,7 @@ pub(crate) struct Tail {
     from: Option<Offset>,
     /// Print all records since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
     ///
-    /// It is the records' own timestamp that counts. The command begins at the first record that is not older.
+    /// The command starts at the first record whose timestamp is at or after this time.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from", "count"])]
     since: Option<u64>,
     /// Keep printing new records as they arrive
@@ -189,7 +189,7 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
 fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     let mut end = log.next_offset()?;
     if next > end {
-        // A truncation may still be running: it removes one segment at a time. Wait, then look again.
+        // A truncation may still be running: it removes one segment at a time. Wait, then check again.
         thread::sleep(POLL_INTERVAL);
         log.refresh()?;
         end = end.min(log.next_offset()?);

@@ -13,8 +13,8 @@ use crate::cli::{
 
 /// Create a token for `proglog serve --tokens`
 ///
-/// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is stored nowhere. To
-/// take it back, delete its line: running servers read the file again within five seconds.
+/// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is not stored. To
+/// revoke it, delete its line: running servers read the file again within five seconds.
 ///
 /// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the log at the path
 /// /, or `*` for all logs.
@@ -28,16 +28,16 @@ Examples:
 pub(crate) struct NewToken {
     /// Tokens file, created if missing
     file: PathBuf,
-    /// Who the token is for; error messages contain this name
+    /// Name of the token's owner, shown in error messages
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Let it read this log; may be repeated
+    /// Allow reading this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     read: Vec<String>,
-    /// Let it append to this log; may be repeated
+    /// Allow appending to this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     append: Vec<String>,
-    /// Let it read, append to, create and delete this log; may be repeated
+    /// Allow reading, appending to, creating and deleting this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     admin: Vec<String>,
 }
@@ -46,7 +46,7 @@ impl NewToken {
     pub(crate) fn run(&self) -> Done {
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).map_err(|error| {
-            Failure::new("io", format!("the system has no random numbers: {error}"))
+            Failure::new("io", format!("could not get random numbers: {error}"))
         })?;
         let secret = URL_SAFE_NO_PAD.encode(secret);
         let token = Token {
@@ -62,7 +62,7 @@ impl NewToken {
     }
 }
 
-/// Parses a name, which must be visible in messages.
+/// Parses a name, which must be printable.
 fn parse_name(text: &str) -> Result<String, String> {
     if text.trim().is_empty() || text.contains(char::is_control) {
         return Err("give a name without line breaks and other control characters".to_owned());

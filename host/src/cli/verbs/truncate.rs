@@ -66,13 +66,13 @@ struct Limit {
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
     ///
-    /// Only the stores count. The active segment, which takes appends, is never removed.
+    /// Only store files count towards the size. The active segment, which takes appends, is never removed.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     bytes_max: Option<u64>,
-    /// Remove segments whose records the log has had for longer than this, such as 36h or 7d
+    /// Remove segments whose records were appended longer ago than this, such as 36h or 7d
     ///
-    /// This goes by the clock of this machine. The records' own timestamps do not matter. If the records of a segment have no times, the segment is removed
-    /// together with the next one that is too old.
+    /// The age is measured by this machine's clock. The records' own timestamps do not matter. If the records of a
+    /// segment have no times, the segment is removed together with the next one that is too old.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
@@ -98,7 +98,7 @@ impl Truncate {
                 Cut::Before(offset) if before.contains(&offset) => {
                     after.start = read.locate(offset)?.segment
                 }
-                // This returns the right error.
+                // Make the call to get the log's error message.
                 Cut::After(offset) if after.end < before.end => read.truncate_after(offset)?,
                 _ => {}
             }
@@ -219,7 +219,7 @@ fn bounds_after(
     match cut {
         Cut::Before(offset) => {
             if offset > next {
-                // This returns the right error.
+                // Make the call to get the log's error message.
                 log.read(offset)?;
             }
             let bases = segments.iter().map(|segment| segment.base);

@@ -61,7 +61,7 @@ pub(crate) struct Upgrade {
     engine: EngineArgs,
 }
 
-/// The result of an upgrade: what was copied, and what was wrong in the source.
+/// The result of an upgrade: the copied records and the defects of the source.
 #[derive(Serialize)]
 struct Outcome<'a> {
     lowest_offset: Offset,
@@ -388,8 +388,7 @@ fn changed(offset: Offset) -> Failure {
     Failure::new("copy_differs", message)
 }
 
-/// Returns whether a record of the book's program has other fields than a value and an offset. Its frame is then longer
-/// than these two need.
+/// Returns whether a record of the book's program has fields besides value and offset, judging by its frame's length.
 fn has_other_fields(record: &Record) -> bool {
     // A field with the value 0 is omitted. Any other takes a tag and a varint.
     let field_bytes = |number: u64| {

@@ -31,7 +31,7 @@ pub(super) struct Appender<'a> {
     records: Records,
     /// The records appended so far.
     pub(super) appended: Appended,
-    /// If the input is a file that is followed, its producer and how far it was appended.
+    /// With `--follow` or `--resume`, the file's producer and its last sequence.
     pub(super) followed: Option<Followed>,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
@@ -42,7 +42,7 @@ pub(super) struct Appender<'a> {
     pub(super) progress: Progress,
 }
 
-/// The producer of a file that is followed. A record's sequence is the position after its line.
+/// The producer of a followed file. A record's sequence is the position after its line.
 pub(super) struct Followed {
     pub(super) path: PathBuf,
     pub(super) id: String,
@@ -64,12 +64,12 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Returns the producer of the file that is followed.
+    /// Returns the producer id of the followed file.
     pub(super) fn producer_id(&self) -> &str {
         self.followed.as_ref().map_or("", |file| &file.id)
     }
 
-    /// Begins another part of the file that is followed.
+    /// Starts a new part of the followed file.
     pub(super) fn begin_part(&mut self, sequence: u64) {
         self.records = Records::new(self.append.delimiter());
         if let Some(file) = &mut self.followed {
@@ -234,7 +234,7 @@ impl<'a> Appender<'a> {
         self.records.whole_bytes() as u64 + records * self.append.overhead_bytes()
     }
 
-    /// Appends also the last line, though no newline ends it.
+    /// Appends all lines, including a last one without a newline.
     pub(super) fn append_rest(&mut self) -> Result<(), Failure> {
         self.records.finish();
         self.append_whole()
@@ -273,7 +273,7 @@ impl<'a> Appender<'a> {
             Err(error) if error.kind() == ErrorKind::TooLarge => {
                 return Err(self.too_large(&in_flags(&error)));
             }
-            // What is followed is compared with the log before it is appended again.
+            // No warning is needed: a followed file is compared with the log before the retry.
             Err(error) if self.followed.is_some() => return Err(error.into()),
             Err(error) => return Err(not_acknowledged(error)),
         };
@@ -293,7 +293,7 @@ impl<'a> Appender<'a> {
         if let Some(file) = &self.followed {
             let (name, position) = (file.path.display(), position(file.sequence));
             let message = format!(
-                "the {noun} at byte {position} of {name} is too large, and the file waits there: {what}"
+                "the {noun} at byte {position} of {name} is too large, and blocks the rest of the file: {what}"
             );
             return Failure::new("too_large", message);
         }
@@ -318,7 +318,7 @@ pub(super) fn not_acknowledged(error: Error) -> Failure {
 )
 }
 
-/// Returns the position in a part of a file.
+/// Extracts the byte position from the sequence of a followed file's record.
 pub(super) fn position(sequence: u64) -> u64 {
     sequence & ((1 << POSITION_BITS) - 1)
 }

@@ -1,4 +1,4 @@
-//! The arguments of `proglog append`, and the records and output that they select.
+//! The arguments of `proglog append`, and how they shape its records and its output.
 
 use std::{
     io::{self, Write},
@@ -28,15 +28,15 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// pauses, all lines read so far are appended.
 ///
 /// With --follow the command keeps running, and appends new lines of the files as they are written. It appends each
-/// line once, however often it is stopped or killed: the log itself knows how far each file was appended. It goes on
-/// when a file is rotated, be it renamed or copied and emptied, and finds lines that were written while it did not run
-/// in the older parts beside the file, such as access.log.1 or access.log-20261231.gz. If the log cannot be written or
-/// the server is gone, it tries again until it works. --resume does the same, but ends at the end of the files.
+/// line exactly once, even across kills, because the log stores the position in each file. It follows rotations, by
+/// rename or by copy and truncate. After a restart it reads missed lines from the rotated files (parts), such as
+/// access.log.1 or access.log-20261231.gz. If the log cannot be written or the server is unreachable, it retries.
+/// --resume does the same, but ends at the end of the files.
 ///
-/// --producer-id numbers the lines of an input that is no file here, so that it can be sent again: lines that the log
-/// already has are skipped. A line whose record was removed is skipped too, if the log has a later line of the same
-/// input. If the log has none, or has a different record in the place of a line, nothing is appended, and the exit code
-/// is 4. This happens if you use the same id for another input.
+/// --producer-id numbers the lines of any input, such as a pipe, so that you can safely repeat the command: lines that
+/// the log already has are skipped. A line whose record was removed is skipped too, if the log has a later line of the
+/// same input. If the log has no later line, or has a different record for a line, nothing is appended, and the exit
+/// code is 4. This happens if you use the same id for another input.
 ///
 /// If a file or a producer is new to the log, or has not been appended for a long time, the command reads the whole log
 /// first.
@@ -58,16 +58,17 @@ pub(crate) struct Append {
     pub(super) files: Vec<PathBuf>,
     /// Keep running, and append new lines as they are written
     ///
-    /// A line without a newline at the end of a file is appended once it is whole, or once the file was replaced.
+    /// A line without a newline at the end of a file is appended when it is complete, or when the file was replaced.
     /// Ctrl-C and SIGTERM end the command, with exit code 0.
     #[arg(short, long, requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
     pub(super) follow: bool,
-    /// Append what earlier runs with --resume or --follow did not, then end
+    /// Append the lines that are new since the last --resume or --follow, then exit
     #[arg(long, requires = "files", conflicts_with_all = ["follow", "producer_id", "expect_next", "decompress"])]
     pub(super) resume: bool,
     /// With --follow and --resume, the name of this machine in the log [default: its host name, for a log on a server]
     ///
-    /// The log knows a file by this name and its path. Give a name if the host name changes, as in many containers.
+    /// The log identifies a file by this name and its path. Give a name if the host name changes, as in many
+    /// containers.
     #[arg(long, value_name = "NAME")]
     pub(super) origin: Option<String>,
     /// Decompress gzip, zstd and xz, and convert UTF-16 to UTF-8
@@ -148,7 +149,9 @@ impl Append {
 
     pub(super) fn sequence(&self, before: u64) -> Result<u64, Failure> {
         self.producer_sequence.checked_add(before).ok_or_else(|| {
-            Failure::usage("the sequences after --producer-sequence are used up; give a lower one")
+            Failure::usage(
+                "the producer's sequence would overflow; give a lower --producer-sequence",
+            )
         })
     }
 
@@ -185,7 +188,7 @@ impl Append {
                 json!({ "first": first, "last": last, "records": records }).to_string()
             }
             Some(Stretch { first, last }) => {
-                // Nobody begins a log by a mistyped name unnoticed.
+                // Point out a new log, in case its name was mistyped.
                 let is_new = first == self.storage.initial_offset;
                 let to = if is_new { " to a new log" } else { "" };
                 let records = count(records, "record");
@@ -195,7 +198,7 @@ impl Append {
             _ => "nothing was acknowledged".to_owned(),
         };
         if self.acks && !self.json {
-            // If standard error is closed, the offsets on standard output have to be enough.
+            // Ignore a closed standard error: the offsets are on standard output.
             let _ = writeln!(io::stderr(), "{summary}");
             Ok(())
         } else {

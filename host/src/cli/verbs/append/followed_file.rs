@@ -1,7 +1,7 @@
-//! Reads one growing file on from the last line that the log has of it, through its rotations.
+//! Follows one growing file through its rotations, starting after its last line in the log.
 //!
-//! Each file has a producer in the log. The sequence of a record is the number of the file's part, which is higher after
-//! each rotation, and the position in it after the record's line. So the log itself knows how far a file was appended.
+//! Each file has a producer in the log. A record's sequence combines the part number, which rises with each rotation,
+//! and the byte position after the record's line. So no state is stored outside the log.
 
 use std::{
     fs::File,
@@ -31,16 +31,16 @@ use crate::cli::{
 
 /// The size of one read, in bytes.
 const BLOCK_BYTES: u64 = 256 << 10;
-/// How long to leave a file alone after it could not be read, or had a line that is too large.
+/// The delay before retrying a file that was unreadable or had a line that is too large.
 const RETRY_FILE_AFTER: Duration = Duration::from_secs(10);
-/// How long a part must be unchanged after its rotation. Programs go on writing to it until they notice.
+/// How long a rotated part must be unchanged to count as finished. Writers use it until they reopen the file.
 const QUIET: Duration = Duration::from_secs(1);
-/// How many bytes before the position are read again, to see whether the file was emptied and written again.
+/// How many bytes before the position are read again, to detect that the file was truncated and rewritten.
 const CHECKED_BYTES: u16 = 256;
 /// How many offsets before a producer's last record are searched for more of its lines.
 const SEARCHED: u64 = 1000;
 
-/// A file at the start of the command. It may be rotated before the log gets its first line.
+/// The identity of a file when the command starts. The file may be rotated before its first line is appended.
 #[derive(Clone, Copy)]
 pub(super) struct Start {
     time: SystemTime,
@@ -60,7 +60,7 @@ impl Start {
 #[derive(PartialEq, Eq)]
 pub(super) enum Step {
     Read,
-    /// Nothing new is there, but there may be more in another part.
+    /// No new bytes yet, but another part may have some.
     Waits,
     /// Everything was read.
     Ended,
@@ -72,11 +72,11 @@ pub(super) struct FollowedFile<'a> {
     pub(super) path: PathBuf,
     log: &'a dyn Engine,
     pub(super) appender: Appender<'a>,
-    /// The file's producer if the log was reached in the other way: as a directory, or by a URL.
+    /// The producer id that the file would have with the other kind of access: local instead of remote, or the reverse.
     other_id: Option<String>,
     /// `None` once a line of the file was found in the log.
     start: Option<Start>,
-    /// The part that is read. `None` until one is found.
+    /// The current part. `None` until one is found.
     part: Option<Reading>,
     is_missing: bool,
     /// After a failure of the file, when to try again, and what was reported.
@@ -134,7 +134,7 @@ impl<'a> FollowedFile<'a> {
         })
     }
 
-    /// Returns where to begin, unless the log has had a line of the file since then.
+    /// Returns the file's initial identity, or `None` once the log has a line of the file.
     pub(super) fn start(&self) -> Option<Start> {
         self.start.filter(|_| self.appender.appended.records == 0)
     }
@@ -147,10 +147,10 @@ impl<'a> FollowedFile<'a> {
         self.waits_until.is_some_and(|until| until > Instant::now())
     }
 
-    /// Leaves the file alone for a while.
+    /// Suspends the file after a failure.
     pub(super) fn suspend(&mut self, failure: &Failure) {
         self.part = None;
-        // With `--resume`, the command tells the failure when it ends.
+        // With `--resume`, the command reports the failure when it ends.
         let wait = match self.append.resume {
             true => Duration::from_secs(u64::from(u32::MAX)),
             false => RETRY_FILE_AFTER,
@@ -162,7 +162,7 @@ impl<'a> FollowedFile<'a> {
         }
     }
 
-    /// Reads the next lines, or looks for the part that has them.
+    /// Reads the next lines, or searches for the part that has them.
     pub(super) fn step(&mut self, stopped: &Stopped) -> Result<Step, Failure> {
         let path = self.path.clone();
         let failed = |error| unreadable(&path, &error);
@@ -174,7 +174,7 @@ impl<'a> FollowedFile<'a> {
             });
         };
         let Some(bytes) = reading.next_bytes().map_err(failed)? else {
-            // The file was emptied. What was not read of it may be in a copy.
+            // The file was truncated. Its unread lines may be in a copy.
             self.appender.append_whole()?;
             self.part = None;
             return Ok(Step::Read);
@@ -194,7 +194,7 @@ impl<'a> FollowedFile<'a> {
         let (part, file) = (&reading.part, &reading.file);
         let after = parts::after(&path, part, file, reading.position, &reading.before);
         let (next, skipped) = after.map_err(failed)?;
-        // A program may go on writing to the old part until it has something for the new one.
+        // While the new file is empty, the writer may still be using the old part.
         let Some(next) = next.filter(|next| !next.is_current() || next.bytes > 0) else {
             return Ok(Step::Ended);
         };
@@ -206,7 +206,7 @@ impl<'a> FollowedFile<'a> {
                 path.display()
             ));
         }
-        // Nobody will finish its last line.
+        // The old part is finished, so its last line will not be completed.
         self.appender.append_rest()?;
         let number = reading.number + 1;
         if let Some(next) = self.open_and_begin(next, number)? {
@@ -250,15 +250,15 @@ impl<'a> FollowedFile<'a> {
             return Ok(None);
         };
         note(&format!(
-            "the part of {} that was appended last is gone; lines that were added to it since are missing; going on \
-             with {}",
+            "the last part of {} that was read no longer exists, so any later lines in it are missing; \
+             continuing with {}",
             self.path.display(),
             next.path.display()
         ));
         self.open_and_begin(next, number + 1)
     }
 
-    /// Goes on after the lines of [`Self::other_id`], if they came after `own` and this machine's file has them.
+    /// Resumes after the records of [`Self::other_id`], if they are newer than `own` and match the local file.
     fn continue_other(
         &mut self,
         own: Option<ProducerLast>,
@@ -284,7 +284,7 @@ impl<'a> FollowedFile<'a> {
         self.begin(part, file, number, known.end).map(Some)
     }
 
-    /// Begins a file of which the log has no line.
+    /// Starts a file that has no lines in the log.
     fn begin_new(&mut self) -> Result<Option<Reading>, Failure> {
         let failed = |error| unreadable(&self.path, &error);
         let may_be_removed = self.log.lowest_offset()? > self.append.storage.initial_offset;
@@ -296,11 +296,11 @@ impl<'a> FollowedFile<'a> {
             return Ok(None);
         };
         let path = self.path.display();
-        // An empty file may stay so for many runs of a cron job.
+        // Print no note for an empty file: a cron job would repeat it on each run.
         if first.bytes > 0 && may_be_removed {
             note(&format!(
-                "the log has no line of {path}, which is appended from its start; if the log had some and removed them, \
-                 they come again"
+                "the log has no line of {path}, which is appended from its start; lines that the log once had and has \
+                 removed are appended again"
             ));
         } else if first.bytes > 0
             && let Some(older) = parts::before(&self.path, &first).map_err(failed)?
@@ -314,7 +314,7 @@ impl<'a> FollowedFile<'a> {
         self.open_and_begin(first, 0)
     }
 
-    /// Begins a part, unless it was renamed or removed meanwhile.
+    /// Opens a part at its start, unless it was renamed or removed meanwhile.
     fn open_and_begin(&mut self, part: Part, number: u64) -> Result<Option<Reading>, Failure> {
         let opened = part.open().map_err(|error| unreadable(&self.path, &error));
         let Some(file) = opened? else { return Ok(None) };
@@ -329,7 +329,7 @@ impl<'a> FollowedFile<'a> {
         self.begin(part, file, number, 0).map(Some)
     }
 
-    /// Returns the last lines that the log has of this file.
+    /// Returns this file's last lines in the log.
     fn known(&self, id: &[u8], last: ProducerLast) -> Result<Known, Failure> {
         let number = last.sequence >> POSITION_BITS;
         let mut known = Known {
@@ -354,7 +354,7 @@ impl<'a> FollowedFile<'a> {
         Ok(known)
     }
 
-    /// Begins to read a part from a position on.
+    /// Starts to read a part at a position.
     fn begin(
         &mut self,
         part: Part,
@@ -363,7 +363,7 @@ impl<'a> FollowedFile<'a> {
         position: u64,
     ) -> Result<Reading, Failure> {
         let failed = |error| unreadable(&part.path, &error);
-        // The last line may have ended without a newline, which was counted.
+        // The position is one past the end if the last line had no newline.
         let position_read = position.min(file.metadata().map_err(failed)?.len());
         let checked = position_read.min(CHECKED_BYTES.into());
         let before = read_at(&file, position_read - checked, checked);
@@ -381,14 +381,14 @@ impl<'a> FollowedFile<'a> {
 }
 
 impl Reading {
-    /// Returns whether nobody has written to the part for a while.
+    /// Returns whether the part has been unchanged for [`QUIET`].
     fn is_quiet(&self) -> bool {
         let modified = self.file.metadata().and_then(|found| found.modified());
         let unwritten = modified.ok().and_then(|time| time.elapsed().ok());
         self.changed.elapsed().max(unwritten.unwrap_or_default()) >= QUIET
     }
 
-    /// Reads new bytes. Returns `None` if the file no longer has those before them.
+    /// Reads new bytes. Returns `None` if the bytes before the position have changed.
     fn next_bytes(&mut self) -> io::Result<Option<Vec<u8>>> {
         let checked = self.before.len();
         let from = self.position - checked as u64;

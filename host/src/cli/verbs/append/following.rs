@@ -19,7 +19,7 @@ use crate::cli::{
     signals::Stopped,
 };
 
-/// How often to look for new lines.
+/// How often the files are polled for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before trying again after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -74,13 +74,13 @@ fn is_transient(failure: &Failure) -> bool {
     )
 }
 
-/// Appends to a log until that fails. Then the log is opened again.
+/// The state that outlives a failure. Each attempt reopens the log.
 struct Session<'a> {
     append: &'a Append,
     stopped: Stopped,
     woken: Receiver<()>,
     appended: Appended,
-    /// Whether the log was open once, or is on a server, which may start later.
+    /// Whether failures are retried: the log has been open before, or is on a server, which may start later.
     has_begun: bool,
     /// Whether the last attempt failed.
     is_failing: bool,
@@ -132,7 +132,7 @@ impl Session<'_> {
                         has_ended &= step == Step::Ended;
                     }
                     Err(failure) if matches!(failure.kind, "unreadable" | "too_large") => {
-                        // The other files go on.
+                        // Continue with the other files.
                         file.suspend(&failure);
                         failed.get_or_insert(failure);
                     }
@@ -162,7 +162,7 @@ fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
         if let Some(file) = twice.or(whole) {
             let (part, file) = (part.path.display(), file.path.display());
             return Err(Failure::usage(format!(
-                "the lines of {part} would be appended twice; give only {file}, whose older parts are found beside it"
+                "the lines of {part} would be appended twice; give only {file}: its rotated parts are found automatically"
             )));
         }
     }

@@ -15,13 +15,13 @@ use crate::cli::{
     open::{Identity, identity},
 };
 
-/// By how much the time of a file may be earlier once it is compressed.
+/// Tolerance for modification times, which compression tools may round down.
 const SLACK: Duration = Duration::from_secs(2);
 /// The extensions of compressed parts that can be read, and of those that cannot.
 const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 
-/// A file that holds a part of what was written to a log file.
+/// A log file, or one of the files that it was rotated to.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     pub(super) path: PathBuf,
@@ -33,7 +33,7 @@ pub(super) struct Part {
     rank: i128,
 }
 
-/// What the log knows of a part: the lines that it appended last.
+/// The last lines of a part that are in the log. They identify the part after a rotation.
 pub(super) struct Known {
     /// The position after the last line.
     pub(super) end: u64,
@@ -56,7 +56,7 @@ impl Part {
                 created: found.created().ok(),
                 rank: i128::MAX,
             })),
-            Ok(_) => Err(io::Error::other("it is no regular file")),
+            Ok(_) => Err(io::Error::other("it is not a regular file")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -68,7 +68,7 @@ impl Part {
     }
 
     /// Returns whether this part was written after another. Names can mislead: numbers count up or down, and a date may
-    /// begin with the day. So times decide where they can be trusted.
+    /// begin with the day. So modification times decide if they are reliable.
     fn follows(&self, other: &Self) -> bool {
         let (by_name, by_time) = (self.rank > other.rank, self.modified > other.modified);
         let apart = self.modified.duration_since(other.modified);
@@ -76,7 +76,7 @@ impl Part {
         let trusts_time = if self.is_current() || other.is_current() {
             false
         } else if self.is_compressed() || other.is_compressed() {
-            // A file that was changed before it was created has kept the time of its original.
+            // A modification time before the creation time was preserved from the uncompressed file.
             let is_kept = |it: &Self| !it.is_compressed() || Some(it.modified) < it.created;
             apart > SLACK && is_kept(self) && is_kept(other)
         } else {
@@ -104,12 +104,12 @@ impl Part {
     fn is_named_like(&self, other: &Self) -> bool {
         let names = [self.name(), other.name()];
         let [one, two] = names.each_ref().map(|name| without_compression(name));
-        // The sign tells a counter from a time.
+        // Counters have negative ranks, and times positive ones.
         self.rank.signum() == other.rank.signum() && differ_in_numbers(one, two)
     }
 
-    /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed or
-    /// removed meanwhile.
+    /// Opens the part. A compressed one is decompressed into a temporary file. Returns `None` if the part was renamed
+    /// or removed meanwhile.
     pub(super) fn open(&self) -> io::Result<Option<File>> {
         let file = match File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -125,7 +125,7 @@ impl Part {
         let mut plain = tempfile::tempfile()?;
         io::copy(&mut coding.decode(reader)?, &mut plain).map_err(|error| {
             let name = self.path.display();
-            let advice = "restore it, or move it away to go on without it";
+            let advice = "restore it, or move it away to continue without it";
             io::Error::other(format!("{name} is damaged: {error}; {advice}"))
         })?;
         plain.set_modified(self.modified)?;
@@ -144,7 +144,7 @@ pub(super) fn find(file: &Path, known: &Known) -> io::Result<Option<(Part, File)
     }
 }
 
-/// Lines without times can be the same in several parts. So this also goes by the times when the parts were created.
+/// Several parts may contain identical lines, so this also uses their creation times.
 fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let with_lines = |part: &Part| -> io::Result<Option<(Part, File)>> {
         let opened = part.open()?.ok_or(io::ErrorKind::Interrupted)?;
@@ -156,7 +156,8 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let (copies, old) = match old.split_first() {
         Some((current, older)) if current.is_current() => {
             if let Some(found) = with_lines(current)? {
-                // If a new copy goes on differently, the file was copied, emptied, and got the same lines again.
+                // If a new copy continues differently, the file was copied, truncated and rewritten with the same
+                // lines.
                 for copy in new.iter().rev() {
                     if let Some(copy) = with_lines(copy)?
                         && !begins_with(&found.1, &copy.1)?
@@ -178,7 +179,7 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     Ok(None)
 }
 
-/// Returns whether a file has the last bytes of a copy in their place.
+/// Returns whether `file` has the last 64 KiB of `copy` at the same position.
 fn begins_with(file: &File, copy: &File) -> io::Result<bool> {
     let end = copy.metadata()?.len();
     let bytes = end.min(64 << 10);
@@ -206,14 +207,14 @@ pub(super) fn first_after(
     Ok(earliest(parts.filter(is_wanted)))
 }
 
-/// Returns the latest part before another one that is not empty.
+/// Returns the latest non-empty part before `part`.
 pub(super) fn before(file: &Path, part: &Part) -> io::Result<Option<Part>> {
     let mut parts = all(file)?.into_iter();
     Ok(parts.find(|it| it.bytes > 0 && part.follows(it)))
 }
 
-/// Returns the part that follows another one, which has `end` bytes, the last of them `last`. Also returns the files
-/// between the two that cannot be read, or that are not parts although their names look so.
+/// Returns the part after `part`, which is `end` bytes long and ends with `last`. Also returns the files that are
+/// skipped between the two: unreadable ones, and those that only look like parts.
 pub(super) fn after(
     file: &Path,
     part: &Part,
@@ -224,7 +225,7 @@ pub(super) fn after(
     let parts = all(file)?;
     let modified = opened.metadata()?.modified()?;
     let mut same = parts.iter().find(|it| it.identity == part.identity);
-    // It may have been compressed meanwhile. Not every program keeps the whole time then.
+    // The part may have been compressed since, which can round its modification time.
     let may_be_copy = |it: &&Part| !it.is_current() && it.modified + SLACK >= modified;
     for copy in parts.iter().filter(may_be_copy) {
         if same.is_none()
@@ -243,7 +244,7 @@ pub(super) fn after(
     for it in parts.iter().filter(is_next) {
         let is_part = match same {
             Some(same) if !it.is_current() && !it.is_named_like(same) => {
-                // The way of rotating may have changed, but hardly from access.log.1 to access.1.log.
+                // The naming scheme may have changed, but probably not from access.log.1 to access.1.log.
                 let is_added = |part: &Part| part.name().starts_with(&*file.to_string_lossy());
                 is_added(it) == is_added(same) && !is_copy(it, &parts)?
             }
@@ -259,7 +260,7 @@ pub(super) fn after(
     Ok((next, skipped))
 }
 
-/// Returns whether a file that is named otherwise begins with the bytes of this one, as the original of a backup does.
+/// Returns whether `part` is a backup: a file with another naming scheme begins with the same bytes.
 fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
     let Some(copy) = part.open()?.filter(|_| part.bytes > 0) else {
         return Ok(false);
@@ -278,7 +279,7 @@ fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
 
 /// Returns the file itself, if it exists, and its older parts, the latest first.
 fn all(file: &Path) -> io::Result<Vec<Part>> {
-    // A rotation renames one part after the other. A list made meanwhile can lack one.
+    // A listing during a rotation can miss a part, so repeat it until it is stable.
     let key = |part: &Part| (part.path.clone(), part.identity);
     let mut parts = list(file)?;
     loop {
@@ -312,15 +313,15 @@ fn list(file: &Path) -> io::Result<Vec<Part>> {
             }
         }
     }
-    // While a part is being compressed, it is there twice. The name of the whole one is shorter.
+    // A part exists twice while it is being compressed. Keep the uncompressed one, whose name sorts first.
     parts.sort_by(|a, b| (b.rank, &a.path).cmp(&(a.rank, &b.path)));
     let plain = |part: &Part| without_compression(&part.path.to_string_lossy()).to_owned();
     parts.dedup_by(|next, part| plain(next) == plain(part));
     Ok(parts)
 }
 
-/// Returns `None` unless a file has the name of an older part: the name with a number or a time at its end, or before its
-/// extension. Otherwise returns its rank.
+/// Returns `None` unless a file has the name of an older part: the name with a number or a time at its end, or before
+/// its extension. Otherwise returns its rank.
 fn rank(part: &str, name: &str) -> Option<i128> {
     let part = without_compression(part);
     let before_extension = || {
@@ -328,7 +329,7 @@ fn rank(part: &str, name: &str) -> Option<i128> {
         part.strip_prefix(stem)?
             .strip_suffix(extension)?
             .strip_suffix('.')
-            // access-10.0.0.12.log is a file of its own.
+            // access-10.0.0.12.log is a separate file.
             .filter(|it| Ipv4Addr::from_str(it.trim_start_matches(['-', '_', '.'])).is_err())
     };
     let added = part.strip_prefix(name).or_else(before_extension)?;
@@ -337,7 +338,7 @@ fn rank(part: &str, name: &str) -> Option<i128> {
     }
     let is_of_time = |c: char| c.is_ascii_digit() || "-_.:+TZ".contains(c);
     let number = number(added).filter(|_| added.chars().all(is_of_time))?;
-    // Times grow, but the numbers of parts begin with the latest. worker2.log and worker-2.log are files of their own.
+    // A higher time is later, but a higher counter is earlier. worker2.log and worker-2.log are separate files.
     match number {
         100_000.. => Some(number),
         _ => added.starts_with('.').then_some(-number - 1),
@@ -372,7 +373,7 @@ fn number(text: &str) -> Option<i128> {
 }
 
 impl Known {
-    /// Returns whether a file has the lines in their places.
+    /// Returns whether a file has these lines at their positions.
     fn is_in(&self, file: &File) -> io::Result<bool> {
         let bytes = file.metadata()?.len();
         // The last line may have ended without a newline.

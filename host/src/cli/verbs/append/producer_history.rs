@@ -16,8 +16,8 @@ pub(super) struct ProducerHistory<'a> {
 }
 
 impl<'a> ProducerHistory<'a> {
-    /// Finds the producer's records from `sequence` on. Returns `None` if there are none. To find the first of them, this
-    /// reads the segments from the last one backwards.
+    /// Finds the producer's records from `sequence` on. Returns `None` if there are none. To find the first of them,
+    /// this reads the segments from the last one backwards.
     pub(super) fn find(
         log: &'a dyn Engine,
         id: &'a [u8],
@@ -64,7 +64,7 @@ impl<'a> ProducerHistory<'a> {
     }
 }
 
-/// Returns the last record of a producer. The log remembers that of recent producers. For another one, this reads the
+/// Returns the last record of a producer. The log caches it for recent producers. For others, this reads the
 /// segments from the last one backwards.
 pub(super) fn last_of(
     log: &dyn Engine,
@@ -83,14 +83,14 @@ pub(super) fn last_of(
         last.is_some()
     })?;
     if last.is_some() {
-        // The caller reports these records as acknowledged, so they must be durable. For a producer that it remembers,
-        // the log ensures this itself.
+        // The caller reports these records as acknowledged, so they must be durable. For a cached producer, the log
+        // ensures this itself.
         log.sync()?;
     }
     Ok(last)
 }
 
-/// Shows the records before `end` to `visit`, a segment at a time, the last segment first. Stops after the segment in
+/// Calls `visit` for the records before `end`, a segment at a time, the last segment first. Stops after the segment in
 /// which `visit` returned true.
 fn search_back(
     log: &dyn Engine,

@@ -19,7 +19,7 @@ pub(crate) struct IndexFile {
     bytes: u64,
 }
 
-/// An entry as it is in the file, right or wrong.
+/// An unchecked entry of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Entry {
     /// The record's offset minus the segment's base offset.

@@ -1,4 +1,4 @@
-//! Opens or creates the log that is imported into.
+//! Opens or creates the target log of an import.
 
 use proglog::Offset;
 
@@ -53,7 +53,7 @@ impl Importer<'_> {
             if next != self.next {
                 let expected = self.next;
                 let what = format!(
-                    "another writer was faster: the next offset of the log is {next}, not {expected}"
+                    "another writer appended first: the next offset of the log is {next}, not {expected}"
                 );
                 return Err(Failure::new("out_of_place", what));
             }

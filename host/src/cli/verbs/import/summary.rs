@@ -11,7 +11,7 @@ use crate::cli::{
     text::count,
 };
 
-/// Counts what was imported.
+/// The counts of an import.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Summary {
     pub(super) imported: Appended,
@@ -37,7 +37,8 @@ impl Importer<'_> {
         }
     }
 
-    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported records.
+    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported
+    /// records.
     pub(super) fn append_failed(&mut self, error: Error) -> Failure {
         let is_of_input = matches!(
             error.kind(),
@@ -65,7 +66,7 @@ impl Importer<'_> {
         self.with_advice(Failure::new(kind, message))
     }
 
-    /// Adds to a failure what was imported, and how to continue.
+    /// Adds the imported offsets to a failure, and advice on how to continue.
     pub(super) fn with_advice(&self, failure: Failure) -> Failure {
         match self.summary.imported.offsets {
             None => failure.context("nothing was imported"),

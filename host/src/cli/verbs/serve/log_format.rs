@@ -1,4 +1,4 @@
-//! What a server logs, as text for people or as lines of JSON.
+//! The server's log output, as text or as lines of JSON.
 
 use std::io;
 
@@ -26,7 +26,7 @@ pub(crate) enum LogFormat {
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogLevel {
-    /// What an operator should know
+    /// Failures, recoveries and other operational events
     #[default]
     Info,
     /// Also each request

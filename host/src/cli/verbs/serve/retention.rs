@@ -16,19 +16,19 @@ use crate::cli::{
 /// How often the server removes expired segments.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Options that limit how much a server keeps.
+/// The retention options of a server.
 #[derive(Clone, Copy, Debug, Args)]
 #[command(next_help_heading = "Storage")]
 pub(crate) struct RetentionArgs {
     /// Remove the oldest segments while the log is larger than this
     ///
-    /// Only the stores count. The active segment, which takes appends, is never removed. The server checks this every
-    /// ten seconds.
+    /// Only store files count towards the size. The active segment, which takes appends, is never removed. The server
+    /// checks this every ten seconds.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
-    /// Remove records once the log has had them for this long, such as 36h or 7d
+    /// Remove records this long after their append, such as 36h or 7d
     ///
-    /// Records are removed in whole segments, so some stay up to a quarter longer. Their own timestamps do not matter.
+    /// Records are removed in whole segments, so some stay up to 25% longer. Their own timestamps do not matter.
     /// The server checks this every ten seconds.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retain_age: Option<Duration>,
@@ -46,7 +46,7 @@ impl RetentionArgs {
 /// Removes expired segments at regular intervals, as long as the log is open. Prints a note if that fails or if the
 /// clock may be wrong, but not the same note twice in a row.
 pub(crate) async fn retain(log: Weak<Box<dyn Engine>>) {
-    let mut told = String::new();
+    let mut last_warning = String::new();
     let mut ticks = interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
@@ -55,15 +55,15 @@ pub(crate) async fn retain(log: Weak<Box<dyn Engine>>) {
             log.enforce_retention()?;
             Ok::<_, Error>(log.clock_ahead())
         });
-        let to_tell = match done.await {
-            Ok(Ok(ahead)) => ahead.map_or(String::new(), doubt),
+        let warning = match done.await {
+            Ok(Ok(ahead)) => ahead.map_or(String::new(), clock_warning),
             Ok(Err(error)) => not_removed(&error),
             Err(error) => not_removed(&error),
         };
-        if !to_tell.is_empty() && to_tell != told {
-            note(&to_tell);
+        if !warning.is_empty() && warning != last_warning {
+            note(&warning);
         }
-        told = to_tell;
+        last_warning = warning;
     }
 }
 
@@ -72,7 +72,7 @@ fn not_removed(error: &impl Display) -> String {
 }
 
 /// Returns the note about a clock that is further ahead than the log expects.
-fn doubt(ahead: Duration) -> String {
+fn clock_warning(ahead: Duration) -> String {
     let days = count(ahead.as_secs() / (24 * 60 * 60), "day");
     format!(
         "the clock is {days} ahead of what this log expects; in case it is wrong, the server waits for an hour before \

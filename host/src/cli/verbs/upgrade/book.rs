@@ -56,7 +56,7 @@ pub(crate) struct Missing {
     reason: &'static str,
 }
 
-/// The highest number, which no record can have as its offset. A segment with this base offset has no valid records.
+/// An offset that no record can have. A segment with this base offset has no valid records.
 const INVALID_OFFSET: Offset = Offset(u64::MAX);
 
 /// An index that is missing, incomplete or wrong.
@@ -66,7 +66,7 @@ pub(crate) struct FoundIndex {
     pub(crate) state: IndexState,
 }
 
-/// A whole record with an offset that it cannot have: the offset belongs to another record, or is [`INVALID_OFFSET`].
+/// A whole record with an invalid offset: the offset belongs to another record, or is [`INVALID_OFFSET`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Orphan {
     pub(crate) segment: Offset,
@@ -78,11 +78,11 @@ impl BookLog {
     /// Opens the log and verifies all of it.
     ///
     /// Empty segments are hidden from the log if their base offset lies within an earlier segment. The book's program
-    /// creates them when it takes the zeros at the end of an index for entries. An empty last segment after all records
-    /// is not hidden, because it holds the log's next offset.
+    /// creates them when it mistakes the zeros at the end of an index for entries. An empty last segment after all
+    /// records is not hidden, because it holds the log's next offset.
     ///
-    /// Indexes that do not match their store are hidden too. If the book's program created an index again after it was
-    /// missing, that index does not have the earlier records.
+    /// Indexes that do not match their store are hidden too. When the book's program recreates a missing index, it
+    /// omits the earlier records.
     pub(crate) fn open(directory: &Path) -> Result<Self, Failure> {
         require_directory(directory).map_err(|failure| failure.needing_log(directory))?;
         let (mut empty, mut lowest, mut has_invalid) = (Vec::new(), Offset(u64::MAX), false);
@@ -160,7 +160,7 @@ impl BookLog {
         Ok(names.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// Returns the whole records with offsets that they cannot have.
+    /// Returns the whole records with invalid offsets.
     pub(crate) fn orphans(&self) -> Result<Vec<Orphan>, Failure> {
         let mut orphans = Vec::new();
         for segment in &self.found.segments {
@@ -180,7 +180,8 @@ impl BookLog {
         Ok(orphans)
     }
 
-    /// Returns the records with the offset [`INVALID_OFFSET`]. They follow all others, or are in a segment of their own.
+    /// Returns the records with the offset [`INVALID_OFFSET`]. They follow all others, or are in a segment of their
+    /// own.
     fn records_at_invalid_offset(&self) -> Result<Vec<Orphan>, Failure> {
         let last = Offset(u64::MAX - 1);
         let after_all = self.log.read(last).ok().and_then(|record| {
