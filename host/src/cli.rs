@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
-//! Imports point down this list: `verbs`; `open`, `input`, `exchange`; `output`, `usage`, `options`, `signals`;
-//! `failure`, `skip_damaged`; `offsets`, `text`.
+//! Imports point down this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`, `signals`, `skip_damaged`;
+//! `failure`; `offsets`, `options`, `text`.
 
 mod exchange;
 mod failure;

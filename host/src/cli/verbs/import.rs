@@ -1,27 +1,28 @@
 //! `proglog import`
 
+mod args;
 mod opening;
 mod overlap;
+mod state;
 mod summary;
 
-use std::{collections::HashMap, path::PathBuf, process::ExitCode};
+use std::{collections::HashMap, process::ExitCode};
 
-use clap::Args;
-use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset, Options};
-use proglog_host::{Engine, Streams};
+use proglog::{AppendOptions, Durability, Gap, GapCause, NewRecord, Offset};
+use proglog_host::{Engine, Error, ErrorKind, Streams};
 
+pub(super) use self::args::Import;
 use self::{
     overlap::{Mismatch, Overlap},
-    summary::Summary,
+    state::{Importer, Summary},
 };
 use crate::cli::{
-    exchange::{CopiedRecord, Decoder, Format, Item, Rejection, continues_batch, is_whole_batch},
+    exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch},
     failure::{Done, Failure},
     input::{Input, Piece},
     offsets::Stretch,
-    open::{Rollback, engine::EngineArgs, open_to_read},
-    options::SizeArgs,
-    output::{note, progress::Progress},
+    open::{Rollback, open_to_read},
+    output::note,
     signals::Stopped,
     text::count,
 };
@@ -34,80 +35,6 @@ const BATCH_BYTES_MAX: u64 = 1 << 30;
 const WASM_OFFSET_LAST: u64 = i64::MAX as u64 - 1;
 /// How many bytes a gap adds to the count of unsynced bytes: about the size of its frame.
 const GAP_BYTES: u64 = 32;
-
-/// Create a log from an export, with the same records at the same offsets
-///
-/// Timestamps, keys, headers, producers, batches and gaps are the same too. A new log begins at the first offset of the
-/// input. When the command ends, all imported records are on stable storage.
-///
-/// Compressed input (gzip, zstd, xz) is decompressed, and UTF-16 converted.
-///
-/// Each batch is imported as a whole or not at all. If there is an error in the input, everything before it stays
-/// imported. Correct the input, then continue with --resume.
-///
-/// A JSON export says in its first line where it ends. If the input ends earlier, because the export failed or was cut
-/// short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with --to.
-/// With --format binary, the import detects an export that failed, but not one that was cut exactly between two frames.
-///
-/// Offsets never change. If the input skips some without a gap, or marks them as damaged, the import stops with exit
-/// code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with exit code 3, and
-/// `proglog verify` shows how many there are.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  proglog import ./copy log.ndjson
-  proglog export ./log | proglog import ./copy
-  proglog import ./copy log.ndjson --resume    # continue after an interruption or an error
-  proglog import ./all other.ndjson --renumber  # after the records of an existing log
-  echo '{\"offset\":7,\"value\":\"aGVsbG8=\"}' | proglog import ./from-seven")]
-pub(crate) struct Import {
-    /// Log directory or the URL of a log, created if missing
-    #[arg(value_hint = clap::ValueHint::DirPath)]
-    dir: PathBuf,
-    /// File to import, or - for standard input (the default)
-    file: Option<PathBuf>,
-    /// Format of the input
-    ///
-    /// The lines of `proglog read --json` can be imported too.
-    #[arg(long, value_enum, default_value_t)]
-    format: Format,
-    /// Add to an existing log, if the input begins at its next offset
-    #[arg(long)]
-    append: bool,
-    /// Give the records new offsets, after those of an existing log
-    ///
-    /// Gaps in the input are dropped, and so are the headers that store a stream's producer state and closure. A
-    /// record loses its producer if the log already has that sequence or a later one.
-    #[arg(long, conflicts_with_all = ["append", "resume", "keep_gaps"])]
-    renumber: bool,
-    /// Skip records that the log already has, and append the rest
-    ///
-    /// The records, batches and gaps in the log must match the input. Records that were compacted since are skipped
-    /// too. Records below the log's lowest offset cannot be compared; the summary says how many there were.
-    #[arg(long, conflicts_with = "append")]
-    resume: bool,
-    /// Create gaps for offsets that are missing from the input or marked as damaged
-    ///
-    /// By default, the import stops at them. With --resume, records that the log already has at these offsets are kept.
-    #[arg(long)]
-    keep_gaps: bool,
-    /// If the input ends in the middle of a batch, import the partial batch
-    ///
-    /// With --resume, this also accepts a batch that was imported in parts before.
-    #[arg(long)]
-    cut_batch: bool,
-    /// Print the summary as JSON
-    ///
-    /// The format is {"first":0,"last":41,"records":42,"absent":0,"passed_over":0,"not_compared":0}. absent is the
-    /// number of offsets in gaps. passed_over is the number of skipped records, and not_compared the number of those
-    /// that could not be compared with the log.
-    #[arg(long)]
-    pub(crate) json: bool,
-    #[command(flatten)]
-    engine: EngineArgs,
-    #[command(flatten)]
-    sizes: SizeArgs,
-}
 
 impl Import {
     pub(crate) fn run(&self) -> Done {
@@ -155,50 +82,6 @@ impl Import {
         let printed = importer.print_summary();
         done.and_then(|exit| closed.and(printed).map(|()| exit))
     }
-
-    fn options(&self, initial_offset: Offset) -> Options {
-        // The import itself syncs the log, at intervals and at the end.
-        let options = self.sizes.options().durability(Durability::Buffered);
-        options.initial_offset(initial_offset)
-    }
-}
-
-/// The state of a running import.
-struct Importer<'a> {
-    import: &'a Import,
-    input: &'a Input,
-    decoder: Decoder,
-    /// An existing log is opened when the first offset of the input is known. A new log is created just before
-    /// something is written to it.
-    log: Option<Box<dyn Engine>>,
-    /// Whether this import has created the log.
-    is_new: bool,
-    /// The offset after the last item of the input. `None` before the first item.
-    expected: Option<Offset>,
-    /// The offset after the last item of the input, before renumbering.
-    read_to: Offset,
-    /// With `--resume`, compares the input with the existing records.
-    overlap: Option<Overlap>,
-    /// With `--renumber`, the last sequence that the log had of each producer of the input.
-    sequences: HashMap<Vec<u8>, Option<u64>>,
-    /// The records of the current batch, which is not complete yet.
-    batch: Vec<CopiedRecord>,
-    batch_bytes: u64,
-    /// The gap before the next record. It is not in the log yet.
-    gap: Option<Gap>,
-    /// The offsets in `gap` that are missing from the input, or damaged. `None` if the exported log had this gap
-    /// itself.
-    left_out: Option<Stretch>,
-    /// Whether the current batch follows a gap of the exported log. The gap may hold the first records of the batch.
-    is_after_gap: bool,
-    /// The log's next offset.
-    next: Offset,
-    /// The counts of the import so far.
-    summary: Summary,
-    unsynced_bytes: u64,
-    /// The summary and the log's next offset at the time of the last sync.
-    synced: (Summary, Offset),
-    progress: Progress,
 }
 
 impl Importer<'_> {
@@ -463,6 +346,19 @@ impl Importer<'_> {
             self.sync()?;
         }
         Ok(())
+    }
+
+    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported
+    /// records.
+    fn append_failed(&mut self, error: Error) -> Failure {
+        let is_of_input = matches!(
+            error.kind(),
+            ErrorKind::TooLarge | ErrorKind::InvalidArgument
+        );
+        if error.is_refusal() && !is_of_input && self.sync().is_ok() {
+            return self.with_advice(error.into());
+        }
+        self.not_appended(error)
     }
 
     /// Writes the gap before the next record to the log, if there is one. Creates the log if necessary.

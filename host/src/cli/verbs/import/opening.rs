@@ -2,7 +2,7 @@
 
 use proglog::Offset;
 
-use super::{Importer, Overlap};
+use super::{overlap::Overlap, state::Importer};
 use crate::cli::{
     failure::Failure,
     open::{open_to_read, open_to_write},

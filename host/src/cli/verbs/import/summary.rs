@@ -3,21 +3,13 @@
 use proglog_host::{Error, ErrorKind, http::kind_name};
 use serde_json::json;
 
-use super::Importer;
+use super::state::Importer;
 use crate::cli::{
     failure::{Failure, in_flags},
     offsets::{Appended, Stretch},
     output::{print_json, print_report},
     text::count,
 };
-
-/// The counts of an import.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Summary {
-    pub(super) imported: Appended,
-    /// How many offsets are in gaps.
-    pub(super) absent: u64,
-}
 
 impl Importer<'_> {
     /// Converts an error of the log. If the log refused an item of the input, the message names that item.
@@ -35,19 +27,6 @@ impl Importer<'_> {
                 count(self.summary.imported.records, "record")
             )),
         }
-    }
-
-    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported
-    /// records.
-    pub(super) fn append_failed(&mut self, error: Error) -> Failure {
-        let is_of_input = matches!(
-            error.kind(),
-            ErrorKind::TooLarge | ErrorKind::InvalidArgument
-        );
-        if error.is_refusal() && !is_of_input && self.sync().is_ok() {
-            return self.with_advice(error.into());
-        }
-        self.not_appended(error)
     }
 
     /// Returns the failure of a line or frame that is invalid.

@@ -1,0 +1,59 @@
+//! The state of a running import.
+
+use std::collections::HashMap;
+
+use proglog::{Gap, Offset};
+use proglog_host::Engine;
+
+use super::{args::Import, overlap::Overlap};
+use crate::cli::{
+    exchange::{CopiedRecord, Decoder},
+    input::Input,
+    offsets::{Appended, Stretch},
+    output::progress::Progress,
+};
+
+pub(super) struct Importer<'a> {
+    pub(super) import: &'a Import,
+    pub(super) input: &'a Input,
+    pub(super) decoder: Decoder,
+    /// An existing log is opened when the first offset of the input is known. A new log is created just before
+    /// something is written to it.
+    pub(super) log: Option<Box<dyn Engine>>,
+    /// Whether this import has created the log.
+    pub(super) is_new: bool,
+    /// The offset after the last item of the input. `None` before the first item.
+    pub(super) expected: Option<Offset>,
+    /// The offset after the last item of the input, before renumbering.
+    pub(super) read_to: Offset,
+    /// With `--resume`, compares the input with the existing records.
+    pub(super) overlap: Option<Overlap>,
+    /// With `--renumber`, the last sequence that the log had of each producer of the input.
+    pub(super) sequences: HashMap<Vec<u8>, Option<u64>>,
+    /// The records of the current batch, which is not complete yet.
+    pub(super) batch: Vec<CopiedRecord>,
+    pub(super) batch_bytes: u64,
+    /// The gap before the next record. It is not in the log yet.
+    pub(super) gap: Option<Gap>,
+    /// The offsets in `gap` that are missing from the input, or damaged. `None` if the exported log had this gap
+    /// itself.
+    pub(super) left_out: Option<Stretch>,
+    /// Whether the current batch follows a gap of the exported log. The gap may hold the first records of the batch.
+    pub(super) is_after_gap: bool,
+    /// The log's next offset.
+    pub(super) next: Offset,
+    /// The counts of the import so far.
+    pub(super) summary: Summary,
+    pub(super) unsynced_bytes: u64,
+    /// The summary and the log's next offset at the time of the last sync.
+    pub(super) synced: (Summary, Offset),
+    pub(super) progress: Progress,
+}
+
+/// The counts of an import.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Summary {
+    pub(super) imported: Appended,
+    /// How many offsets are in gaps.
+    pub(super) absent: u64,
+}
