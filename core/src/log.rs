@@ -634,6 +634,24 @@ impl<B: Backend> Log<B> {
         self.shared.read_only
     }
 
+    /// Checks whether a write or sync has failed, including one in the background. Takes no lock.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Poisoned`]: the log takes no appends until it is opened again.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Options};
+    /// let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.check_poisoned()?;
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn check_poisoned(&self) -> Result<()> {
+        Ok(self.shared.check_poisoned()?)
+    }
+
     /// Closes the log. When this returns, every record is on stable storage, and the next open needs no scan.
     /// [Subscriptions](Subscription) end after they have returned the remaining records.
     ///

@@ -349,7 +349,11 @@ impl<B: Backend> Shared<B> {
     /// Begins the next segment. A failure poisons the log, unless the next append can simply try again.
     pub(super) fn begin_next(&self, writer: &mut Writer<B>) -> Result<(), BoxedError> {
         match self.roll(writer) {
-            Err(e) if e.left_all_as_it_was() => Err(e),
+            Err(e) if e.left_all_as_it_was() => {
+                // Trying again cannot help if the directory was moved or replaced.
+                self.poison_if_failed(writer.active.reader().check_in_place())?;
+                Err(e)
+            }
             rolled => self.poison_if_failed(rolled),
         }
     }

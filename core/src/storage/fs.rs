@@ -178,6 +178,39 @@ impl FsBackend {
         self.prepare_bytes = bytes;
         self
     }
+
+    /// Returns whether the directory's path still leads to the directory that was opened. If it does not, the path may
+    /// belong to another log, so the backend refuses to create, remove or rename files, or to open them for writing.
+    ///
+    /// # Errors
+    ///
+    /// The path cannot be inspected.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// assert!(proglog::FsBackend::open(directory.path())?.is_in_place()?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn is_in_place(&self) -> io::Result<bool> {
+        // The final dot follows a symbolic link to the directory.
+        #[cfg(unix)]
+        return match platform::identity_at(&self.directory.join(".")) {
+            Ok(found) => Ok(found == platform::identity(&self.opened)?),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(e) => Err(e),
+        };
+        // Windows cannot move a directory with open files. On wasip1 the host checks.
+        #[cfg(not(unix))]
+        Ok(true)
+    }
+
+    fn require_in_place(&self) -> io::Result<()> {
+        let moved =
+            || io::Error::other("the directory was moved or replaced while the log was open");
+        self.is_in_place()?.then_some(()).ok_or_else(moved)
+    }
 }
 
 impl Backend for FsBackend {
@@ -219,12 +252,10 @@ impl Backend for FsBackend {
             .truncate(false);
         #[cfg(unix)]
         let opened = match self.owner {
+            Some(_) if access != Access::Read && !self.is_in_place()? => {
+                Err(rustix::io::Errno::NOENT.into())
+            }
             Some(owner) if access == Access::Create && found.is_err() => {
-                // The directory may have been moved, and its name may now belong to another log's directory.
-                let named = File::open(&self.directory)?;
-                if platform::identity(&named)? != platform::identity(&self.opened)? {
-                    return Err(rustix::io::Errno::NOENT.into());
-                }
                 owner.make_file(&mut options, &path)
             }
             _ => options.open(&path),
@@ -235,10 +266,12 @@ impl Backend for FsBackend {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        self.require_in_place()?;
         fs::remove_file(self.directory.join(name))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.require_in_place()?;
         fs::rename(self.directory.join(from), self.directory.join(to))
     }
 

@@ -5,9 +5,11 @@
 pub mod copy;
 mod engine;
 mod error;
+mod forward;
 #[doc(hidden)]
 pub mod home;
-mod native;
+#[doc(hidden)]
+pub mod native;
 #[doc(hidden)]
 pub mod outage;
 #[doc(hidden)]

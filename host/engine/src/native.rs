@@ -1,133 +1,103 @@
-//! Implements [`Engine`] for the native log.
+//! The native engine: the core as native code, reopened after a failure.
 
-use std::{iter, num::NonZero, ops::Range, time::Duration};
+mod following;
+mod plain;
 
-use proglog::{
-    AppendOptions, Backend, Compacted, Compaction, Frames, GapCause, Limitation, Location, Log,
-    NewRecord, Next, Offset, ProducerLast, Record, Report, Retention, SegmentReport,
-    SegmentSummary,
+use std::{
+    iter,
+    num::NonZero,
+    path::{Path, PathBuf},
+    time::Duration,
 };
 
-use crate::{Engine, Error, Records, Result, Subscription};
+use proglog::{
+    Backend, FileAccess, Frames, FsBackend, Limitation, Log, Offset, Options, Report, SegmentReport,
+};
 
-impl<B: Backend> Engine for Log<B>
+use self::following::Following;
+use crate::{
+    Engine, Mode, Records, Result, Subscription, forward,
+    outage::OutageReporter,
+    reopening::{Opener, Reopening},
+};
+
+/// A log that is open for writing, and is reopened after a failure. Another [`Opener`] puts it on another backend.
+pub struct NativeLog<O: Opener = Files>(Reopening<O>);
+
+/// Opens a log in the file system. Its files are not mapped, so a failing disk causes an error instead of a signal.
+pub struct Files(PathBuf);
+
+/// Opens a log for reading, without mapping its files.
+pub fn open_to_read(directory: &Path, options: Options) -> Result<Log> {
+    Files(directory.to_owned()).open(Mode::Read, &options)
+}
+
+impl Opener for Files {
+    type Log = Log;
+
+    fn directory(&self) -> &Path {
+        &self.0
+    }
+
+    fn open(&self, mode: Mode, options: &Options) -> Result<Log> {
+        let unmapped = |files: FsBackend| files.file_access(FileAccess::Calls);
+        let options = options.clone();
+        Ok(match mode {
+            Mode::Write => Log::open_files(unmapped(FsBackend::open(&self.0)?), options),
+            Mode::Read => {
+                Log::open_read_only_on(unmapped(FsBackend::open_read_only(&self.0)?), options)
+            }
+        }?)
+    }
+}
+
+impl NativeLog {
+    pub fn open(directory: &Path, options: Options) -> Result<Self> {
+        Self::open_with(Files(directory.to_owned()), options)
+    }
+}
+
+impl<O: Opener<Log: Engine>> NativeLog<O> {
+    pub fn open_with(opener: O, options: Options) -> Result<Self> {
+        Reopening::open(opener, Mode::Write, options).map(Self)
+    }
+
+    pub fn report_to(&self, reporter: OutageReporter) {
+        self.0.report_to(reporter);
+    }
+
+    fn query<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
+        call(&*self.0.log()?)
+    }
+
+    fn change<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
+        self.0.change(|log| call(log))
+    }
+}
+
+impl<B: Backend + 'static, O: Opener<Log = Log<B>>> Engine for NativeLog<O>
 where
-    Self: Send + Sync,
+    Log<B>: Send + Sync,
     proglog::Subscription<B>: Send,
 {
-    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
-        Ok(Log::append_batch(self, records.iter().copied())?)
-    }
-
-    fn append_batch_with(
-        &self,
-        records: &[NewRecord<'_>],
-        options: AppendOptions,
-    ) -> Result<Range<Offset>> {
-        let records = records.iter().copied();
-        Ok(Log::append_batch_with(self, records, options)?)
-    }
+    forward!(lifecycle);
+    forward!(reads to Self::query);
+    forward!(summaries to Self::query);
+    forward!(changes to Self::change);
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
-        Ok(Log::append_frames(self, frames)?)
-    }
-
-    fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
-        Ok(Log::producer_last(self, id)?)
-    }
-
-    fn read(&self, offset: Offset) -> Result<Record> {
-        Ok(Log::read(self, offset)?)
-    }
-
-    fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
-        Ok(Log::read_batch(self, from, bytes_max)?)
+        self.change(|log| log.append_frames(frames))
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        if from != Log::next_offset(self)
-            && let Err(e @ proglog::Error::OffsetOutOfRange { .. }) = Log::read(self, from)
-        {
-            return Box::new(iter::once(Err(e.into())));
+        match self.0.log().and_then(|log| plain::check_start(&log, from)) {
+            Ok(()) => Box::new(Following::new(&self.0, from)),
+            Err(error) => Box::new(iter::once(Err(error))),
         }
-        let mut failed = false;
-        Box::new(Log::scan(self, from..).map_while(move |record| {
-            let go_on = !failed;
-            failed |= record.is_err();
-            go_on.then(|| record.map_err(Error::from))
-        }))
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
-        Box::new(Log::subscribe(self, from))
-    }
-
-    fn truncate_before(&self, offset: Offset) -> Result<()> {
-        Ok(Log::truncate_before(self, offset)?)
-    }
-
-    fn truncate_after(&self, offset: Offset) -> Result<()> {
-        Ok(Log::truncate_after(self, offset)?)
-    }
-
-    fn reset(&self) -> Result<()> {
-        Ok(Log::reset(self)?)
-    }
-
-    fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        Ok(Log::skip_to_because(self, next, cause)?)
-    }
-
-    fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
-        Ok(Log::compact(self, compaction)?)
-    }
-
-    fn redact(&self, offset: Offset) -> Result<bool> {
-        Ok(Log::redact(self, offset)?)
-    }
-
-    fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
-        Ok(Log::first_since(self, timestamp_ms)?)
-    }
-
-    fn enforce_retention(&self) -> Result<()> {
-        Ok(Log::enforce_retention(self)?)
-    }
-
-    fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
-        Ok(Log::enforce_retention_with(self, retention, now_ms)?)
-    }
-
-    fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
-        Ok(Log::retained_from(self, retention, now_ms)?)
-    }
-
-    fn clock_ahead(&self) -> Option<Duration> {
-        Log::clock_ahead(self)
-    }
-
-    fn lowest_offset(&self) -> Result<Offset> {
-        Ok(Log::lowest_offset(self))
-    }
-
-    fn next_offset(&self) -> Result<Offset> {
-        Ok(Log::next_offset(self))
-    }
-
-    fn durable_offset(&self) -> Result<Offset> {
-        Ok(Log::durable_offset(self))
-    }
-
-    fn sync(&self) -> Result<()> {
-        Ok(Log::sync(self)?)
-    }
-
-    fn recovery_report(&self) -> Result<Report> {
-        Ok(Log::recovery_report(self))
-    }
-
-    fn verify(&self) -> Result<Report> {
-        Ok(Log::verify(self)?)
+        Box::new(Following::new(&self.0, from))
     }
 
     fn verify_with(
@@ -135,40 +105,18 @@ where
         threads_max: NonZero<usize>,
         seen: &mut dyn FnMut(&SegmentReport),
     ) -> Result<Report> {
-        Ok(Log::verify_with(self, threads_max, seen)?)
+        self.query(|log| log.verify_with(threads_max, seen))
+    }
+
+    fn clock_ahead(&self) -> Option<Duration> {
+        self.0.log().ok()?.clock_ahead()
     }
 
     fn limitations(&self) -> Vec<Limitation> {
-        Log::limitations(self)
+        self.0.log().map_or(Vec::new(), |log| log.limitations())
     }
 
-    fn segments(&self) -> Result<Vec<SegmentSummary>> {
-        Ok(Log::segments(self))
-    }
-
-    fn locate(&self, offset: Offset) -> Result<Location> {
-        Ok(Log::locate(self, offset)?)
-    }
-
-    fn refresh(&self) -> Result<()> {
-        Ok(Log::refresh(self)?)
-    }
-
-    fn close(self: Box<Self>) -> Result<()> {
-        Ok(Log::close(*self)?)
-    }
-}
-
-impl<B: Backend> Subscription for proglog::Subscription<B> {
-    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        Ok(Self::next_timeout(self, timeout)?)
-    }
-
-    fn offset(&self) -> Offset {
-        Self::offset(self)
-    }
-
-    fn seek(&mut self, to: Offset) {
-        Self::seek(self, to);
+    fn generation(&self) -> u64 {
+        self.0.generation()
     }
 }

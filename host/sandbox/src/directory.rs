@@ -9,13 +9,14 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
 use cap_std::fs::OpenOptions;
 use proglog::{Access, Backend, FsBackend, Limitation};
+use proglog_engine::lock;
 use wasi_common::{
     Error, ErrorExt, WasiDir,
     dir::{OpenResult, ReaddirCursor, ReaddirEntity},
@@ -30,7 +31,7 @@ use crate::{ErrorKind, Mode, Result};
 /// A directory for a guest. The guest can use regular files by their plain names, but no links and no subdirectories.
 /// In [`Mode::Read`] it cannot write.
 #[derive(Clone)]
-pub(super) struct Sandbox {
+pub(super) struct GuestDir {
     shared: Arc<Shared>,
 }
 
@@ -43,7 +44,7 @@ struct Shared {
     files: Files,
     /// The names in the directory when the guest began to list them.
     listing: Mutex<Vec<ReaddirEntity>>,
-    /// The file that was opened last, until [`Sandbox::take_opened`] takes it.
+    /// The file that was opened last, until [`GuestDir::take_opened`] takes it.
     opened: Mutex<Option<OpenFile>>,
     /// Number of bytes that guests have read from the files.
     bytes_read: Arc<AtomicU64>,
@@ -55,7 +56,7 @@ struct Shared {
 /// open, and perhaps to rewrite and sync.
 const FILE_BYTES_MIN: u64 = 1 << 20;
 
-impl Sandbox {
+impl GuestDir {
     /// Opens the directory. In [`Mode::Write`] it is created if it is missing, and locked.
     pub(super) fn open(directory: &Path, mode: Mode) -> Result<Self> {
         let host = match mode {
@@ -88,9 +89,13 @@ impl Sandbox {
         })
     }
 
+    pub(super) fn mode(&self) -> Mode {
+        self.shared.mode
+    }
+
     /// Returns the file that was opened last, unless it was taken before.
     pub(super) fn take_opened(&self) -> Option<OpenFile> {
-        self.shared.opened().take()
+        lock(&self.shared.opened).take()
     }
 
     /// Returns how many bytes guests have read from the files.
@@ -125,15 +130,17 @@ impl Sandbox {
 
 impl Shared {
     fn may_write(&self) -> Result<(), Error> {
-        if self.mode == Mode::Write {
-            Ok(())
-        } else {
-            Err(Errno::Rofs.into())
+        match self.mode {
+            Mode::Read => Err(Errno::Rofs.into()),
+            Mode::Write if self.is_moved()? => Err(Errno::Stale.into()),
+            Mode::Write => Ok(()),
         }
     }
 
-    fn opened(&self) -> MutexGuard<'_, Option<OpenFile>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns whether the path of a writable directory now leads elsewhere. A restart would not find its files.
+    fn is_moved(&self) -> Result<bool, Error> {
+        let in_place = || self.host.is_in_place().map_err(|e| for_guest(e.into()));
+        Ok(self.mode == Mode::Write && !in_place()?)
     }
 
     fn sync_directory(&self) -> Result<(), Error> {
@@ -175,7 +182,7 @@ impl Shared {
 }
 
 #[async_trait::async_trait]
-impl WasiDir for Sandbox {
+impl WasiDir for GuestDir {
     fn as_any(&self) -> &dyn Any {
         self
     }
@@ -234,7 +241,7 @@ impl WasiDir for Sandbox {
         let same = file.try_clone().map_err(|e| for_guest(e.into()))?;
         let same = shared.host.adopt(same.into_std(), path);
         let bytes_read = Arc::clone(&shared.bytes_read);
-        *shared.opened() = Some(OpenFile::new(same, read, write, bytes_read));
+        *lock(&shared.opened) = Some(OpenFile::new(same, read, write, bytes_read));
         Ok(OpenResult::File(Box::new(File::from_cap_std(file))))
     }
 
@@ -243,11 +250,7 @@ impl WasiDir for Sandbox {
         cursor: ReaddirCursor,
     ) -> Result<Box<dyn Iterator<Item = Result<ReaddirEntity, Error>> + Send>, Error> {
         let listed = usize::try_from(u64::from(cursor)).unwrap_or(usize::MAX);
-        let mut listing = self
-            .shared
-            .listing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut listing = lock(&self.shared.listing);
         if listed == 0 {
             *listing = self.shared.list().map_err(for_guest)?;
         }
@@ -306,6 +309,10 @@ impl WasiDir for Sandbox {
             return self.get_filestat().await;
         }
         require_plain(path)?;
+        // After each sync the log checks that its file still has its name. So this fails the sync, as in native code.
+        if self.shared.is_moved()? {
+            return Err(Errno::Noent.into());
+        }
         #[cfg(target_os = "linux")]
         if let Some(stat) = stat_without_times(&self.shared.entries, path) {
             return Ok(stat);
@@ -378,13 +385,13 @@ mod tests {
 
     use super::*;
 
-    fn sandbox(mode: Mode) -> (TempDir, Sandbox) {
+    fn sandbox(mode: Mode) -> (TempDir, GuestDir) {
         let directory = tempfile::tempdir().unwrap();
-        let sandbox = Sandbox::open(directory.path(), mode).unwrap();
+        let sandbox = GuestDir::open(directory.path(), mode).unwrap();
         (directory, sandbox)
     }
 
-    fn open(sandbox: &Sandbox, path: &str, oflags: OFlags, write: bool) -> Result<(), Errno> {
+    fn open(sandbox: &GuestDir, path: &str, oflags: OFlags, write: bool) -> Result<(), Errno> {
         errno(run(sandbox.open_file(true, path, oflags, true, write, FdFlags::empty())).unwrap())
     }
 
@@ -394,7 +401,7 @@ mod tests {
             .map_err(|error| error.downcast().expect("an error that the guest is told"))
     }
 
-    fn names(sandbox: &Sandbox) -> Vec<String> {
+    fn names(sandbox: &GuestDir) -> Vec<String> {
         let entries = run(sandbox.readdir(ReaddirCursor::from(0)))
             .unwrap()
             .ok()
@@ -588,7 +595,7 @@ mod tests {
             Err(Errno::Noent)
         );
 
-        let reader = Sandbox::open(directory.path(), Mode::Read).unwrap();
+        let reader = GuestDir::open(directory.path(), Mode::Read).unwrap();
         assert_eq!(open(&reader, "0.store", OFlags::empty(), false), Ok(()));
         assert_eq!(
             open(&reader, "0.store", OFlags::empty(), true),
@@ -627,14 +634,14 @@ mod tests {
     #[test]
     fn only_regular_files_are_renamed_and_only_here_to_write() {
         let (directory, sandbox) = sandbox(Mode::Write);
-        let rename = |sandbox: &Sandbox, from: &str, to: &str| {
+        let rename = |sandbox: &GuestDir, from: &str, to: &str| {
             errno(run(sandbox.rename(from, sandbox, to)).unwrap())
         };
         fs::write(directory.path().join("0.store.cut"), "short").unwrap();
         fs::write(directory.path().join("0.store"), "long").unwrap();
         fs::create_dir(directory.path().join("sub")).unwrap();
 
-        let reader = Sandbox::open(directory.path(), Mode::Read).unwrap();
+        let reader = GuestDir::open(directory.path(), Mode::Read).unwrap();
         assert_eq!(rename(&reader, "0.store", "1.store"), Err(Errno::Rofs));
         for (from, to) in [("0.store", "../x"), ("0.store", "sub/x"), ("../x", "x")] {
             assert_eq!(rename(&sandbox, from, to), Err(Errno::Notcapable));
@@ -656,9 +663,9 @@ mod tests {
         let moved = directory.path().with_extension("moved");
         fs::rename(directory.path(), &moved).unwrap();
         let make = || open(&sandbox, "0.store", OFlags::CREATE, true);
-        assert_eq!(make(), Err(Errno::Noent));
+        assert_eq!(make(), Err(Errno::Stale));
         fs::create_dir(directory.path()).unwrap();
-        assert_eq!(make(), Err(Errno::Noent));
+        assert_eq!(make(), Err(Errno::Stale));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
         fs::remove_dir(directory.path()).unwrap();
         fs::rename(&moved, directory.path()).unwrap();

@@ -148,7 +148,7 @@ mod tests {
     };
     use wiggle::run_in_dummy_executor as run;
 
-    use super::{super::directory::Sandbox, *};
+    use super::{super::directory::GuestDir, *};
     use crate::Mode;
 
     const FD: i32 = 7;
@@ -157,7 +157,7 @@ mod tests {
     fn opened(reads: bool, writes: bool) -> (tempfile::TempDir, OpenFiles) {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("0.store"), "0123456789").unwrap();
-        let sandbox = Sandbox::open(directory.path(), Mode::Write).unwrap();
+        let sandbox = GuestDir::open(directory.path(), Mode::Write).unwrap();
         let open = |name| {
             let (oflags, fdflags) = (OFlags::empty(), FdFlags::empty());
             run(sandbox.open_file(true, name, oflags, reads, writes, fdflags)).unwrap()

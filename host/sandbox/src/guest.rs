@@ -11,25 +11,22 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Clock, Compacted, Compaction, Frames, GapCause, LeftAloneReason,
-    Location, NewRecord, Offset, Options, ProducerLast, Record, Retention,
+    AgeClock, AppendOptions, Compacted, Compaction, Durability, Frames, GapCause, LeftAloneReason,
+    Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
-use serde::de::DeserializeOwned;
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
 
 use self::calls::{Exports, REQUEST_BYTES_KEPT};
 use super::{
-    Limits, OpenWith,
-    directory::Sandbox,
-    module::{GuestModule, Runtime},
+    Limits,
+    directory::GuestDir,
+    guest_log::GuestOpener,
+    module::Runtime,
     ticker,
     wasi::{GUEST_PATH, State},
 };
-use crate::{
-    Error,
-    outage::{Found, Promised},
-};
+use crate::{Error, ErrorKind, Mode};
 
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
@@ -48,14 +45,34 @@ pub(super) enum Fault {
     Broken(String),
 }
 
+impl Fault {
+    /// Returns the error for a fault that occurred while a guest was started.
+    pub(super) fn into_start_error(self) -> Error {
+        let reason = match self {
+            Self::Refused(error) => return error,
+            Self::Broken(reason) => reason,
+        };
+        if option_env!("PROGLOG_MODULES") == Some("none") {
+            let message = "this program was built without the wasm module (`make dev` or PROGLOG_MODULES=none); use \
+                           `--engine native`, or build it with `make run`";
+            return Error::new(ErrorKind::Trapped, message);
+        }
+        let message = format!(
+            "the wasm module could not be started: {reason}. It needs executable memory and 4 GiB of address space; \
+             the native engine (`--engine native`) needs neither"
+        );
+        Error::new(ErrorKind::Trapped, message)
+    }
+}
+
 type Result<T, E = Fault> = std::result::Result<T, E>;
 
 pub(super) struct Guest {
     store: Store<State>,
     memory: Memory,
     exports: Exports,
-    call_timeout: Duration,
-    memory_bytes_max: u64,
+    limits: Limits,
+    options: Options,
     /// The size of the memory right after instantiation.
     initial_bytes: usize,
     /// A buffer from the guest's `alloc`, kept for the next request. Empty if there is none.
@@ -64,9 +81,8 @@ pub(super) struct Guest {
     directory: PathBuf,
     /// The guest's handle of the open log.
     handle: i32,
-    /// The offset after the last one that was given to a record. `None` if it is unknown, or records were removed
-    /// since.
-    given: Option<Offset>,
+    /// The offset after the last buffered record. `None` after a sync or a truncation.
+    buffered_end: Option<Offset>,
     opened_at: Instant,
     /// The clock for the ages of records, once it was needed.
     age_clock: Option<AgeClock>,
@@ -75,11 +91,11 @@ pub(super) struct Guest {
 impl Guest {
     /// Instantiates the module and opens the log in it.
     pub(super) fn open(
-        module: &GuestModule,
-        sandbox: &Sandbox,
-        open: &OpenWith,
-        limits: &Limits,
+        opener: &GuestOpener,
+        directory: &GuestDir,
+        options: &Options,
     ) -> Result<Self> {
+        let GuestOpener { module, limits, .. } = opener;
         let broken = |e: anyhow::Error| Fault::Broken(format!("{e:#}"));
         let memory_bytes_max = usize::try_from(limits.memory_bytes_max).unwrap_or(usize::MAX);
         let store_limits = StoreLimitsBuilder::new()
@@ -89,8 +105,8 @@ impl Guest {
             .table_elements(1 << 16)
             .instances(1)
             .build();
-        let state =
-            State::new(sandbox.clone(), store_limits).map_err(|e| Fault::Broken(e.to_string()))?;
+        let state = State::new(directory.clone(), store_limits)
+            .map_err(|e| Fault::Broken(e.to_string()))?;
         let mut store = Store::new(module.instance.module().engine(), state);
         store.limiter(|state| &mut state.limits);
         store.epoch_deadline_callback(|mut context| {
@@ -99,7 +115,7 @@ impl Guest {
                 return Err(Trap::Interrupt.into());
             };
             state.scans_left = scans_left;
-            let more = state.sandbox.bytes() / SCAN_BYTES_PER_SECOND_MIN;
+            let more = state.directory.bytes() / SCAN_BYTES_PER_SECOND_MIN;
             Ok(UpdateDeadline::Continue(ticker::epochs(
                 Duration::from_secs(more),
             )))
@@ -124,12 +140,12 @@ impl Guest {
             store,
             memory,
             exports,
-            call_timeout: limits.call_timeout,
-            memory_bytes_max: limits.memory_bytes_max,
+            limits: *limits,
+            options: options.clone(),
             request: Span::default(),
-            directory: open.directory.clone(),
+            directory: opener.directory.clone(),
             handle: 0,
-            given: None,
+            buffered_end: None,
             opened_at: Instant::now(),
             age_clock: None,
         };
@@ -140,29 +156,27 @@ impl Guest {
                 abi::VERSION
             )));
         }
-        guest.handle = guest.open_log(open)?;
+        guest.handle = guest.open_log(directory.mode())?;
         Ok(guest)
     }
 
-    fn open_log(&mut self, open: &OpenWith) -> Result<i32> {
-        let name = GUEST_PATH.as_bytes();
-        let request = self.request(name.len() as u64)?;
-        self.span_mut(request)?.copy_from_slice(name);
-        let [
-            segment_bytes_max,
-            index_bytes_max,
-            record_bytes_max,
-            initial_offset,
-        ] = open.numbers;
-        let Span { ptr, len } = request;
+    fn open_log(&mut self, mode: Mode) -> Result<i32> {
+        let (ptr, len) = self.put(GUEST_PATH.as_bytes())?;
+        // Clamp: the ABI takes an `i64`. Valid options contain no 0, which would select the guest's default.
+        let limit = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let options = &self.options;
+        let flags = Flags {
+            read_only: mode == Mode::Read,
+            durability: options.durability,
+        };
         let params = (
-            ptr.cast_signed(),
-            len.cast_signed(),
-            Flags::encode(open.flags),
-            segment_bytes_max,
-            index_bytes_max,
-            record_bytes_max,
-            initial_offset,
+            ptr,
+            len,
+            flags.encode(),
+            limit(options.segment_bytes_max),
+            limit(options.index_bytes_max),
+            limit(options.record_bytes_max),
+            options.initial_offset.0.cast_signed(),
         );
         let opened = self.scan(|exports| &exports.open, params)?;
         match self.checked(opened.into())? {
@@ -173,89 +187,82 @@ impl Guest {
         }
     }
 
-    /// Appends all records or none, and returns the offset of the first. Uses only the clock and the maximum record
-    /// size of `options`.
+    /// Appends all records or none, and returns the offset of the first.
     pub(super) fn append_batch(
         &mut self,
         records: &[NewRecord<'_>],
         how: AppendOptions,
-        options: &Options,
     ) -> Result<Offset> {
-        let terms = (
-            Promise {
-                durability: how.durability,
-                copied: how.copied,
-            }
-            .encode(),
+        let promise = Promise {
+            durability: how.durability,
+            copied: how.copied,
+        };
+        let (promise, expected) = (
+            promise.encode(),
             Expected(how.expected_next_offset).encode(),
         );
-        let result = match records {
-            [record]
-                if record.key.is_empty()
-                    && record.headers.is_empty()
-                    && record.producer.is_none() =>
-            {
-                self.append_value(record, terms, options)?
-            }
-            _ => self.append_entries(records, terms, options)?,
+        // All records of a batch get the same time. 0 means unknown.
+        let now_ms = self.options.clock.now_ms().unwrap_or(0);
+        let result = if let [record] = records
+            && record.key.is_empty()
+            && record.headers.is_empty()
+            && record.producer.is_none()
+            && let [timestamp_ms, 0] = abi::times(record, now_ms)
+            && let Ok(timestamp_ms) = i64::try_from(timestamp_ms)
+        {
+            // A bare value has a shorter call.
+            let (ptr, len) = self.put(record.value)?;
+            let params = (self.handle, ptr, len, timestamp_ms, promise, expected);
+            self.call(|exports| &exports.append, params)?
+        } else {
+            let (ptr, len) = self.put_entries(records, now_ms)?;
+            let params = (self.handle, ptr, len, promise, expected);
+            self.call(|exports| &exports.append_batch, params)?
         };
         if self.request.len > REQUEST_BYTES_KEPT {
             self.release_request()?;
         }
         let first = self.offset(result)?;
-        let next = first.0.checked_add(records.len() as u64).map(Offset);
-        self.given = self.given.max(next);
+        self.appended(first.plus(records.len() as u64), how.durability);
         Ok(first)
     }
 
-    fn append_value(
-        &mut self,
-        record: &NewRecord<'_>,
-        terms: Terms,
-        options: &Options,
-    ) -> Result<i64> {
-        let now_ms = options.clock.now_ms().unwrap_or(0);
-        let [timestamp_ms, appended_ms] = abi::times(record, now_ms);
-        let timestamp_ms = match i64::try_from(timestamp_ms) {
-            Ok(timestamp_ms) if appended_ms == 0 => timestamp_ms,
-            _ => return self.append_entries(std::slice::from_ref(record), terms, options),
-        };
-        let request = self.request(record.value.len() as u64)?;
-        self.span_mut(request)?.copy_from_slice(record.value);
-        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
-        self.call(
-            |exports| &exports.append,
-            (self.handle, ptr, len, timestamp_ms, terms.0, terms.1),
-        )
-    }
-
-    fn append_entries(
-        &mut self,
-        records: &[NewRecord<'_>],
-        terms: Terms,
-        options: &Options,
-    ) -> Result<i64> {
-        // Ask the clock once, because all records of a batch get the same time. 0 means that the time is unknown.
-        let now_ms = options.clock.now_ms().unwrap_or(0);
-        let bytes = records
-            .iter()
-            .map(|record| abi::entry_bytes(record, now_ms));
+    /// Copies records into the request buffer, and returns their address and length.
+    fn put_entries(&mut self, records: &[NewRecord<'_>], now_ms: u64) -> Result<(i32, i32)> {
+        let bytes = records.iter().map(|it| abi::entry_bytes(it, now_ms));
         let request = self.request(bytes.sum())?;
         let mut out = self.span_mut(request)?;
         for record in records {
             abi::put_entry(record, now_ms, &mut out);
         }
-        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
-        let params = (self.handle, ptr, len, terms.0, terms.1);
-        self.call(|exports| &exports.append_batch, params)
+        Ok((request.ptr.cast_signed(), request.len.cast_signed()))
+    }
+
+    /// Copies bytes into the request buffer, and returns their address and length.
+    fn put(&mut self, bytes: &[u8]) -> Result<(i32, i32)> {
+        let request = self.request(bytes.len() as u64)?;
+        self.span_mut(request)?.copy_from_slice(bytes);
+        Ok((request.ptr.cast_signed(), request.len.cast_signed()))
+    }
+
+    fn appended(&mut self, end: Offset, durability: Option<Durability>) {
+        if durability.unwrap_or(self.options.durability) == Durability::Buffered {
+            self.buffered_end = self.buffered_end.max(Some(end));
+        }
+    }
+
+    /// Returns whether the log is poisoned. The ABI has no call for that, but a poisoned log refuses an empty append.
+    pub(super) fn is_poisoned(&mut self) -> Result<bool> {
+        match self.append_batch(&[], Durability::Buffered.into()) {
+            Ok(_) => Ok(false),
+            Err(Fault::Refused(error)) => Ok(error.kind() == ErrorKind::Poisoned),
+            Err(broken) => Err(broken),
+        }
     }
 
     pub(super) fn producer_last(&mut self, id: &[u8]) -> Result<Option<ProducerLast>> {
-        let request = self.request(id.len() as u64)?;
-        self.span_mut(request)?.copy_from_slice(id);
-        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
-        let params = (self.handle, ptr, len);
-        let result = self.scan(|exports| &exports.producer_last, params)?;
+        let (ptr, len) = self.put(id)?;
+        let result = self.scan(|exports| &exports.producer_last, (self.handle, ptr, len))?;
         let last = self.bytes(result)?;
         match abi::pair(last) {
             Some([sequence, offset]) => Ok(Some(ProducerLast::new(sequence, Offset(offset)))),
@@ -271,29 +278,8 @@ impl Guest {
         (self.memory.data_size(&self.store) - self.initial_bytes) as u64
     }
 
-    /// Returns the offset after the last one that was given to a record, if it is known.
-    pub(super) fn given(&self) -> Option<Offset> {
-        self.given
-    }
-
-    /// Checks which of the acknowledged records are left after the log was opened again. Offsets of lost records become
-    /// a gap, so that no other record gets them.
-    pub(super) fn keep(&mut self, promised: &Promised) -> Result<Found> {
-        let found = self.found(promised)?;
-        if let Found::Lost { .. } = found {
-            self.skip_to(promised.next, GapCause::Lost)?;
-        }
-        self.given = match found {
-            Found::All | Found::Lost { .. } => Some(promised.next),
-            Found::Another { .. } => None,
-        };
-        Ok(found)
-    }
-
-    /// Checks which of the acknowledged records are left after the log was opened again.
-    pub(super) fn found(&mut self, promised: &Promised) -> Result<Found> {
-        let next = self.next_offset()?;
-        Ok(promised.found(next, |offset| self.read(offset).ok()))
+    pub(super) fn buffered_end(&self) -> Option<Offset> {
+        self.buffered_end
     }
 
     pub(super) fn read(&mut self, offset: Offset) -> Result<Record> {
@@ -344,7 +330,7 @@ impl Guest {
     }
 
     pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
-        self.given = None;
+        self.buffered_end = None;
         let at = match i64::try_from(offset.0) {
             Ok(at) => at,
             Err(_) => {
@@ -358,7 +344,7 @@ impl Guest {
     }
 
     pub(super) fn reset(&mut self) -> Result<()> {
-        self.given = None;
+        self.buffered_end = None;
         self.done(|exports| &exports.reset, self.handle)
     }
 
@@ -372,15 +358,16 @@ impl Guest {
             ));
         };
         let cause = cause.code().cast_signed();
-        self.done(|exports| &exports.skip_to, (self.handle, to, cause))
+        self.done(|exports| &exports.skip_to, (self.handle, to, cause))?;
+        self.appended(next, None);
+        Ok(())
     }
 
-    /// Compacts the log. The time is that of `compaction` or, if it has none, of `clock`.
-    pub(super) fn compact(&mut self, compaction: &Compaction, clock: Clock) -> Result<Compacted> {
+    pub(super) fn compact(&mut self, compaction: &Compaction) -> Result<Compacted> {
         // Pass at least 1, because the guest takes 0 for the default.
         let memory_bytes_max = compaction
             .memory_bytes_max
-            .min(self.memory_bytes_max / COMPACT_MEMORY_PART)
+            .min(self.limits.memory_bytes_max / COMPACT_MEMORY_PART)
             .max(1);
         // Round up, so that tombstones are kept for at least the given time.
         let kept_ms = compaction.tombstones_kept.as_nanos().div_ceil(1_000_000);
@@ -388,9 +375,9 @@ impl Guest {
             self.handle,
             i64::try_from(memory_bytes_max).unwrap_or(i64::MAX),
             i64::try_from(kept_ms).unwrap_or(i64::MAX),
-            time_arg(compaction.now_ms, clock),
+            self.time_arg(compaction.now_ms),
         );
-        let bytes = self.store.data().sandbox.bytes();
+        let bytes = self.store.data().directory.bytes();
         let scans = compaction_scans(bytes, memory_bytes_max);
         let result = self.scans(scans, |exports| &exports.compact, params)?;
         let mut compacted: Compacted = self.json(result)?;
@@ -402,14 +389,12 @@ impl Guest {
         Ok(compacted)
     }
 
-    /// Removes old segments. The time is `now_ms` or, if that is `None`, that of `clock`.
-    pub(super) fn enforce_retention(
+    pub(super) fn enforce_retention_with(
         &mut self,
         retention: &Retention,
         now_ms: Option<u64>,
-        clock: Clock,
     ) -> Result<()> {
-        let params = self.retention_args(retention, now_ms, clock);
+        let params = self.retention_args(retention, now_ms);
         let result = self.scan(|exports| &exports.enforce_retention, params)?;
         self.nothing(result)
     }
@@ -429,27 +414,23 @@ impl Guest {
         self.offset(result)
     }
 
-    /// Returns the offset at which the log would begin after [`Guest::enforce_retention`].
+    /// Returns the offset at which the log would begin after [`Guest::enforce_retention_with`].
     pub(super) fn retained_from(
         &mut self,
         retention: &Retention,
         now_ms: Option<u64>,
-        clock: Clock,
     ) -> Result<Offset> {
-        let params = self.retention_args(retention, now_ms, clock);
+        let params = self.retention_args(retention, now_ms);
         let result = self.scan(|exports| &exports.retained_from, params)?;
         self.offset(result)
     }
 
-    /// Removes old segments. Uses an [`AgeClock`], which protects records if the host's clock is wrong.
-    pub(super) fn enforce_retention_cautiously(
-        &mut self,
-        retention: &Retention,
-        clock: Clock,
-    ) -> Result<()> {
-        let wall_ms = clock.now_ms().filter(|_| retention.age_max.is_some());
-        let now_ms = wall_ms.map(|wall_ms| self.believed_ms(wall_ms));
-        self.enforce_retention(retention, now_ms.transpose()?, Clock::NONE)
+    /// Enforces the log's own retention. Uses an [`AgeClock`], which protects records if the host's clock is wrong.
+    pub(super) fn enforce_retention(&mut self) -> Result<()> {
+        let retention = self.options.retention.clone();
+        let wall_ms = retention.age_max.and(self.options.clock.now_ms());
+        let now_ms = wall_ms.map_or(Ok(0), |wall_ms| self.believed_ms(wall_ms))?;
+        self.enforce_retention_with(&retention, Some(now_ms))
     }
 
     /// Returns the time that the ages of records are measured by.
@@ -482,12 +463,7 @@ impl Guest {
         self.age_clock.as_ref()?.ahead()
     }
 
-    fn retention_args(
-        &self,
-        retention: &Retention,
-        now_ms: Option<u64>,
-        clock: Clock,
-    ) -> (i32, i64, i64, i64) {
+    fn retention_args(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
         // To the guest 0 means no limit, so pass 1 instead, which removes the same segments: no store has only one
         // byte, and every segment is soon older than a millisecond. A limit that is too large for the guest would never
         // be reached, so pass 0 for it.
@@ -499,12 +475,20 @@ impl Guest {
             self.handle,
             bound(retention.bytes_max.map(u128::from)),
             bound(retention.age_max.map(|age| age.as_millis())),
-            time_arg(now_ms, clock),
+            self.time_arg(now_ms),
         )
     }
 
+    /// Encodes the given time, or else the clock's. 0 means unknown.
+    fn time_arg(&self, now_ms: Option<u64>) -> i64 {
+        let now_ms = now_ms.or_else(|| self.options.clock.now_ms());
+        i64::try_from(now_ms.unwrap_or(0)).unwrap_or(i64::MAX)
+    }
+
     pub(super) fn sync(&mut self) -> Result<()> {
-        self.done(|exports| &exports.sync, self.handle)
+        self.done(|exports| &exports.sync, self.handle)?;
+        self.buffered_end = None;
+        Ok(())
     }
 
     pub(super) fn refresh(&mut self) -> Result<()> {
@@ -537,17 +521,17 @@ impl Guest {
             .ok_or_else(|| Fault::Broken("it returned an invalid location".to_owned()))
     }
 
-    pub(super) fn recovery_report<T: DeserializeOwned>(&mut self) -> Result<T> {
+    pub(super) fn recovery_report(&mut self) -> Result<Report> {
         let result = self.call(|exports| &exports.recovery_report, self.handle)?;
         self.json(result)
     }
 
-    pub(super) fn verify<T: DeserializeOwned>(&mut self) -> Result<T> {
+    pub(super) fn verify(&mut self) -> Result<Report> {
         let result = self.scan(|exports| &exports.verify, self.handle)?;
         self.json(result)
     }
 
-    pub(super) fn segments<T: DeserializeOwned>(&mut self) -> Result<T> {
+    pub(super) fn segments(&mut self) -> Result<Vec<SegmentSummary>> {
         let result = self.call(|exports| &exports.segments, self.handle)?;
         self.json(result)
     }
@@ -568,12 +552,3 @@ pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
     // Add one pass for the last keys, which do not fill the memory, and two to read and write the remaining records.
     parts + 3
 }
-
-/// Returns the time in the form that the guest expects, where 0 means unknown.
-fn time_arg(now_ms: Option<u64>, clock: Clock) -> i64 {
-    let now_ms = now_ms.or_else(|| clock.now_ms()).unwrap_or(0);
-    i64::try_from(now_ms).unwrap_or(i64::MAX)
-}
-
-/// The encoded [`Promise`] and [`Expected`] of an append.
-type Terms = (i32, i64);

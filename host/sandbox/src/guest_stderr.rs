@@ -2,8 +2,10 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
+
+use proglog_engine::lock;
 
 /// A writer that keeps the first [`BYTES_MAX`] bytes.
 #[derive(Clone, Default)]
@@ -16,7 +18,7 @@ const BYTES_MAX: usize = 4096;
 impl GuestStderr {
     /// Returns the text on one line, or `None` if there is no text.
     pub(super) fn text(&self) -> Option<String> {
-        let bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let bytes = lock(&self.bytes);
         let text = String::from_utf8_lossy(&bytes);
         let mut words = text.split_whitespace().peekable();
         words.peek()?;
@@ -26,7 +28,7 @@ impl GuestStderr {
 
 impl io::Write for GuestStderr {
     fn write(&mut self, written: &[u8]) -> io::Result<usize> {
-        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = lock(&self.bytes);
         let room = BYTES_MAX.saturating_sub(bytes.len());
         bytes.extend_from_slice(&written[..written.len().min(room)]);
         Ok(written.len())

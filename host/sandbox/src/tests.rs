@@ -1,8 +1,9 @@
 //! Tests with guests that behave well and guests that do not.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Instant};
+use std::{collections::BTreeMap, fs, ops::Range, path::Path, time::Instant};
 
-use proglog::{Clock, Compaction, GapCause, Header, Log, Record};
+use proglog::{Clock, Compaction, Durability, GapCause, Header, Log, NewRecord, Record, Retention};
+use proglog_engine::lock;
 use tempfile::TempDir;
 
 use super::*;
@@ -43,6 +44,13 @@ fn open_guest(module: GuestModule, directory: &Path) -> WasmLog {
         ..Limits::of(&options)
     };
     WasmLog::open_module(module, directory, Mode::Write, options, limits).unwrap()
+}
+
+/// Destroys the guest's state, so that its next call traps.
+fn overwrite_memory(log: &WasmLog) {
+    let log = log.0.log().unwrap();
+    let mut guest = lock(&log.runner.guest);
+    guest.as_mut().unwrap().overwrite_memory(0xa5);
 }
 
 /// Asserts that a call broke the guest, that the error says so, and that a new guest replaced it.
@@ -316,10 +324,7 @@ fn an_append_has_a_promise_of_its_own() {
     assert_eq!(log.durable_offset(), Ok(Offset(6)));
     log.append_batch_with(both, Durability::Buffered.into())
         .unwrap();
-    match &mut *log.shared.state() {
-        State::Open(guest) => guest.overwrite_memory(0xa5),
-        _ => panic!("no guest"),
-    }
+    overwrite_memory(&log);
     let error = log.next_offset().unwrap_err().to_string();
     assert!(
         error.contains("buffered are lost (offsets 6 to 7)"),
@@ -356,12 +361,9 @@ fn weaker_promises_are_synced_in_time() {
     let records = [NewRecord::new("x")];
     log.append_batch_with(&records, Durability::Buffered.into())
         .unwrap();
-    match &mut *log.shared.state() {
-        State::Open(guest) => guest.overwrite_memory(0xa5),
-        _ => panic!("no guest"),
-    }
+    overwrite_memory(&log);
     let began = Instant::now();
-    while log.shared.unreported_error().is_none() {
+    while lock(&log.0.log().unwrap().runner.unreported).is_none() {
         assert!(began.elapsed() < Duration::from_secs(5), "it never broke");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -532,10 +534,7 @@ fn acknowledged_records_outlive_a_guest() {
             .start;
         assert_eq!(offset, Offset(n));
         // Overwrite the guest's whole memory while it is in use.
-        match &mut *log.shared.state() {
-            State::Open(guest) => guest.overwrite_memory(0xa5),
-            _ => panic!("no guest"),
-        }
+        overwrite_memory(&log);
         let error = log.append_batch(&[NewRecord::new("lost")]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Trapped, "{error}");
         for n in 0..=n {
@@ -797,10 +796,7 @@ fn closing_says_so_when_it_could_not() {
     let broken = || {
         let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
         log.append_batch(&[NewRecord::new("kept")]).unwrap();
-        match &mut *log.shared.state() {
-            State::Open(guest) => guest.overwrite_memory(0xa5),
-            _ => panic!("no guest"),
-        }
+        overwrite_memory(&log);
         // A symbolic link is not accepted as a file of a log.
         fs::rename(&store, &moved).unwrap();
         std::os::unix::fs::symlink(&moved, &store).unwrap();

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use proglog_engine::lock;
 use wasmtime::EngineWeak;
 
 /// The interval at which the engine's epoch increases while calls are running.
@@ -58,7 +59,7 @@ impl Ticker {
         shared.begun.fetch_add(1, SeqCst);
         // Either this thread sees that the ticker sleeps, or the ticker sees the new call before it falls asleep.
         if shared.asleep.load(SeqCst) {
-            let _guard = shared.mutex.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = lock(&shared.mutex);
             shared.asleep.store(false, SeqCst);
             shared.woken.notify_one();
         }
@@ -111,7 +112,7 @@ impl Shared {
     }
 
     fn sleep(&self, seen: u64) {
-        let mut guard = self.mutex.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = lock(&self.mutex);
         self.asleep.store(true, SeqCst);
         if self.begun.load(SeqCst) != seen {
             self.asleep.store(false, SeqCst);

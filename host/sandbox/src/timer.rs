@@ -1,119 +1,73 @@
-//! Syncs a log some time after an append, as [`Options::sync_interval`](proglog::Options::sync_interval) asks. The
-//! sandbox itself has no clock.
+//! Implements [`Options::sync_interval`](proglog::Options::sync_interval) for a guest, which has no clock.
 
 use std::{
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    io,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+        mpsc::{self, RecvTimeoutError, Sender},
+    },
     thread::{self, JoinHandle},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-/// Calls a function a fixed time after an append. Its thread starts when it is first needed, and ends when the timer is
-/// dropped.
+use proglog_engine::lock;
+
+/// Syncs a fixed time after it is armed. Its thread starts on first use. Dropping the timer waits for a running sync.
 pub(super) struct SyncTimer {
     interval: Duration,
-    sync: Call,
-    shared: Arc<Shared>,
-    thread: Mutex<Option<JoinHandle<()>>>,
-}
-
-type Call = Arc<dyn Fn() + Send + Sync>;
-
-#[derive(Default)]
-struct Shared {
-    wanted: Mutex<Wanted>,
-    changed: Condvar,
-}
-
-#[derive(Default)]
-struct Wanted {
-    sync_at: Option<Instant>,
-    stop: bool,
+    sync: Arc<dyn Fn() + Send + Sync>,
+    is_armed: Arc<AtomicBool>,
+    /// The thread starts an interval for each message, and ends when the sender is dropped.
+    thread: Mutex<Option<(Sender<()>, JoinHandle<()>)>>,
 }
 
 impl SyncTimer {
-    pub(super) fn new(interval: Duration, sync: Call) -> Self {
+    pub(super) fn new(interval: Duration, sync: impl Fn() + Send + Sync + 'static) -> Self {
         Self {
             interval,
-            sync,
-            shared: Arc::default(),
+            sync: Arc::new(sync),
+            is_armed: Arc::default(),
             thread: Mutex::default(),
         }
     }
 
-    /// Notes that records were appended which need a sync. If an interval is running already, it is not extended.
-    pub(super) fn appended(&self) {
-        let mut wanted = self.shared.wanted();
-        if wanted.sync_at.is_some() {
+    /// Starts the interval, unless it is running. Syncs at once if no thread can be started.
+    pub(super) fn arm(&self) {
+        if self.is_armed.swap(true, SeqCst) {
             return;
         }
-        // An interval that is too long for the clock never ends.
-        let Some(sync_at) = Instant::now().checked_add(self.interval) else {
-            return;
-        };
-        wanted.sync_at = Some(sync_at);
-        drop(wanted);
-        if self.is_running() {
-            self.shared.changed.notify_one();
-        } else {
-            // No thread could be started, so sync immediately.
-            self.shared.wanted().sync_at = None;
+        let mut thread = lock(&self.thread);
+        *thread = thread.take().or_else(|| self.spawn().ok());
+        if thread.as_ref().is_none_or(|(arm, _)| arm.send(()).is_err()) {
+            self.is_armed.store(false, SeqCst);
             (self.sync)();
         }
     }
 
-    /// Starts the thread if it is not running. Returns whether it is running now.
-    fn is_running(&self) -> bool {
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
-        if thread.is_none() {
-            let (shared, sync) = (Arc::clone(&self.shared), Arc::clone(&self.sync));
-            let started = thread::Builder::new()
-                .name("proglog-sync".to_owned())
-                .spawn(move || shared.run(&*sync));
-            *thread = started.ok();
-        }
-        thread.is_some()
-    }
-
-    /// Stops the thread, and waits until it has finished its current sync.
-    pub(super) fn stop(&self) {
-        self.shared.wanted().stop = true;
-        self.shared.changed.notify_one();
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(thread) = thread.take() {
-            // A panic in that thread leaves a broken guest, which later calls can handle.
-            let _ = thread.join();
-        }
+    fn spawn(&self) -> io::Result<(Sender<()>, JoinHandle<()>)> {
+        let (arm, armed) = mpsc::channel();
+        let (interval, sync, is_armed) = (self.interval, self.sync.clone(), self.is_armed.clone());
+        let run = move || {
+            while armed.recv().is_ok()
+                && armed.recv_timeout(interval) == Err(RecvTimeoutError::Timeout)
+            {
+                // Disarm first: records appended during the sync need another one.
+                is_armed.store(false, SeqCst);
+                sync();
+            }
+        };
+        let thread = thread::Builder::new().name("proglog-sync".to_owned());
+        Ok((arm, thread.spawn(run)?))
     }
 }
 
 impl Drop for SyncTimer {
     fn drop(&mut self) {
-        self.stop();
-    }
-}
-
-impl Shared {
-    fn run(&self, sync: &dyn Fn()) {
-        let mut wanted = self.wanted();
-        while !wanted.stop {
-            let wait = match wanted.sync_at {
-                Some(at) => at.saturating_duration_since(Instant::now()),
-                None => Duration::MAX,
-            };
-            if wait.is_zero() {
-                // Clear the time before the sync, because records appended during it need another one.
-                wanted.sync_at = None;
-                drop(wanted);
-                sync();
-                wanted = self.wanted();
-                continue;
-            }
-            let waited = self.changed.wait_timeout(wanted, wait);
-            wanted = waited.unwrap_or_else(PoisonError::into_inner).0;
+        if let Some((arm, thread)) = lock(&self.thread).take() {
+            drop(arm);
+            // A panic in the thread only discards the guest.
+            let _ = thread.join();
         }
-    }
-
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

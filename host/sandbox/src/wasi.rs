@@ -17,7 +17,7 @@ use wasmtime::{Caller, Linker, Memory, StoreLimits};
 use wiggle::{GuestMemory, run_in_dummy_executor};
 
 use super::{
-    directory::Sandbox,
+    directory::GuestDir,
     files::{OpenFiles, Transfer},
     guest_stderr::GuestStderr,
 };
@@ -34,7 +34,7 @@ pub(super) struct State {
     files: OpenFiles,
     /// Number of files that the guest has open. Includes its directory while the guest lists it.
     open_files: u32,
-    pub(super) sandbox: Sandbox,
+    pub(super) directory: GuestDir,
     pub(super) limits: StoreLimits,
     pub(super) guest_stderr: GuestStderr,
     /// How many more times the running call may get the extra time for reading the whole log.
@@ -50,16 +50,19 @@ pub(super) const GUEST_PATH: &str = "/directory-of-this-log";
 impl State {
     /// Returns the data for a guest with one directory, [`GUEST_PATH`]. The guest has no arguments, environment or
     /// clocks. Its standard error is kept for the host's messages.
-    pub(super) fn new(sandbox: Sandbox, limits: StoreLimits) -> Result<Self, wasi_common::Error> {
+    pub(super) fn new(
+        directory: GuestDir,
+        limits: StoreLimits,
+    ) -> Result<Self, wasi_common::Error> {
         let wasi = WasiCtx::new(random_ctx(), WasiClocks::new(), sched_ctx(), Table::new());
         let guest_stderr = GuestStderr::default();
         wasi.set_stderr(Box::new(WritePipe::new(guest_stderr.clone())));
-        wasi.push_preopened_dir(Box::new(sandbox.clone()), GUEST_PATH)?;
+        wasi.push_preopened_dir(Box::new(directory.clone()), GUEST_PATH)?;
         Ok(Self {
             wasi,
             files: OpenFiles::default(),
             open_files: 0,
-            sandbox,
+            directory,
             limits,
             guest_stderr,
             scans_left: 0,
@@ -151,7 +154,7 @@ fn path_open(
         return Ok(Errno::Mfile as i32);
     }
     // Drop a file that an earlier guest opened and that was not taken.
-    caller.data().sandbox.take_opened();
+    caller.data().directory.take_opened();
     let errno = call!(
         caller,
         path_open(
@@ -162,7 +165,7 @@ fn path_open(
     if errno == Errno::Success as i32 {
         state.open_files += 1;
     }
-    let file = state.sandbox.take_opened();
+    let file = state.directory.take_opened();
     let ptr = opened.cast_unsigned();
     if errno == Errno::Success as i32
         && let Some(file) = file

@@ -53,12 +53,14 @@ impl Guest {
         let runtime = Runtime::get().map_err(Fault::Broken)?;
         let _call = runtime.ticker.call();
         self.store
-            .set_epoch_deadline(ticker::epochs(self.call_timeout));
+            .set_epoch_deadline(ticker::epochs(self.limits.call_timeout));
         export(&self.exports)
             .call(&mut self.store, params)
             .map_err(|error| {
                 let reason = match error.downcast_ref::<Trap>() {
-                    Some(Trap::Interrupt) => format!("it took more than {:?}", self.call_timeout),
+                    Some(Trap::Interrupt) => {
+                        format!("it took more than {:?}", self.limits.call_timeout)
+                    }
                     Some(trap) => match self.store.data().guest_stderr.text() {
                         Some(words) => format!("{trap}: {words}"),
                         None => trap.to_string(),
@@ -111,7 +113,7 @@ impl Guest {
         let message = match status {
             Status::OutOfMemory => format!(
                 "{message}; the wasm module may use {} bytes",
-                self.memory_bytes_max
+                self.limits.memory_bytes_max
             ),
             _ => message,
         };
@@ -199,7 +201,7 @@ impl Guest {
             if ptr == 0 {
                 return Err(too_large(format!(
                     "the wasm module has no memory for {bytes} bytes at once: it may use {} bytes in all",
-                    self.memory_bytes_max
+                    self.limits.memory_bytes_max
                 )));
             }
             let request = Span { ptr, len: grown };

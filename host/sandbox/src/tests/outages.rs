@@ -10,8 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options};
-use proglog_engine::{outage::*, reopening::NativeLog};
+use proglog::{Clock, Durability, GapCause, NewRecord, Next, Offset, Options, Retention};
+use proglog_engine::{native::NativeLog, reopening::PAUSE};
 use tempfile::TempDir;
 
 use crate::{Engine, Error, ErrorKind, Mode, Result, WasmLog};
@@ -35,6 +35,10 @@ enum Log {
 
 impl Failing {
     fn both() -> [Self; 2] {
+        Self::both_with(Options::new())
+    }
+
+    fn both_with(options: Options) -> [Self; 2] {
         [false, true].map(|is_wasm| {
             let root = tempfile::tempdir().unwrap();
             let directory = root.path().join("log");
@@ -42,7 +46,7 @@ impl Failing {
                 assert!(!PANICS.get(), "as was wished");
                 1
             });
-            let options = Options::new().clock(clock);
+            let options = options.clone().clock(clock);
             let told = Arc::new(Mutex::new(Vec::new()));
             let lines = Arc::clone(&told);
             let tell = Box::new(move |line: &str| lines.lock().unwrap().push(line.to_owned()));
@@ -84,11 +88,14 @@ impl Failing {
                 let append = || self.append("never there", Durability::Synced);
                 assert!(catch_unwind(AssertUnwindSafe(append)).is_err());
                 PANICS.set(false);
-                let error = self.append("nor this", Durability::Synced).unwrap_err();
-                assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
             }
-            Log::Wasm(log) => log.fail(&Error::new(ErrorKind::Io, "could not sync 0.store")),
+            Log::Wasm(log) => {
+                let error = Error::new(ErrorKind::Io, "could not sync 0.store");
+                log.0.log().unwrap().runner.poison.set(error).unwrap();
+            }
         }
+        let error = self.append("nor this", Durability::Synced).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Poisoned, "{error}");
     }
 
     /// Appends a record as soon as the log can be opened again.
@@ -253,39 +260,88 @@ fn all_is_synced_from_then_on() {
     }
 }
 
+/// Replaces the log's directory with a snapshot of it.
+fn replace_directory(directory: &Path) {
+    let backup = directory.with_extension("backup");
+    let reader = proglog::Log::open_read_only(directory, Options::new()).unwrap();
+    reader.snapshot(&backup).unwrap();
+    fs::rename(directory, directory.with_extension("old")).unwrap();
+    fs::rename(&backup, directory).unwrap();
+}
+
+#[cfg(unix)]
 #[test]
-fn failures_are_told_once_until_appends_succeed() {
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let lines = Arc::clone(&told);
-    let outage = Outage::new(Path::new("log"));
-    outage.report_to(Box::new(move |line| {
-        lines.lock().unwrap().push(line.to_owned());
-    }));
-    let told = || std::mem::take(&mut *told.lock().unwrap());
-    let full = Error::new(ErrorKind::Io, "no space");
-    let poison = outage.poison(&full);
-
-    outage.appended();
-    assert!(told().is_empty());
-    outage.failed(&full);
-    outage.failed(&full);
-    assert_eq!(told().len(), 1);
-    outage.appended();
-    assert_eq!(told(), ["appends to log succeed again"]);
-
-    outage.failed(&full);
-    outage.reopened(&poison, Found::All);
-    assert_eq!(told().len(), 2);
-    // Further failures in a row are not reported.
-    for _ in 0..3 {
-        outage.failed(&full);
-        outage.reopened(&poison, Found::All);
+fn no_change_is_confirmed_in_a_replaced_directory() {
+    type Change = fn(&dyn Engine) -> Result<()>;
+    fn buffer(log: &dyn Engine) -> Result<()> {
+        let appended = log.append_batch_with(&[NewRecord::new("x")], Durability::Buffered.into());
+        appended.map(drop)
     }
-    assert_eq!(told().len(), 1);
-    let (first, last) = (Offset(3), Offset(4));
-    outage.reopened(&poison, Found::Lost { first, last });
-    assert_eq!(told().len(), 1, "what is lost is told in any case");
-    outage.appended();
-    outage.appended();
-    assert_eq!(told().len(), 1);
+    let changes: [(&str, Change); 12] = [
+        ("append", |log| {
+            log.append_batch(&[NewRecord::new("x")]).map(drop)
+        }),
+        ("new segment", |log| {
+            log.append_batch(&[NewRecord::new(&[0; 900])]).map(drop)
+        }),
+        ("sync", |log| buffer(log).and_then(|()| log.sync())),
+        ("sync_from_now_on", |log| {
+            buffer(log).and_then(|()| log.sync_from_now_on())
+        }),
+        ("close", |log| buffer(log).and_then(|()| log.close_anyway())),
+        ("skip", |log| {
+            log.skip_to_because(Offset(9), GapCause::Skipped)
+        }),
+        ("wide skip", |log| {
+            log.skip_to_because(Offset(1 << 40), GapCause::Skipped)
+        }),
+        ("truncate_before", |log| log.truncate_before(Offset(2))),
+        ("truncate_after", |log| log.truncate_after(Offset(0))),
+        ("retention", |log| {
+            log.enforce_retention_with(&Retention::new().bytes_max(1), None)
+        }),
+        ("redact", |log| log.redact(Offset(0)).map(drop)),
+        ("reset", |log| log.reset()),
+    ];
+    for (name, change) in changes {
+        for log in Failing::both_with(Options::new().segment_bytes_max(1000)) {
+            for _ in 0..3 {
+                log.append(&"x".repeat(600), Durability::Synced).unwrap();
+            }
+            replace_directory(&log.directory());
+            let before = super::files(&log.directory());
+            let error = change(log.engine()).expect_err(name);
+            assert_eq!(error.kind(), ErrorKind::Io, "{name}: {error}");
+            assert!(
+                super::files(&log.directory()) == before,
+                "{name} changed the new log"
+            );
+            if name == "new segment" {
+                assert_eq!(log.append("next", Durability::Synced), Ok(3));
+            }
+        }
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn a_failure_of_the_timer_refuses_the_next_append_without_doubt() {
+    for log in Failing::both_with(Options::new().sync_interval(Duration::from_millis(1))) {
+        assert_eq!(log.append("kept", Durability::Synced), Ok(0));
+        fs::rename(log.directory(), log.root.path().join("elsewhere")).unwrap();
+        assert_eq!(log.append("lost", Durability::Written), Ok(1));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let error = loop {
+            thread::sleep(Duration::from_millis(100));
+            match log
+                .engine()
+                .append_batch_with(&[], Durability::Buffered.into())
+            {
+                Ok(_) => assert!(Instant::now() < deadline, "the timer noticed nothing"),
+                Err(error) => break error.to_string(),
+            }
+        };
+        assert!(error.contains("removed or replaced"), "{error}");
+        assert!(error.contains("nothing was appended"), "{error}");
+    }
 }

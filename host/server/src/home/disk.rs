@@ -7,7 +7,7 @@ use std::{
 };
 
 use proglog::Options;
-use proglog_engine::{outage::OutageReporter, reopening::open_to_read};
+use proglog_engine::{native::open_to_read, outage::OutageReporter};
 
 use crate::{Engine, EngineKind, Mode, Result};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use proglog::Options;
-use proglog_engine::reopening::{self, NativeLog};
+use proglog_engine::native::{self, NativeLog};
 use proglog_sandbox::WasmLog;
 
 use crate::{Engine, Mode, Result};
@@ -74,7 +74,7 @@ pub fn open_telling(
             log.report_to(Box::new(tell));
             Box::new(log)
         }
-        (EngineKind::Native, Mode::Read) => Box::new(reopening::open_to_read(directory, options)?),
+        (EngineKind::Native, Mode::Read) => Box::new(native::open_to_read(directory, options)?),
         (EngineKind::Wasm, mode) => {
             let log = WasmLog::open(directory, mode, options)?;
             log.report_to(Box::new(tell));

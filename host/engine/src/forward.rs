@@ -1,0 +1,92 @@
+//! The methods of [`Engine`](crate::Engine) that an implementation only passes on, listed once.
+
+/// Implements methods by passing them on: `fn read(offset: Offset) -> Record` becomes a method that returns
+/// `via(self, |log| log.read(offset))`.
+///
+/// `reads`, `summaries` and `changes` name the groups of [`Engine`](crate::Engine)'s methods. `lifecycle` is for a
+/// newtype around [`Reopening`](crate::reopening::Reopening).
+#[doc(hidden)]
+#[macro_export]
+macro_rules! forward {
+    (reads to $via:path) => {
+        $crate::forward! { to $via {
+            fn read(offset: proglog::Offset) -> proglog::Record;
+            fn read_batch(from: proglog::Offset, bytes_max: usize) -> proglog::Frames;
+            fn first_since(timestamp_ms: u64) -> proglog::Offset;
+            fn retained_from(retention: &proglog::Retention, now_ms: Option<u64>) -> proglog::Offset;
+            fn locate(offset: proglog::Offset) -> proglog::Location;
+            fn verify() -> proglog::Report;
+            fn refresh() -> ();
+        }}
+    };
+    (summaries to $via:path) => {
+        $crate::forward! { to $via {
+            fn lowest_offset() -> proglog::Offset;
+            fn next_offset() -> proglog::Offset;
+            fn durable_offset() -> proglog::Offset;
+            fn recovery_report() -> proglog::Report;
+            fn segments() -> Vec<proglog::SegmentSummary>;
+        }}
+    };
+    (changes to $via:path) => {
+        $crate::forward! { to $via {
+            fn producer_last(id: &[u8]) -> Option<proglog::ProducerLast>;
+            fn truncate_before(offset: proglog::Offset) -> ();
+            fn truncate_after(offset: proglog::Offset) -> ();
+            fn reset() -> ();
+            fn compact(compaction: &proglog::Compaction) -> proglog::Compacted;
+            fn redact(offset: proglog::Offset) -> bool;
+            fn enforce_retention() -> ();
+            fn enforce_retention_with(retention: &proglog::Retention, now_ms: Option<u64>) -> ();
+        }}
+    };
+    (lifecycle) => {
+        fn append_batch(
+            &self,
+            records: &[proglog::NewRecord<'_>],
+        ) -> $crate::Result<std::ops::Range<proglog::Offset>> {
+            self.0.append(records, proglog::AppendOptions::new())
+        }
+
+        fn append_batch_with(
+            &self,
+            records: &[proglog::NewRecord<'_>],
+            options: proglog::AppendOptions,
+        ) -> $crate::Result<std::ops::Range<proglog::Offset>> {
+            self.0.append(records, options)
+        }
+
+        fn skip_to_because(&self, next: proglog::Offset, cause: proglog::GapCause) -> $crate::Result<()> {
+            self.0.change(|log| $crate::reopening::OpenLog::skip_to_because(log, next, cause))
+        }
+
+        fn durability(&self) -> proglog::Durability {
+            self.0.durability()
+        }
+
+        fn sync(&self) -> $crate::Result<()> {
+            self.0.sync()
+        }
+
+        fn sync_from_now_on(&self) -> $crate::Result<()> {
+            self.0.sync_from_now_on()
+        }
+
+        fn check(&self) -> Option<$crate::Result<()>> {
+            Some(self.0.check())
+        }
+
+        fn close(self: Box<Self>) -> $crate::Result<()> {
+            self.0.close($crate::reopening::LostOffsets::Reuse)
+        }
+
+        fn close_anyway(&self) -> $crate::Result<()> {
+            self.0.close($crate::reopening::LostOffsets::Skip)
+        }
+    };
+    (to $via:path { $(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty;)* }) => {
+        $(fn $name(&self, $($arg: $type),*) -> $crate::Result<$output> {
+            $via(self, |log| log.$name($($arg),*))
+        })*
+    };
+}

@@ -1,0 +1,135 @@
+//! Scans and subscriptions of the native engine, which survive a reopening of the log.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Backend, Log, Next, Offset, Record};
+
+use crate::{
+    ErrorKind, Result, Subscription,
+    reopening::{Opener, POLL_INTERVAL, Reopening},
+};
+
+/// Reads the records from an offset on. If the log is reopened, continues in the new one.
+pub(super) struct Following<'a, B: Backend, O: Opener> {
+    log: &'a Reopening<O>,
+    generation: u64,
+    next: Offset,
+    /// `None` if the log was already closed.
+    records: Option<proglog::Subscription<B>>,
+    /// Whether an error ended the iteration.
+    is_ended: bool,
+}
+
+impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
+    pub(super) fn new(log: &'a Reopening<O>, next: Offset) -> Self {
+        let state = log.state();
+        Self {
+            log,
+            generation: log.generation(),
+            next,
+            records: state.log.as_ref().map(|log| log.subscribe(next)),
+            is_ended: false,
+        }
+    }
+
+    /// Subscribes to the reopened log. Fails if that log lacks records that were already returned.
+    #[cold]
+    fn resubscribe(&mut self) -> Result<()> {
+        let state = self.log.state();
+        let before = std::mem::replace(&mut self.generation, self.log.generation());
+        let Some(log) = &state.log else {
+            return Ok(());
+        };
+        self.records = Some(log.subscribe(self.next));
+        match state.shortened {
+            Some((generation, next)) if generation > before && next < self.next => {
+                self.is_ended = true;
+                let offset = self.next;
+                Err(proglog::Error::Truncated { offset, next }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the next record, waiting at most `wait` for it. Returns `None` while the log is failed or being
+    /// replaced.
+    fn find(&mut self, wait: Duration) -> Result<Option<Next>> {
+        if self.is_ended {
+            return Ok(Some(Next::Ended));
+        }
+        if self.generation != self.log.generation() {
+            self.resubscribe()?;
+        }
+        let Some(records) = &mut self.records else {
+            return Ok(Some(Next::Ended));
+        };
+        let found = match wait {
+            Duration::ZERO => records.try_next(),
+            wait => records.next_timeout(wait),
+        };
+        self.next = records.offset();
+        match found {
+            Ok(Next::Ended) if self.log.state().log.is_some() => Ok(None),
+            Err(proglog::Error::Poisoned { .. }) => Ok(None),
+            Ok(found) => Ok(Some(found)),
+            Err(e) => {
+                self.is_ended = !matches!(e, proglog::Error::Corrupt { .. });
+                Err(e.into())
+            }
+        }
+    }
+}
+
+/// Returns the existing records up to the first error. Skips records that are truncated meanwhile.
+impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
+    type Item = Result<Record>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let error = match self.find(Duration::ZERO) {
+                Ok(Some(Next::Record(record))) => return Some(Ok(record)),
+                Ok(None) if self.generation != self.log.generation() => continue,
+                Ok(_) => return None,
+                Err(error) => error,
+            };
+            self.is_ended = true;
+            match self.log.log().map(|log| log.lowest_offset()) {
+                Ok(lowest) if error.kind() == ErrorKind::OffsetOutOfRange => {
+                    self.seek(self.next.max(lowest));
+                }
+                _ => return Some(Err(error)),
+            }
+        }
+    }
+}
+
+impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        let deadline = Instant::now().checked_add(timeout);
+        loop {
+            let left = deadline.map_or(Duration::MAX, |deadline| {
+                deadline.saturating_duration_since(Instant::now())
+            });
+            match self.find(left)? {
+                Some(found) => return Ok(found),
+                None if left.is_zero() => return Ok(Next::NotYet),
+                None => thread::sleep(POLL_INTERVAL.min(left)),
+            }
+        }
+    }
+
+    fn offset(&self) -> Offset {
+        self.next
+    }
+
+    fn seek(&mut self, to: Offset) {
+        self.next = to;
+        self.is_ended = false;
+        if let Some(records) = &mut self.records {
+            records.seek(to);
+        }
+    }
+}

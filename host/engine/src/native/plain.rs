@@ -1,0 +1,121 @@
+//! Implements the engine's traits for a plain [`Log`], which is not reopened after a failure.
+
+use std::{iter, num::NonZero, ops::Range, time::Duration};
+
+use proglog::{
+    AppendOptions, Backend, Frames, GapCause, Limitation, Log, NewRecord, Next, Offset, Record,
+    Report, SegmentReport,
+};
+
+use crate::{Engine, Error, Records, Result, Subscription, forward, reopening::OpenLog};
+
+impl<B: Backend> Engine for Log<B>
+where
+    Self: Send + Sync,
+    proglog::Subscription<B>: Send,
+{
+    forward!(reads to fallible);
+    forward!(summaries to infallible);
+    forward!(changes to fallible);
+    forward!(to fallible {
+        fn append_frames(frames: Frames) -> ();
+        fn skip_to_because(next: Offset, cause: GapCause) -> ();
+        fn sync() -> ();
+        fn verify_with(threads_max: NonZero<usize>, seen: &mut dyn FnMut(&SegmentReport)) -> Report;
+    });
+
+    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
+        OpenLog::append(self, records, AppendOptions::new())
+    }
+
+    fn append_batch_with(
+        &self,
+        records: &[NewRecord<'_>],
+        options: AppendOptions,
+    ) -> Result<Range<Offset>> {
+        OpenLog::append(self, records, options)
+    }
+
+    fn scan(&self, from: Offset) -> Records<'_> {
+        if let Err(error) = check_start(self, from) {
+            return Box::new(iter::once(Err(error)));
+        }
+        let mut failed = false;
+        Box::new(Log::scan(self, from..).map_while(move |record| {
+            let go_on = !failed;
+            failed |= record.is_err();
+            go_on.then(|| record.map_err(Error::from))
+        }))
+    }
+
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        Box::new(Log::subscribe(self, from))
+    }
+
+    fn clock_ahead(&self) -> Option<Duration> {
+        Log::clock_ahead(self)
+    }
+
+    fn limitations(&self) -> Vec<Limitation> {
+        Log::limitations(self)
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        Ok(Log::close(*self)?)
+    }
+}
+
+impl<B: Backend> OpenLog for Log<B>
+where
+    Self: Send + Sync,
+{
+    forward!(to fallible {
+        fn skip_to_because(next: Offset, cause: GapCause) -> ();
+        fn sync() -> ();
+        fn read(offset: Offset) -> Record;
+        fn check_poisoned() -> ();
+    });
+    forward!(to infallible {
+        fn next_offset() -> Offset;
+        fn durable_offset() -> Offset;
+    });
+
+    fn append(&self, records: &[NewRecord<'_>], options: AppendOptions) -> Result<Range<Offset>> {
+        Ok(self.append_batch_with(records.iter().copied(), options)?)
+    }
+
+    fn close(self) -> Result<()> {
+        Ok(Log::close(self)?)
+    }
+}
+
+impl<B: Backend> Subscription for proglog::Subscription<B> {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        Ok(Self::next_timeout(self, timeout)?)
+    }
+
+    fn offset(&self) -> Offset {
+        Self::offset(self)
+    }
+
+    fn seek(&mut self, to: Offset) {
+        Self::seek(self, to);
+    }
+}
+
+/// Fails if a scan would start outside the log.
+pub(super) fn check_start<B: Backend>(log: &Log<B>, from: Offset) -> Result<()> {
+    match (from != log.next_offset()).then(|| log.read(from)) {
+        Some(Err(error @ proglog::Error::OffsetOutOfRange { .. })) => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+fn fallible<L, T>(log: &L, call: impl FnOnce(&L) -> proglog::Result<T>) -> Result<T> {
+    Ok(call(log)?)
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "`forward!` returns the result")]
+fn infallible<L, T>(log: &L, call: impl FnOnce(&L) -> T) -> Result<T> {
+    Ok(call(log))
+}

@@ -1,0 +1,75 @@
+//! Checks a log's directory in the file system before and after the log is reopened.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::{self, Write},
+    path::Path,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use crate::{Error, ErrorKind, Result};
+
+/// How long the files must stay unchanged, so that a half-restored backup is not opened.
+const QUIET: Duration = Duration::from_millis(300);
+const PROBE_BYTES: usize = 64 << 10;
+
+pub(super) fn require_log(directory: &Path) -> Result<()> {
+    let is_segment_file = |name: &String| {
+        let base = name.strip_suffix(".store").or(name.strip_suffix(".index"));
+        base.is_some_and(|base| base.parse::<u64>().is_ok())
+    };
+    if log_files(directory)?.keys().any(is_segment_file) {
+        return Ok(());
+    }
+    Err(io_error(format!(
+        "there is no log in {} any more; restore its files, or restart proglog to create a new log",
+        directory.display()
+    )))
+}
+
+pub(super) fn require_quiet(directory: &Path) -> Result<()> {
+    let before = log_files(directory)?;
+    thread::sleep(QUIET);
+    if log_files(directory)? == before {
+        return Ok(());
+    }
+    Err(io_error(format!(
+        "another program is changing the files in {}",
+        directory.display()
+    )))
+}
+
+/// Writes and syncs a file. It is unlinked first, so that a crash leaves nothing behind.
+pub(super) fn probe(directory: &Path) -> Result<()> {
+    let path = directory.join("probe.tmp");
+    let write = || -> io::Result<()> {
+        let mut file = File::create(&path)?;
+        fs::remove_file(&path)?;
+        file.write_all(&[0; PROBE_BYTES])?;
+        file.sync_data()
+    };
+    write().map_err(|e| io_error(format!("could not write to {}: {e}", directory.display())))
+}
+
+/// Returns the size and modification time of each store and index file, including unfinished ones.
+fn log_files(directory: &Path) -> Result<BTreeMap<String, (u64, Option<SystemTime>)>> {
+    let list = || -> io::Result<_> {
+        let mut files = BTreeMap::new();
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.contains(".store") || name.contains(".index") {
+                let found = entry.metadata()?;
+                files.insert(name, (found.len(), found.modified().ok()));
+            }
+        }
+        Ok(files)
+    };
+    list().map_err(|e| io_error(format!("could not list {}: {e}", directory.display())))
+}
+
+fn io_error(message: String) -> Error {
+    Error::new(ErrorKind::Io, message)
+}
