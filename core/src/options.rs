@@ -276,15 +276,16 @@ impl Retention {
     }
 
     /// Sets the largest age of a record, which counts from the time when the log
-    /// [received it](crate::Record::appended_ms), by [`Options::clock`]. A segment is removed once its last record is
-    /// older than this.
+    /// [received it](crate::Record::appended_ms), by [`Options::clock`]. A segment is removed once all its records are
+    /// older than this. To check that, the log reads the segment once, when its last record is too old.
     ///
     /// The log begins a new segment once the first record of the active one has reached a quarter of this age. So every
     /// record is removed when it is 1.25 times as old as this, or at the next
     /// [`Log::enforce_retention`](crate::Log::enforce_retention) after that.
     ///
     /// A segment whose records have no times is removed together with the next segment that is removed for its age.
-    /// Without a clock, or if no record has a time, nothing is removed.
+    /// A time more than a day in the future counts as none. Without a clock, or if no record has a time, nothing is
+    /// removed.
     #[must_use]
     pub fn age_max(mut self, age: Duration) -> Self {
         self.age_max = Some(age);

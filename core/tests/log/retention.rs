@@ -133,6 +133,82 @@ fn segments_go_once_their_last_record_is_too_old() -> Result<()> {
     Ok(())
 }
 
+/// Appends a record that arrived at this time in the log from which it is imported.
+fn import(log: &Log<impl Backend>, appended_ms: u64) -> Result<Offset> {
+    let record = NewRecord::new(&[7; 20]).timestamp_ms(appended_ms);
+    log.append(record.appended_ms(appended_ms))
+}
+
+#[test]
+fn no_record_is_removed_before_its_own_time() -> Result<()> {
+    let retention = Retention::new().age_max(HOUR);
+    let (old_ms, wrong_ms) = (THEN_MS - 900 * DAY_MS, THEN_MS * 2);
+    // One young record at each place of three segments. The others are old, have no time, or have a wrong one.
+    for young in 0..25 {
+        for others in [[old_ms; 2], [old_ms, 0], [old_ms, wrong_ms]] {
+            for young_ms in [THEN_MS - 1000, THEN_MS + 1000] {
+                let files = MemoryBackend::new();
+                let log = Log::open_on(files.clone(), options(Retention::new()))?;
+                for n in 0..25 {
+                    import(&log, if n == young { young_ms } else { others[n % 2] })?;
+                }
+                import(&log, old_ms)?;
+                let before = log.retained_from(&retention, Some(THEN_MS))?;
+                log.close()?;
+                let log = Log::open_on(files, options(Retention::new()))?;
+                log.enforce_retention_with(&retention, Some(THEN_MS))?;
+                assert_eq!(log.lowest_offset(), before);
+                assert!(before <= Offset(young as u64), "{young} among {others:?}");
+                if others == [old_ms; 2] {
+                    assert_eq!(before, Offset(young as u64 / 10 * 10));
+                }
+                log.enforce_retention_with(&retention, Some(young_ms + 3_600_001))?;
+                assert_eq!(log.lowest_offset(), Offset(26), "{young} among {others:?}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_time_in_the_future_counts_once_it_is_near() -> Result<()> {
+    let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    let retention = Retention::new().age_max(HOUR);
+    for appended_ms in [THEN_MS, THEN_MS + 10 * DAY_MS, DAY_MS] {
+        import(&log, appended_ms)?;
+    }
+    // The clock goes forth and back, so results that the log has cached do not apply.
+    for (day, from) in [(0, 0), (5, 3), (10, 0), (11, 3), (0, 0)] {
+        let now_ms = Some(THEN_MS + day * DAY_MS);
+        assert_eq!(
+            log.retained_from(&retention, now_ms)?,
+            Offset(from),
+            "day {day}"
+        );
+    }
+    Ok(())
+}
+
+/// After reopening, the log expects the time of its last record, and doubts the clock.
+#[test]
+fn imported_records_do_not_age_others_while_the_clock_is_doubted() -> Result<()> {
+    let files = MemoryBackend::new();
+    let options = Options::new()
+        .segment_bytes_max(1)
+        .clock(Clock::custom(|| THEN_MS));
+    let log = Log::open_on(files.clone(), options.clone())?;
+    log.append("young")?;
+    for hours in 0..5 {
+        import(&log, THEN_MS - 900 * DAY_MS + hours * 3_600_000)?;
+    }
+    log.close()?;
+    let log = Log::open_on(files, options.retention(Retention::new().age_max(HOUR)))?;
+    log.enforce_retention()?;
+    assert!(log.clock_ahead().is_some());
+    assert_eq!(log.lowest_offset(), Offset(0));
+    Ok(())
+}
+
 /// The age of a record counts from the time when the log got it, whatever timestamp the client gave it.
 #[test]
 fn the_times_that_clients_give_remove_and_keep_nothing() -> Result<()> {

@@ -428,34 +428,31 @@ impl Guest {
     /// Enforces the log's own retention. Uses an [`AgeClock`], which protects records if the host's clock is wrong.
     pub(super) fn enforce_retention(&mut self) -> Result<()> {
         let retention = self.options.retention.clone();
-        let wall_ms = retention.age_max.and(self.options.clock.now_ms());
-        let now_ms = wall_ms.map_or(Ok(0), |wall_ms| self.believed_ms(wall_ms))?;
-        self.enforce_retention_with(&retention, Some(now_ms))
+        let Some(wall_ms) = retention.age_max.and(self.options.clock.now_ms()) else {
+            return self.enforce_retention_with(&retention, None);
+        };
+        let running = self.opened_at.elapsed();
+        let guarded = self.age_clock(running)?.guard(&retention, wall_ms, running);
+        self.enforce_retention_with(&guarded, Some(wall_ms))
     }
 
-    /// Returns the time that the ages of records are measured by.
-    fn believed_ms(&mut self, wall_ms: u64) -> Result<u64> {
-        let running = self.opened_at.elapsed();
-        let mut clock = match self.age_clock.take() {
-            Some(clock) => clock,
-            None => {
-                let offsets = self.lowest_offset()?..self.next_offset()?;
-                let mut broken = None;
-                let appended_ms = |offset| match self.read(offset) {
-                    Ok(record) => record.appended_ms(),
-                    Err(Fault::Refused(_)) => None,
-                    Err(fault) => {
-                        broken.get_or_insert(fault);
-                        None
-                    }
-                };
-                let clock = AgeClock::of_log(offsets, appended_ms, running);
-                broken.map_or(Ok(clock), Err)?
+    /// Returns the age clock, which is created from the log's records on first use.
+    fn age_clock(&mut self, running: Duration) -> Result<&mut AgeClock> {
+        if let Some(clock) = self.age_clock.take() {
+            return Ok(self.age_clock.insert(clock));
+        }
+        let offsets = self.lowest_offset()?..self.next_offset()?;
+        let mut broken = None;
+        let appended_ms = |offset| match self.read(offset) {
+            Ok(record) => record.appended_ms(),
+            Err(Fault::Refused(_)) => None,
+            Err(fault) => {
+                broken.get_or_insert(fault);
+                None
             }
         };
-        let now_ms = clock.now_ms(wall_ms, running);
-        self.age_clock = Some(clock);
-        Ok(now_ms)
+        let clock = AgeClock::of_log(offsets, appended_ms, running);
+        broken.map_or(Ok(self.age_clock.insert(clock)), Err)
     }
 
     /// Returns how far the clock is ahead, like [`proglog::Log::clock_ahead`].

@@ -28,6 +28,7 @@ macro_rules! guest {
     }};
 }
 
+mod damage;
 mod keeping;
 mod outages;
 mod skipping;

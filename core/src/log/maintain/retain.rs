@@ -1,5 +1,6 @@
 //! Retention: removes the oldest segments when the log is too large or the segments are too old.
 
+mod arrivals;
 mod clock;
 
 use std::{
@@ -7,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use self::arrivals::{Arrivals, Cutoff};
 pub use self::clock::AgeClock;
 use crate::log::{
     Log, SegmentFiles, Shared,
@@ -27,6 +29,7 @@ struct Known {
     /// The time when the last record arrived, in milliseconds since 1970. It is `None` until it is looked up, and
     /// `Some(None)` if the segment has no such time.
     last_ms: Option<Option<u64>>,
+    arrivals: Arrivals,
 }
 
 impl Facts {
@@ -165,12 +168,12 @@ impl<B: Backend> Shared<B> {
     /// Removes the segments that the log's retention no longer keeps. Does not trust a clock that jumps ahead.
     pub(in crate::log) fn enforce_retention(&self) -> Result<(), BoxedError> {
         let retention = &self.options.retention;
-        let wall_ms = retention.age_max.and_then(|_| self.options.clock.now_ms());
-        let now_ms = wall_ms.map(|wall_ms| {
-            let running = self.now().unwrap_or_default();
-            self.age_clock().now_ms(wall_ms, running)
-        });
-        self.enforce_retention_at(retention, now_ms)
+        let Some(wall_ms) = retention.age_max.and_then(|_| self.options.clock.now_ms()) else {
+            return self.enforce_retention_at(retention, None);
+        };
+        let running = self.now().unwrap_or_default();
+        let guarded = self.age_clock().guard(retention, wall_ms, running);
+        self.enforce_retention_at(&guarded, Some(wall_ms))
     }
 
     /// Removes the segments that `retention` does not keep at the time `now_ms`.
@@ -253,17 +256,20 @@ impl<B: Backend> Shared<B> {
         if let Some(age_max) = retention.age_max
             && let Some(now_ms) = now_ms
         {
-            let mut latest_ms = 0;
-            for (n, entry) in entries.iter().enumerate().skip(first) {
-                // A segment without a time is removed together with the next one that is too old. So is a segment with
-                // a time in the future, which comes from a wrong clock. A segment never counts as older than one before
-                // it.
+            let cutoff = Cutoff::new(age_max, now_ms);
+            'segments: for (n, entry) in entries.iter().enumerate().skip(first) {
                 match self.last_appended_ms(entry)? {
-                    Some(last_ms) if last_ms <= now_ms => latest_ms = last_ms.max(latest_ms),
+                    Some(last_ms) if cutoff.is_young(last_ms) => break,
+                    Some(last_ms) if last_ms <= now_ms => {}
+                    // A segment without a time is removed together with the next one that is too old. So is a segment
+                    // with a time far in the future, which comes from a wrong clock.
                     _ => continue,
                 }
-                if !is_older(latest_ms, age_max, now_ms) {
-                    break;
+                // Imported records keep their times, so younger records may come before the last one.
+                for entry in &entries[first..=n] {
+                    if self.has_young(entry, cutoff)? {
+                        break 'segments;
+                    }
                 }
                 first = n + 1;
             }
@@ -293,6 +299,23 @@ impl<B: Backend> Shared<B> {
             known.last_ms = is_sealed.then_some(*last_ms);
         })?;
         Ok(found.flatten())
+    }
+
+    /// Returns whether a segment has a record that is too young to be removed. Reads each record only once.
+    fn has_young(&self, entry: &Arc<SegmentEntry<B>>, cutoff: Cutoff) -> Result<bool, BoxedError> {
+        let known = entry.facts.known().arrivals;
+        let search = |segment: &SegmentFiles<B::File>| {
+            let is_index_final = segment.is_index_verified() || entry.next.is_none();
+            match known.read_on(segment, cutoff, is_index_final) {
+                // The index may be wrong instead of the record.
+                Err(e) if e.is_corrupt() => {
+                    known.read_on(&*self.open_segment(entry, true)?, cutoff, true)
+                }
+                read => read,
+            }
+        };
+        let found = self.ask(entry, search, |known, found| known.arrivals = *found)?;
+        Ok(found.is_some_and(|found| found.has_young(cutoff)))
     }
 
     /// Calls `ask` on a segment, and `keep` to remember the result. Returns `None` if the segment's files were removed.

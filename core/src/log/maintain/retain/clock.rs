@@ -2,10 +2,10 @@
 
 use std::{ops::Range, time::Duration};
 
-use crate::Offset;
+use crate::{Offset, Retention};
 
 /// A wall clock is trusted at once if it is at most this far ahead of the expected time.
-const AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
+pub(super) const AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// A wall clock that is ahead by more than [`AHEAD_MAX_MS`] is trusted after it has kept its new time for this long.
 const DOUBTED_MS: u64 = 60 * 60 * 1000;
 /// The most records that are read to find the last one with a time of arrival.
@@ -125,6 +125,26 @@ impl AgeClock {
             doubted: None,
         };
         wall_ms
+    }
+
+    /// Reads the clock like [`AgeClock::now_ms`], and returns the retention to enforce at the time `wall_ms`: while
+    /// the wall clock is doubted, its age is longer by the jump. Unlike passing the expected time, this also protects
+    /// the records that arrived since the jump.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use proglog::{AgeClock, Offset, Retention};
+    /// let days = |days: u64| Duration::from_secs(days * 24 * 60 * 60);
+    /// let mut clock = AgeClock::of_log(Offset(0)..Offset(1), |_| Some(1), days(0));
+    /// let guarded = clock.guard(&Retention::new().age_max(days(7)), 1 + 30 * 86_400_000, days(0));
+    /// assert_eq!(guarded.age_max, Some(days(37)));
+    /// ```
+    pub fn guard(&mut self, retention: &Retention, wall_ms: u64, running: Duration) -> Retention {
+        let ahead = Duration::from_millis(wall_ms - self.now_ms(wall_ms, running));
+        Retention {
+            age_max: retention.age_max.map(|age| age.saturating_add(ahead)),
+            ..*retention
+        }
     }
 
     /// Returns how far the wall clock is ahead of the time by which ages are counted. Returns `None` if the wall clock

@@ -1,0 +1,90 @@
+//! Searches a segment for records that are too young to be removed.
+
+use std::time::Duration;
+
+use super::{clock::AHEAD_MAX_MS, is_older};
+use crate::{BackendFile, Error, Offset, error::BoxedError, log::SegmentFiles};
+
+/// How many bytes are read at a time.
+const READ_BYTES: usize = 256 << 10;
+
+/// Decides which times of arrival keep a record. Times are in milliseconds since 1970.
+#[derive(Clone, Copy)]
+pub(super) struct Cutoff {
+    age_max: Duration,
+    now_ms: u64,
+    /// Later times come from a wrong clock. They are ignored, or they could keep a segment for ever.
+    horizon_ms: u64,
+}
+
+impl Cutoff {
+    pub(super) fn new(age_max: Duration, now_ms: u64) -> Self {
+        Self {
+            age_max,
+            now_ms,
+            horizon_ms: now_ms.saturating_add(AHEAD_MAX_MS),
+        }
+    }
+
+    pub(super) fn is_young(self, appended_ms: u64) -> bool {
+        appended_ms <= self.horizon_ms && !is_older(appended_ms, self.age_max, self.now_ms)
+    }
+}
+
+/// The times of arrival of a segment's records below `next`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Arrivals {
+    next: Offset,
+    /// The latest time up to the horizon.
+    newest_ms: Option<u64>,
+    /// The earliest time beyond the horizon.
+    ignored_ms: Option<u64>,
+}
+
+impl Arrivals {
+    pub(super) fn has_young(&self, cutoff: Cutoff) -> bool {
+        self.newest_ms.is_some_and(|ms| cutoff.is_young(ms))
+    }
+
+    /// Reads on until a young record is found or the segment ends. A damaged record is an error, unless
+    /// `skips_damage` is set.
+    pub(super) fn read_on<F: BackendFile>(
+        mut self,
+        segment: &SegmentFiles<F>,
+        cutoff: Cutoff,
+        skips_damage: bool,
+    ) -> Result<Self, BoxedError> {
+        // Start again if the horizon has moved past a record, in either direction.
+        if self.newest_ms.is_some_and(|ms| ms > cutoff.horizon_ms)
+            || self.ignored_ms.is_some_and(|ms| ms <= cutoff.horizon_ms)
+        {
+            self = Self::default();
+        }
+        self.next = self.next.max(segment.base());
+        while self.next < segment.next_offset() && !self.has_young(cutoff) {
+            let from = self.next;
+            self.next = from.next();
+            match segment.read_batch(from, READ_BYTES) {
+                Ok(frames) => {
+                    for record in frames.map_while(Result::ok) {
+                        self.next = self.next.max(record.offset().next());
+                        self.add(record.appended_ms(), cutoff);
+                    }
+                }
+                Err(e) if let Error::Gap { next, .. } = *e => self.next = next,
+                Err(e) if e.is_corrupt() && skips_damage => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(self)
+    }
+
+    fn add(&mut self, appended_ms: Option<u64>, cutoff: Cutoff) {
+        match appended_ms {
+            Some(ms) if ms > cutoff.horizon_ms => {
+                self.ignored_ms = Some(ms.min(self.ignored_ms.unwrap_or(ms)));
+            }
+            _ => self.newest_ms = self.newest_ms.max(appended_ms),
+        }
+    }
+}
