@@ -4,30 +4,42 @@
 //! `make public-api` writes the lists.
 
 use std::{
-    env, fs,
+    collections::HashMap,
+    env, fs, mem,
     path::{Path, PathBuf},
     process::Command,
     sync::OnceLock,
 };
 
+use serde_json::{Map, Value};
+
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+/// The library of the host, and the crates whose items it exports as its own.
+const HOST: [&str; 5] = [
+    "proglog_host",
+    "proglog_engine",
+    "proglog_nats",
+    "proglog_sandbox",
+    "proglog_server",
+];
 
 /// If this variable is set, the tests write the lists instead of comparing them.
 const UPDATE: &str = "PROGLOG_UPDATE_PUBLIC_API";
 
 #[test]
 fn core_is_as_listed() {
-    is_as_listed("core", "proglog");
+    is_as_listed("core", &["proglog"]);
 }
 
 #[test]
 fn host_is_as_listed() {
-    is_as_listed("host", "proglog-host");
+    is_as_listed("host", &HOST);
 }
 
-fn is_as_listed(directory: &str, package: &str) {
+fn is_as_listed(directory: &str, crates: &[&str]) {
     let list = Path::new(ROOT).join(directory).join("public-api.txt");
-    let found = public_api(package);
+    let found = public_api(crates);
     if env::var_os(UPDATE).is_some() {
         fs::write(&list, found).unwrap();
         return;
@@ -37,26 +49,102 @@ fn is_as_listed(directory: &str, package: &str) {
     let new = lines_missing(&found, &listed, '+');
     assert!(
         gone.is_empty() && new.is_empty(),
-        "the public API of {package} differs from {}:\n{gone}{new}\
+        "the public API of {directory}/ differs from {}:\n{gone}{new}\
          If the change is intended, run `make public-api`, and describe it for users in CHANGELOG.md. If a line is \
          missing, some programs may no longer compile. That needs a new minor version while the version is 0.x.",
         list.display()
     );
 }
 
-/// Returns the public items of a package, sorted and one on each line, without those that every type has.
-fn public_api(package: &str) -> String {
-    let json = documentation()
-        .join(package.replace('-', "_"))
-        .with_extension("json");
-    let api = public_api::Builder::from_rustdoc_json(json)
+/// Returns the public items of the first crate, sorted and one on each line, without those that every type has.
+fn public_api(crates: &[&str]) -> String {
+    let json = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&json, merged(crates).to_string()).unwrap();
+    let api = public_api::Builder::from_rustdoc_json(json.path())
         .sorted(true)
         .omit_blanket_impls(true)
         .omit_auto_trait_impls(false)
         .omit_auto_derived_impls(true)
         .build()
         .unwrap();
-    api.items().map(|item| format!("{item}\n")).collect()
+    // A public trait also lists its implementations for types that only the inner crates can name.
+    let is_inner = |line: &str| {
+        let is_of = |name| {
+            line.starts_with(&format!("pub fn {name}::"))
+                || line.contains(&format!(" for {name}::"))
+        };
+        crates[1..].iter().any(is_of)
+    };
+    let lines = api.items().map(|item| format!("{item}\n"));
+    lines.filter(|line| !is_inner(line)).collect()
+}
+
+/// Returns the documentation of the first crate, with the items of the others in it. By itself, rustdoc describes an
+/// export from another crate as one line, without its fields, methods and implementations.
+fn merged(crates: &[&str]) -> Value {
+    let (mut index, mut paths) = (Map::new(), Map::new());
+    let mut ids = HashMap::new();
+    let mut merged = Value::Null;
+    for name in crates.iter().rev() {
+        let json = fs::read(documentation().join(name).with_extension("json")).unwrap();
+        merged = serde_json::from_slice(&json).unwrap();
+        let (own_index, own_paths) = (take(&mut merged["index"]), take(&mut merged["paths"]));
+        // Each crate numbers items in its own way. An item with a path gets the same new number in all of them.
+        let mut new_id = |id: &str| {
+            let identity = match own_paths.get(id) {
+                Some(item) => format!("{} {}", item["kind"], item["path"]),
+                None => format!("{name} {id}"),
+            };
+            let next = ids.len();
+            *ids.entry(identity).or_insert(next)
+        };
+        for (id, mut item) in own_index {
+            // Left out here, because rustdoc would also leave out what the host exports from a hidden module.
+            let is_hidden = item["attrs"].to_string().contains("doc(hidden)");
+            if item["crate_id"] == 0 && !is_hidden {
+                renumber(&mut item, false, &mut new_id);
+                index.insert(new_id(&id).to_string(), item);
+            }
+        }
+        for (id, item) in &own_paths {
+            paths.insert(new_id(id).to_string(), item.clone());
+        }
+        renumber(&mut merged["root"], true, &mut new_id);
+    }
+    merged["index"] = index.into();
+    merged["paths"] = paths.into();
+    merged
+}
+
+fn take(object: &mut Value) -> Map<String, Value> {
+    mem::take(object.as_object_mut().unwrap())
+}
+
+/// Replaces the numbers of items in a part of rustdoc's JSON.
+fn renumber(json: &mut Value, is_id: bool, new_id: &mut dyn FnMut(&str) -> usize) {
+    const WITH_IDS: [&str; 7] = [
+        "fields",
+        "id",
+        "implementations",
+        "impls",
+        "items",
+        "tuple",
+        "variants",
+    ];
+    match json {
+        Value::Number(id) if is_id => *json = new_id(&id.to_string()).into(),
+        Value::Array(values) => {
+            for value in values {
+                renumber(value, is_id, new_id);
+            }
+        }
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                renumber(value, WITH_IDS.contains(&name.as_str()), new_id);
+            }
+        }
+        _ => {}
+    }
 }
 
 /// Writes the documentation of all packages as JSON, once, and returns its directory.
@@ -76,13 +164,14 @@ fn documentation() -> &'static Path {
             }
             cargo
         };
-        // Use the same packages and features as `make doc`, so that no dependency is compiled again.
+        // Use the same packages and settings as `make doc`, so that no dependency is compiled again.
         let built = cargo()
             .args(["doc", "--quiet", "--workspace", "--lib", "--no-deps"])
+            .args(["--config", ".cargo/dev.toml"])
             .env("RUSTDOC", Path::new(ROOT).join(".ci/rustdoc-json"))
             .env(
                 "RUSTDOCFLAGS",
-                "-Zunstable-options --output-format=json --cap-lints=allow",
+                "-Zunstable-options --output-format=json --document-hidden-items --cap-lints=allow",
             )
             .status()
             .unwrap();
