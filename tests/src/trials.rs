@@ -46,14 +46,20 @@ macro_rules! cases {
     ($($name:ident),* $(,)?) => { vec![$($crate::trials::Case::new(stringify!($name), $name)),*] };
 }
 
-/// Runs every case on all its subjects, with the command line options of `cargo test`.
+/// Runs every case on all its subjects, with the command line options of `cargo test`. The cases come in named groups.
 #[must_use]
-pub fn main(cases: Vec<Case>) -> ExitCode {
+pub fn main(groups: impl IntoIterator<Item = (&'static str, Vec<Case>)>) -> ExitCode {
     let mut trials = Vec::new();
-    for case in cases {
+    let cases = groups
+        .into_iter()
+        .flat_map(|(group, cases)| cases.into_iter().map(move |case| (group, case)));
+    for (group, case) in cases {
         let case = Arc::new(case);
         for kind in SUBJECTS.iter().filter(|kind| case.runs_on(kind)) {
-            let (name, case) = (format!("{}::{}", case.name, kind.name), Arc::clone(&case));
+            let (name, case) = (
+                format!("{group}::{}::{}", case.name, kind.name),
+                Arc::clone(&case),
+            );
             trials.push(Trial::test(name, move || {
                 (case.body)(&*kind.subject());
                 Ok(())

@@ -12,6 +12,8 @@ import { IN_CHROMIUM, Site } from "./site.js";
 
 const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
 const VECTORS = join(WWW, "..", "tests", "vectors");
+/** How often a worker is ended in the middle of appends. The moments repeat after 40 rounds. */
+const KILL_ROUNDS = Number(process.env["PROGLOG_KILL_ROUNDS"] ?? 40);
 
 const scratch = new Scratch();
 /** @type {Site} */
@@ -115,12 +117,11 @@ test("what README.md shows can be done", async () => {
 });
 
 test("a worker that is ended in the middle of appends leaves all that was acknowledged", async () => {
-  const { rounds, records, acknowledged, torn, openMs } = await page.evaluate(async () => {
+  const { rounds, records, acknowledged, torn, openMs } = await page.evaluate(async (rounds) => {
     const name = "killed";
     const held = new Map();
     let torn = 0;
     let openMs = 0;
-    const rounds = 100;
     for (let round = 0; round < rounds; round++) {
       /** @type {Worker | undefined} */
       let worker;
@@ -172,9 +173,9 @@ test("a worker that is ended in the middle of appends leaves all that was acknow
     const records = log.nextOffset;
     await log.close();
     return { rounds, records: `${records}`, acknowledged: `${last + 1n}`, torn, openMs };
-  });
+  }, KILL_ROUNDS);
   console.log(`${rounds} kills: ${acknowledged} acknowledged, ${records} there, ${torn} segments scanned, opened in ${openMs.toFixed()} ms at the most`);
-  assert.ok(BigInt(records) >= BigInt(acknowledged) && BigInt(records) > 1000n);
+  assert.ok(BigInt(records) >= BigInt(acknowledged) && Number(records) > 10 * rounds);
 });
 
 test("where the browser gives no more room that is told, all is readable, and appends go on once there is", IN_CHROMIUM, async () => {

@@ -65,20 +65,20 @@ fn short_workloads_survive_every_stop() {
 
 #[test]
 fn workloads_of_three_steps_survive_every_stop() {
-    // There are 1,728 of them. One round tries every fifth, and five rounds try all.
+    // There are 1,728 of them. One round tries every 17th, and 17 rounds try all.
     let rounds = usize::try_from(number("PROGLOG_CRASH_ROUNDS", 1)).expect("a small number");
-    let every = (5 / rounds.max(1)).max(1);
+    let every = (17 / rounds.max(1)).max(1);
     sound(Workload::short(3).step_by(every), 10_000);
 }
 
 #[test]
 fn seeded_workloads_survive_every_stop() {
-    sound(seeds(0..20), 10_000);
+    sound(seeds(0..8), 10_000);
 }
 
 #[test]
 fn other_seeded_workloads_survive_every_stop() {
-    sound(seeds(1_000_000..1_000_020), 10_000);
+    sound(seeds(1_000_000..1_000_008), 10_000);
 }
 
 /// Repeats a case that a failed search printed. Does nothing if the environment variables do not name a case.

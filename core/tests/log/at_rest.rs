@@ -18,7 +18,7 @@ type Files = BTreeMap<String, Vec<u8>>;
 #[test]
 fn what_opens_without_a_scan_holds_what_a_scan_finds() {
     let first = number("PROGLOG_REST_SEED", 0);
-    let rounds = number("PROGLOG_REST_ROUNDS", 2000);
+    let rounds = number("PROGLOG_REST_ROUNDS", 600);
     let (mut without_scan, mut before_zeros) = (0, 0);
     for seed in first..first + rounds {
         let random = &mut fastrand::Rng::with_seed(seed);

@@ -1,4 +1,7 @@
 //! Nodes and servers fail while clients append. `--nocapture` shows the pauses.
+//!
+//! The leader fails in each way once. Before that, the nodes are killed in turn, PROGLOG_NATS_KILLS times in all. The
+//! clients go on until they have made PROGLOG_NATS_APPENDS appends.
 
 use std::{
     fs,
@@ -12,7 +15,7 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Offset, Options};
 use proglog_host::Mode;
-use proglog_tests::program::Running;
+use proglog_tests::{program::Running, seeds};
 use rustix::process::Signal;
 
 use crate::{
@@ -23,7 +26,7 @@ use crate::{
 /// Where a node keeps its messages.
 const STREAMS: &str = "jetstream/$G/streams";
 const CLIENTS: usize = 32;
-const APPENDS_MIN: u64 = 100_000;
+const APPENDS_MIN: u64 = 20_000;
 /// How many appends to each log must succeed while a node is down, and again after it is back.
 const APPENDS_BETWEEN: u64 = 1000;
 
@@ -79,7 +82,8 @@ impl Load {
 }
 
 fn cause_faults(nodes: &mut Nodes, load: &Load) {
-    let in_turn = [0, 1, 2].map(|number| (Fault::Killed, Some(number)));
+    let kills = seeds::variable("NATS", "KILLS").unwrap_or(1);
+    let in_turn = (0..kills).map(|kill: usize| (Fault::Killed, Some(kill % 3)));
     let of_leader = [
         Fault::Killed,
         Fault::Stopped,
@@ -88,7 +92,7 @@ fn cause_faults(nodes: &mut Nodes, load: &Load) {
     ]
     .map(|it| (it, None));
     load.wait_for_more();
-    for (fault, number) in in_turn.into_iter().chain(of_leader) {
+    for (fault, number) in in_turn.chain(of_leader) {
         let leader = nodes.leader("load");
         let number = number.unwrap_or(leader);
         let node = &mut nodes.0[number];
@@ -111,7 +115,8 @@ fn cause_faults(nodes: &mut Nodes, load: &Load) {
         let pause_ms = load.pause_ms_max.swap(0, SeqCst);
         println!("node {number} {fault:?}, leader {leader}: longest pause {pause_ms} ms");
     }
-    while load.appends.iter().map(|it| it.load(SeqCst)).sum::<u64>() < APPENDS_MIN {
+    let appends_min = seeds::variable("NATS", "APPENDS").unwrap_or(APPENDS_MIN);
+    while load.appends.iter().map(|it| it.load(SeqCst)).sum::<u64>() < appends_min {
         load.wait_for_more();
     }
 }

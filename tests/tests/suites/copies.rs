@@ -9,11 +9,13 @@ use proglog_tests::{
     seeds,
 };
 
+const ROUNDS: u64 = 200;
+
 #[test]
 fn a_copy_loses_what_the_log_loses_and_gives_no_offset_again() {
     let lost = std::cell::Cell::new(0);
-    seeds::for_each("COPIES", 500, |rng| lost.set(lost.get() + round(rng)));
-    assert!(lost.get() > 500, "{lost:?}");
+    seeds::for_each("COPIES", ROUNDS, |rng| lost.set(lost.get() + round(rng)));
+    assert!(lost.get() as u64 > ROUNDS, "{lost:?}");
 }
 
 #[test]

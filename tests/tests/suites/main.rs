@@ -6,6 +6,7 @@ mod copies;
 mod exports;
 mod following;
 mod format;
+mod kill;
 mod protobuf;
 mod readers;
 mod repair;

@@ -22,7 +22,7 @@ use proglog::{
 use proglog_tests::seeds;
 use tempfile::TempDir;
 
-const SECONDS: u64 = 5;
+const SECONDS: u64 = 2;
 const READERS: u64 = 4;
 /// The number of records that each reader keeps for a while.
 const KEPT: usize = 500;

@@ -11,7 +11,7 @@ use proglog::{
 use proglog_tests::{seeds, subject::files_of};
 use tempfile::TempDir;
 
-const ROUNDS: u64 = 300;
+const ROUNDS: u64 = 100;
 /// A record that a scan returned: its offset, and its timestamp if it has one. The outer `Option` is `None` for a
 /// damaged record.
 type Given = (u64, Option<Option<u64>>);

@@ -1,6 +1,6 @@
 //! Each test has the name of a bug in the book's program, and shows that this log does not have the bug.
 
-use std::{fs, process::ExitCode};
+use std::fs;
 
 use proglog::{Clock, NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode};
@@ -8,10 +8,10 @@ use proglog_tests::{
     cases,
     schema::{Fields, framed, index, index_of},
     subject::Subject,
-    trials::{self, Case},
+    trials::Case,
 };
 
-fn main() -> ExitCode {
+pub(crate) fn cases() -> Vec<Case> {
     let mut cases = cases![
         an_unclean_stop_leaves_a_padded_index_that_reads_as_entries,
         an_index_size_that_is_no_multiple_of_12_reads_as_entries,
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
     ];
     let on_directories = cases![a_stray_directory_becomes_a_segment];
     cases.extend(on_directories.into_iter().map(Case::only_on_directories));
-    trials::main(cases)
+    cases
 }
 
 fn an_unclean_stop_leaves_a_padded_index_that_reads_as_entries(subject: &dyn Subject) {

@@ -3,7 +3,6 @@
 use std::{
     io,
     ops::Range,
-    process::ExitCode,
     sync::{
         Arc, Condvar, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -13,16 +12,20 @@ use std::{
     time::Duration,
 };
 
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::Trial;
 use proglog::{
     Access, Backend, BackendFile, Clock, Error, FileAccess, FsBackend, Log, MemoryBackend, Offset,
     Options, Tail, Verify, Views,
 };
 use tempfile::TempDir;
 
-fn main() -> ExitCode {
+/// Does not return if this process is the one whose system calls a test forbids.
+pub(crate) fn run_child() {
     #[cfg(target_os = "linux")]
     strict::run_child();
+}
+
+pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = Vec::new();
     #[cfg(target_os = "linux")]
     for verify in [Verify::EveryRead, Verify::Once] {
@@ -56,7 +59,7 @@ fn main() -> ExitCode {
             }
         }
     }
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+    trials
 }
 
 fn trial(name: String, run: impl FnOnce() + Send + 'static) -> Trial {

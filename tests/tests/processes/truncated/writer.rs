@@ -6,7 +6,7 @@ use fastrand::Rng;
 use proglog::{Clock, Durability, NewRecord, Offset, Options};
 use proglog_host::Engine;
 
-use crate::{
+use super::{
     Kind,
     journal::{Entry, Journal},
     record::value,

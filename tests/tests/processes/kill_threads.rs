@@ -10,7 +10,7 @@ use std::{
     ops::Range,
     panic,
     path::Path,
-    process::{self, Child, Command, ExitCode, Stdio},
+    process::{self, Child, Command, Stdio},
     str::FromStr,
     sync::{
         Mutex,
@@ -21,7 +21,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::Trial;
 use proglog::{Clock, Durability, Log, NewRecord, Offset, Options};
 use proglog_host::{Engine, EngineKind, Mode, WasmLog, open};
 use proglog_tests::seeds;
@@ -38,10 +38,14 @@ const FAILED: i32 = 3;
 /// of the round and the directory.
 const CHILD: &str = "PROGLOG_KILL_THREADS_CHILD";
 
-fn main() -> ExitCode {
+/// Does not return if this process is the one that a test kills.
+pub(crate) fn run_child() {
     if let Ok(child) = env::var(CHILD) {
         append_until_killed(&child);
     }
+}
+
+pub(crate) fn trials() -> Vec<Trial> {
     let trials = ["native", "wasm"].map(|engine| {
         Trial::test(
             format!("appends_of_threads_are_killed::{engine}"),
@@ -51,7 +55,7 @@ fn main() -> ExitCode {
             },
         )
     });
-    libtest_mimic::run(&Arguments::from_args(), trials.into()).exit_code()
+    trials.into()
 }
 
 fn kill_again_and_again(engine: &str) {

@@ -1,8 +1,6 @@
 //! Opens stores and indexes of random bytes. Opening never panics and never hangs. It never allocates memory just
 //! because a length says so, and never removes a sound record. A failure prints its seed.
 
-use std::process::ExitCode;
-
 use fastrand::Rng;
 use proglog::{Clock, NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode};
@@ -11,15 +9,15 @@ use proglog_tests::{
     schema::{Fields, frames, index_of},
     seeds,
     subject::{Files, Subject},
-    trials,
+    trials::Case,
 };
 
-fn main() -> ExitCode {
-    trials::main(cases![
+pub(crate) fn cases() -> Vec<Case> {
+    cases![
         random_bytes,
         sound_records_among_garbage,
         random_files_of_random_names
-    ])
+    ]
 }
 
 fn rounds(subject: &dyn Subject, round: impl Fn(&mut Rng)) {

@@ -1,16 +1,10 @@
 //! Runs every script in `vectors/` on every implementation of the log.
 
-use std::process::ExitCode;
+use proglog_tests::{script, trials::Case, vector::Vector};
 
-use proglog_tests::{
-    script,
-    trials::{self, Case},
-    vector::Vector,
-};
-
-fn main() -> ExitCode {
+pub(crate) fn cases() -> Vec<Case> {
     let cases = Vector::all()
         .into_iter()
         .map(|(name, vector)| Case::new(name, move |subject| script::run(&vector, subject)));
-    trials::main(cases.collect())
+    cases.collect()
 }

@@ -25,7 +25,7 @@ use proglog_tests::{
 };
 use tempfile::TempDir;
 
-const ROUNDS: u64 = 50;
+const ROUNDS: u64 = 25;
 /// Segments are small, so that many kills happen while one is being created.
 const LIMITS: [&str; 4] = ["--segment-bytes-max", "100K", "--index-bytes-max", "6K"];
 

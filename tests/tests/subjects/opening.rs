@@ -1,17 +1,15 @@
 //! A log can be open for one writer and for many readers. These tests show what each of them may do, and that every
 //! engine opens the logs of the others.
 
-use std::process::ExitCode;
-
 use proglog::{Clock, Durability, NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     cases,
     subject::{Kind, SUBJECTS, Subject},
-    trials::{self, Case},
+    trials::Case,
 };
 
-fn main() -> ExitCode {
+pub(crate) fn cases() -> Vec<Case> {
     let mut cases = cases![
         a_reader_sees_what_a_writer_appends,
         a_reader_refuses_every_change,
@@ -26,7 +24,7 @@ fn main() -> ExitCode {
         engines_take_turns
     ];
     cases.extend(on_directories.into_iter().map(Case::only_on_directories));
-    trials::main(cases)
+    cases
 }
 
 fn a_reader_sees_what_a_writer_appends(subject: &dyn Subject) {

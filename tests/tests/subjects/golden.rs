@@ -1,15 +1,13 @@
 //! Opens a directory as the book's program leaves it, with its index in every possible state. The log always has the
 //! same records and the same next offset, and closing it corrects the index.
 
-use std::process::ExitCode;
-
 use proglog::{Clock, NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode};
 use proglog_tests::{
     schema::{ENTRY_BYTES, Fields, index, index_of},
     script::assert_same_files,
     subject::{Files, Subject},
-    trials::{self, Case},
+    trials::Case,
 };
 
 const STORE: &str = "000000000000000d0a0b68656c6c6f20776f726c64\
@@ -19,7 +17,7 @@ const STORE: &str = "000000000000000d0a0b68656c6c6f20776f726c64\
 const ENTRIES: [(u32, u64); 4] = [(0, 0), (1, 0x15), (2, 0x22), (3, 0x2c)];
 const VALUES: [&str; 4] = ["hello world", "b", "", "x"];
 
-fn main() -> ExitCode {
+pub(crate) fn cases() -> Vec<Case> {
     let mut cases: Vec<_> = index_states()
         .into_iter()
         .map(|(name, index)| {
@@ -50,7 +48,7 @@ fn main() -> ExitCode {
         an_empty_record_at_offset_0_is_eight_zeros,
         appends_of_the_book_give_its_values
     ]);
-    trials::main(cases)
+    cases
 }
 
 /// Returns the possible contents of the index file, each with a name. `None` means that the file is missing.

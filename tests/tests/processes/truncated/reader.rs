@@ -13,7 +13,7 @@ use fastrand::Rng;
 use proglog::{Clock, Error, FileAccess, FsBackend, Log, Offset, Options, Record};
 use proglog_host::{Engine, ErrorKind, Mode, WasmLog};
 
-use crate::{
+use super::{
     End, Kind,
     journal::{Journal, Told},
     record::check,

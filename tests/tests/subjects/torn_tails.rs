@@ -1,7 +1,5 @@
 //! After an unclean stop, the log removes the incomplete batches at the end of the last store, and nothing else.
 
-use std::process::ExitCode;
-
 use proglog::{Clock, IndexState, NewRecord, Offset, Options};
 use proglog_host::{ErrorKind, Mode};
 use proglog_tests::{
@@ -9,11 +7,11 @@ use proglog_tests::{
     schema::{ENTRY_BYTES, Fields, frames, index_of},
     script::assert_same_files,
     subject::{Files, Subject},
-    trials,
+    trials::Case,
 };
 
-fn main() -> ExitCode {
-    trials::main(cases![
+pub(crate) fn cases() -> Vec<Case> {
+    cases![
         every_length_of_the_last_store,
         every_length_of_the_last_store_then_zeros,
         a_torn_tail_without_an_index,
@@ -22,7 +20,7 @@ fn main() -> ExitCode {
         bytes_after_the_last_record_are_a_torn_tail,
         a_frame_that_the_index_vouches_for_is_never_cut_off,
         a_sealed_store_is_never_cut,
-    ])
+    ]
 }
 
 /// The base of the last segment. There is a sealed segment before it.

@@ -13,14 +13,14 @@ mod writer;
 use std::{
     env,
     path::Path,
-    process::{Child, Command, ExitCode, Stdio},
+    process::{Child, Command, Stdio},
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
     time::{Duration, Instant},
 };
 
 use fastrand::Rng;
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::Trial;
 use proglog::{FileAccess, FsBackend, Log, Options};
 use proglog_host::{Engine, EngineKind, Mode, Result, open};
 use proglog_tests::seeds;
@@ -64,10 +64,14 @@ impl Kind {
     }
 }
 
-fn main() -> ExitCode {
+/// Does not return if this process is a test's writer.
+pub(crate) fn run_child() {
     if let Ok(child) = env::var(WRITER) {
         writer::write_until_killed(&child);
     }
+}
+
+pub(crate) fn trials() -> Vec<Trial> {
     let trials = PAIRS.map(|(writer, reader)| {
         let name = format!("{reader:?}_readers_beside_a_{writer:?}_writer").to_lowercase();
         Trial::test(name, move || {
@@ -75,7 +79,7 @@ fn main() -> ExitCode {
             Ok(())
         })
     });
-    libtest_mimic::run(&Arguments::from_args(), trials.into()).exit_code()
+    trials.into()
 }
 
 fn run(writer: Kind, reader: Kind) {

@@ -1,8 +1,6 @@
 //! Runs random scripts on every implementation of the log. Each does what the model does, and leaves the same bytes. A
 //! failure prints its seed, and the script as a vector.
 
-use std::process::ExitCode;
-
 use fastrand::Rng;
 use proglog_tests::{
     cases,
@@ -10,13 +8,13 @@ use proglog_tests::{
     script::{Session, assert_same_files},
     seeds,
     subject::{Files, Subject},
-    trials,
+    trials::Case,
     vector::{Data, Number, Operation, RecordToAppend, Settings, kind_name},
 };
 use serde_json::json;
 
-fn main() -> ExitCode {
-    trials::main(cases![does_what_the_model_does])
+pub(crate) fn cases() -> Vec<Case> {
+    cases![does_what_the_model_does]
 }
 
 fn does_what_the_model_does(subject: &dyn Subject) {

@@ -1,0 +1,23 @@
+//! The cases that run on every implementation of the log.
+
+mod book_bugs;
+mod conformance;
+mod garbage;
+mod golden;
+mod opening;
+mod random_scripts;
+mod torn_tails;
+
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    proglog_tests::trials::main([
+        ("book_bugs", book_bugs::cases()),
+        ("conformance", conformance::cases()),
+        ("garbage", garbage::cases()),
+        ("golden", golden::cases()),
+        ("opening", opening::cases()),
+        ("random_scripts", random_scripts::cases()),
+        ("torn_tails", torn_tails::cases()),
+    ])
+}
