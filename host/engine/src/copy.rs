@@ -17,7 +17,7 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
     let mut frames = Frames::default();
     while next < end && (bytes < READ_BYTES || next < batch_end) {
         if frames.is_empty() {
-            // A read would skip a gap at its beginning.
+            // `read_batch` would skip a leading gap.
             frames = match log.locate(next)?.gap {
                 Some(gap) => Frames::new(gap.to_frame()),
                 None => log.read_batch(next, READ_BYTES)?,
@@ -47,7 +47,7 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
     Ok(portion)
 }
 
-/// Appends the next portion of the frames below `end` that `target` lacks. Returns how many records it has.
+/// Appends the next portion of the frames below `end` that `target` lacks. Returns the number of records copied.
 pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Result<u64> {
     let portion = read_portion(source, target.next_offset()?..end)?;
     target.append_frames(Frames::new(joined(&portion)))?;
@@ -57,7 +57,7 @@ pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Re
         .count() as u64)
 }
 
-/// Returns the bytes of frames, one after the other.
+/// Concatenates frames.
 pub fn joined(frames: &[Frame]) -> Vec<u8> {
     frames.iter().map(Frame::bytes).collect::<Vec<_>>().concat()
 }

@@ -21,8 +21,8 @@ pub trait Engine: Send + Sync {
         records: &[NewRecord<'_>],
         options: AppendOptions,
     ) -> Result<Range<Offset>>;
-    /// Appends the frames of another log, like [`proglog::Log::append_frames`]. The default fails, for engines that
-    /// cannot do this.
+    /// Appends the frames of another log, like [`proglog::Log::append_frames`]. Fails unless the engine
+    /// supports it.
     fn append_frames(&self, frames: Frames) -> Result<()> {
         let _ = frames;
         let message = "this engine cannot append frames; use the native one";
@@ -34,7 +34,7 @@ pub trait Engine: Send + Sync {
     /// Iterates over the records from `from` up to the end that the log has when the scan reaches it. Unlike
     /// [`proglog::Log::scan`], it refuses a `from` below the lowest offset, and ends after the first error.
     fn scan(&self, from: Offset) -> Records<'_>;
-    /// Returns the records from `from` on, and waits for new ones. The wasm engine looks for new records at intervals,
+    /// Returns the records from `from` on, and waits for new ones. The wasm engine polls for new records,
     /// like a [`proglog::Subscription`] on a log opened read-only; appends do not wake it.
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
     fn truncate_before(&self, offset: Offset) -> Result<()>;
@@ -42,7 +42,7 @@ pub trait Engine: Send + Sync {
     fn reset(&self) -> Result<()>;
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()>;
     fn compact(&self, compaction: &Compaction) -> Result<Compacted>;
-    /// Removes one record for good, like [`proglog::Log::redact`]. The default fails, for engines that cannot do this.
+    /// Erases one record, like [`proglog::Log::redact`]. Fails unless the engine supports it.
     fn redact(&self, offset: Offset) -> Result<bool> {
         let _ = offset;
         Err(crate::Error::new(
@@ -59,7 +59,7 @@ pub trait Engine: Send + Sync {
         let (are_left, streams) = (self.redact(offset)?, Vec::new());
         Ok(Copies { are_left, streams })
     }
-    /// Returns the durability of an append that asks for none.
+    /// Returns the default durability of appends.
     fn durability(&self) -> Durability {
         Durability::Synced
     }
@@ -131,7 +131,7 @@ pub trait Engine: Send + Sync {
         self.sync()
     }
     /// Checks without appending, as far as possible, whether an append would succeed. A log that has failed is opened
-    /// again, as the next append would do. Returns `None` if only an append can tell.
+    /// again, as the next append would do. Returns `None` if the engine has no such check.
     fn check(&self) -> Option<Result<()>> {
         None
     }
@@ -145,7 +145,7 @@ pub trait Engine: Send + Sync {
 /// Reads records like [`Engine::read_batch`], but does not stop at the end of a segment.
 pub fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Result<Frames> {
     let mut frames = engine.read_batch(from, bytes_max)?;
-    // A batch that is nearly full has stopped because of its size.
+    // A nearly full batch was ended by the size limit, not by its segment.
     while frames.as_bytes().len() < bytes_max - bytes_max / 8 {
         let next = end_of(&frames).filter(|&next| next > from);
         let Some(next) = next.filter(|&next| engine.next_offset().is_ok_and(|end| next < end))
@@ -153,7 +153,7 @@ pub fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Result<Fr
             break;
         };
         let left = bytes_max - frames.as_bytes().len();
-        // If the next record is damaged, the next request tells it.
+        // Ignore errors: the next read reports them.
         match engine.read_batch(next, left) {
             Ok(more) if (1..=left).contains(&more.as_bytes().len()) => {
                 let both: Vec<u8> = [frames.as_bytes(), more.as_bytes()].concat();
@@ -165,7 +165,7 @@ pub fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Result<Fr
     Ok(frames)
 }
 
-/// Returns the offset after the last frame, or `None` if there is none or one is damaged.
+/// Returns the offset after the last frame. Returns `None` if `frames` is empty or damaged.
 fn end_of(frames: &Frames) -> Option<Offset> {
     let (mut frames, mut end) = (frames.clone(), None);
     while let Some(frame) = frames.next_frame() {
@@ -174,7 +174,7 @@ fn end_of(frames: &Frames) -> Option<Offset> {
     end
 }
 
-/// Returns the error of a read of an offset in a gap.
+/// Returns the error for reading an offset in a gap.
 pub fn gap_error(gap: Gap, offset: Offset) -> crate::Error {
     crate::Error::from(proglog::Error::Gap {
         offset,
@@ -197,7 +197,7 @@ pub trait Subscription {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Copies {
-    /// Whether any copy is known. A snapshot is known only by a file that it shares with the log, so it has no name.
+    /// Whether any copy is known. Snapshots are detected by their hard links, so they cannot be named.
     #[serde(rename = "copies_left")]
     pub are_left: bool,
     /// The streams of the same server that have the record.

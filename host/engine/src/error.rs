@@ -25,7 +25,7 @@ pub enum ErrorKind {
     OffsetOutOfRange,
     /// The bytes of this record are damaged.
     Corrupt,
-    /// The offset was removed on purpose: compacted, given up or skipped.
+    /// The offset was removed on purpose: compacted, redacted, lost or skipped.
     Gap,
     /// An earlier write or sync failed. The log takes no appends until it is opened again.
     Poisoned,
@@ -54,9 +54,9 @@ pub enum ErrorKind {
     Trapped,
     /// The cluster cannot be reached or has no majority. The operation may still be carried out when it is back.
     Unavailable,
-    /// The cluster has no room for more records. Buffered records may be missing.
+    /// The cluster has no space for more records. Buffered records may be missing.
     Full,
-    /// The engine cannot do this, or cannot keep a promise with its present settings. Nothing was changed.
+    /// The engine cannot do this, or cannot give the requested guarantee with its settings. Nothing was changed.
     Unsupported,
 }
 
@@ -82,13 +82,13 @@ impl Error {
         }
     }
 
-    /// Adds the numbers of a conflict, if there is one.
+    /// Attaches the offsets or sequences of a conflict.
     #[doc(hidden)]
     pub fn with_conflict(self, conflict: Option<Conflict>) -> Self {
         Self { conflict, ..self }
     }
 
-    /// Returns the kind of the error, which tells a caller how to react.
+    /// Returns the kind of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.kind
@@ -106,7 +106,7 @@ impl Error {
         self.is_refusal
     }
 
-    /// Returns the numbers of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].
+    /// Returns the offsets or sequences of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].
     #[must_use]
     pub fn conflict(&self) -> Option<Conflict> {
         self.conflict

@@ -1,4 +1,4 @@
-//! The interface of the places where a log is kept, with the metadata and the streams of a server.
+//! The storage of a server: its log, its metadata files and its streams.
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -6,7 +6,7 @@ use proglog::{Frame, Options};
 
 use crate::{Engine, Mode, Result, outage::OutageReporter};
 
-/// The name below which a server's streams are kept.
+/// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
 /// The file that makes a log a stream.
 pub const CONFIG_FILE: &str = "stream.json";
@@ -31,7 +31,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
     /// Replaces a metadata file durably. After a crash it has either the old content or the new one.
     fn write(&self, file: &str, content: &[u8]) -> Result<()>;
-    /// Copies the log, which may be in use, to a home without one. Returns `None` if only its frames can be copied.
+    /// Copies the log, which may be in use, to an empty home. Returns `None` if the caller must copy frame by frame.
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {
         None
     }
@@ -39,7 +39,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn free_bytes(&self) -> Option<u64> {
         None
     }
-    /// Sets this much disk space aside for removals on a full disk. 0 releases it.
+    /// Reserves disk space, so that removals work on a full disk. 0 releases it.
     fn set_aside(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -47,14 +47,14 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend>;
     /// Returns the homes of all streams, including discarded ones.
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
-    /// Returns whether this is a stream that was removed, or begun and never finished.
+    /// Returns whether this stream was removed, or its creation was interrupted.
     fn is_discarded(&self) -> Result<bool>;
     /// Returns the home in which to build the stream with this id. Write its [`CONFIG_FILE`] last, then call
     /// [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
     fn finish(&self, id: u64) -> Result<()>;
-    /// Removes the stream with this id. Returns the home of its remains, if there are any.
+    /// Removes the stream with this id. Returns a home to [delete](HomeBackend::delete) if files are left.
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
-    /// Deletes the remains of a discarded stream.
+    /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;
 }

@@ -38,7 +38,7 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns a random number for an id. It is not fit for secrets.
+/// Returns a random number for an id. It is not cryptographically secure.
 #[doc(hidden)]
 pub fn random() -> u64 {
     RandomState::new().hash_one(SystemTime::now())

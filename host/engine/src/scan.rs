@@ -4,7 +4,7 @@ use proglog::{Frame, Frames, Offset, Record};
 
 use crate::{Engine, Error, ErrorKind, Records, Result};
 
-/// How many bytes of records are asked for at once.
+/// How many bytes of records are requested at once.
 pub const READ_BYTES: usize = 1 << 20;
 
 /// Implements [`Engine::scan`] with [`Engine::read_batch`].
@@ -18,7 +18,7 @@ pub fn scan_batches(log: &dyn Engine, from: Offset) -> Records<'_> {
 }
 
 pub fn damaged(from: Offset, reason: proglog::Damaged) -> Error {
-    let message = format!("a record from {from} on arrived damaged: {reason}");
+    let message = format!("a record at or after offset {from} arrived damaged: {reason}");
     Error::new(ErrorKind::Corrupt, message)
 }
 

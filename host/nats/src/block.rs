@@ -12,25 +12,25 @@ const VERSION: u64 = 1;
 #[derive(Clone)]
 pub(super) struct Block {
     pub(super) head: Head,
-    /// Empty in a block that only says where an empty log continues.
+    /// Empty in a marker block, which only stores the log's next offset.
     pub(super) frames: Vec<Frame>,
 }
 
-/// Where a block is in its log. Offsets, totals and times never decrease from one block to the next, so each can be
-/// searched for.
+/// The position of a block in its log. Offsets, totals and times never decrease from one block to the next, so
+/// each can be searched for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) sequence: u64,
     pub(super) first: Offset,
     pub(super) next: Offset,
     pub(super) bytes: u64,
-    /// The bytes and frames that the log has ever had, including this block's.
+    /// Running totals of bytes and frames, including this block.
     pub(super) total_bytes: u64,
     pub(super) total_frames: u64,
     /// The latest timestamp and the latest time of arrival so far.
     pub(super) latest_ms: u64,
     pub(super) appended_ms: u64,
-    /// How many blocks were published together with this one, and follow it. It counts only once they are stored.
+    /// How many more blocks of the same batch follow. This block is visible only once they are stored.
     pub(super) following: u64,
 }
 
@@ -66,12 +66,12 @@ impl Head {
             })),
             _ => Err(damaged(
                 message,
-                "its header is invalid, or of a newer proglog",
+                "its header is invalid, or was written by a newer proglog",
             )),
         }
     }
 
-    /// Returns how many bytes the log has had before this block.
+    /// Returns the running total of bytes before this block.
     pub(super) fn position(&self) -> u64 {
         self.total_bytes.saturating_sub(self.bytes)
     }
@@ -94,7 +94,7 @@ impl Block {
     /// Reads a message, and checks the checksum and offset of every frame.
     pub(super) fn of(message: &Message, head: Head) -> Result<Self> {
         let frames = Frames::new(message.payload.clone()).checked_from(head.first);
-        let misplaced = || damaged(message, "its records have other offsets than it says");
+        let misplaced = || damaged(message, "its records' offsets do not match its header");
         let frames = frames.map_err(|error| match error {
             proglog::Error::Conflict { .. } => misplaced(),
             error => damaged(message, &error.to_string()),

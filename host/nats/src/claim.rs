@@ -1,6 +1,6 @@
 //! Admits one writer to a log, as the lock on a directory does.
 //!
-//! The writer answers on a subject of the log, and a newcomer asks there first. A writer that is killed or cut off no
+//! The writer answers on a subject of the log, and a new writer asks there first. A writer that is killed or cut off no
 //! longer answers, so nothing has to expire. Safety does not depend on this: see [`super::writer`].
 
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl Claim {
                 let _ = questions.unsubscribe().await;
             }))
         });
-        let unreachable = || Fault::Passing("no node can be reached".to_owned());
+        let unreachable = || Fault::Transient("no node can be reached".to_owned());
         Ok(Self {
             has_silent_rival: answer.is_none(),
             answering: answering.flatten().ok_or_else(unreachable)?,

@@ -30,7 +30,7 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The connection moves to another node after three pings without an answer.
 const PING_EVERY: Duration = Duration::from_secs(1);
-/// The part of a message that is kept free for headers.
+/// The part of a message that is reserved for headers.
 const HEADERS_BYTES_MAX: usize = 1024;
 
 /// The thread that runs all connections.
@@ -45,17 +45,17 @@ static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
 pub struct NatsOptions {
     /// A `.creds` file with a user's JWT and key.
     pub credentials: Option<PathBuf>,
-    /// A PEM file with the authorities to trust instead of the usual ones. Makes TLS required.
+    /// A PEM file with the certificate authorities to trust instead of the system's. Makes TLS required.
     pub authorities: Option<PathBuf>,
-    /// PEM files with the certificate and the key to show to NATS. Makes TLS required.
+    /// PEM files with the client certificate and its key. Makes TLS required.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// How many nodes keep each log. `None` means three in a cluster, and one on a single server.
+    /// How many nodes store each log. `None` means three in a cluster, and one on a single server.
     pub replicas: Option<u8>,
-    /// Keeps new logs in the nodes' memory. Such a log takes only [`proglog::Durability::Written`].
+    /// Stores new logs in the nodes' memory. Such a log supports only [`proglog::Durability::Written`].
     pub in_memory: bool,
     /// The size at which a new log refuses appends.
     pub bytes_max: Option<u64>,
-    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. It says whether the node syncs every write.
+    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. Used to check that it syncs every write.
     pub monitors: Vec<String>,
     /// Trusts without `monitors` that every node has `sync_interval: always`.
     pub assume_synced: bool,
@@ -93,7 +93,7 @@ pub struct NatsCluster {
 /// Why one attempt failed.
 pub(super) enum Fault {
     /// Another attempt may work. The request may have been carried out.
-    Passing(String),
+    Transient(String),
     Api(ApiError),
     Final(Error),
 }
@@ -112,15 +112,15 @@ pub(super) const NO_STREAM: &[u32] = &[10059, 10060];
 pub(super) const SUBJECT_TAKEN: &[u32] = &[10065];
 pub(super) const WRONG_SEQUENCE: &[u32] = &[10071, 10164];
 /// No leader, too few nodes, too many requests, or an atomic batch of which a part was lost.
-const PASSING: &[u32] = &[10005, 10008, 10009, 10118, 10167, 10176, 10194, 10210];
-const NO_ROOM: &[u32] = &[10002, 10023, 10027, 10028, 10047];
+const TRANSIENT: &[u32] = &[10005, 10008, 10009, 10118, 10167, 10176, 10194, 10210];
+const NO_SPACE: &[u32] = &[10002, 10023, 10027, 10028, 10047];
 const NOT_STORED: u32 = 10077;
 const TOO_LARGE: &[u32] = &[10054, 10199];
 const NOT_CLUSTERED: u32 = 10074;
 
 impl NatsCluster {
     /// Connects to one of the comma-separated `urls`, such as `nats://user:password@10.0.0.7:4222,10.0.0.8:4222`. A user
-    /// without a password is a token, and the scheme `tls://` requires TLS. A lost connection is made again by itself.
+    /// without a password is a token, and the scheme `tls://` requires TLS. It reconnects automatically.
     ///
     /// # Errors
     ///
@@ -174,7 +174,7 @@ impl NatsCluster {
         })
     }
 
-    /// Returns the size of the largest payload that NATS takes beside our headers.
+    /// Returns the size of the largest payload that NATS accepts, excluding headers.
     pub(super) fn payload_bytes_max(&self) -> usize {
         let bytes = self.client.max_payload();
         bytes.saturating_sub(HEADERS_BYTES_MAX).max(1)
@@ -201,9 +201,9 @@ impl NatsCluster {
         struct Answer {
             error: Option<ApiError>,
         }
-        let passing = |what: &str| Fault::Passing(what.to_owned());
+        let transient = |what: &str| Fault::Transient(what.to_owned());
         if self.client.connection_state() != State::Connected {
-            return Err(passing("no node can be reached"));
+            return Err(transient("no node can be reached"));
         }
         let time = ATTEMPT + Duration::from_micros(payload.len() as u64);
         let mut request = Request::new().payload(payload).timeout(None);
@@ -211,13 +211,13 @@ impl NatsCluster {
             request = request.headers(headers);
         }
         let answer = self.wait(time, self.client.send_request(subject, request));
-        let answer = answer.ok_or_else(|| passing("no answer came"))?;
+        let answer = answer.ok_or_else(|| transient("the request timed out"))?;
         let answer = answer.map_err(|error| match error.kind() {
-            RequestErrorKind::NoResponders => passing("no leader answers"),
-            _ => passing(&error.to_string()),
+            RequestErrorKind::NoResponders => transient("no leader answers"),
+            _ => transient(&error.to_string()),
         })?;
         if answer.status.is_some_and(|status| !status.is_success()) {
-            return Err(passing("it is overloaded"));
+            return Err(transient("it is overloaded"));
         }
         let json: &[u8] = match &*answer.payload {
             [] => b"{}",
@@ -226,18 +226,18 @@ impl NatsCluster {
         match serde_json::from_slice(json) {
             Ok(Answer { error: Some(error) }) => Err(error.into()),
             _ => serde_json::from_slice(json)
-                .map_err(|error| passing(&format!("its answer is invalid: {error}"))),
+                .map_err(|error| transient(&format!("its answer is invalid: {error}"))),
         }
     }
 
-    /// Repeats an attempt until it works, fails for good, or [`NatsOptions::timeout`] is over.
+    /// Repeats an attempt until it works, fails permanently, or [`NatsOptions::timeout`] is over.
     pub(super) fn retry<T>(&self, attempt: impl FnMut() -> Result<T, Fault>) -> Result<T> {
         self.retry_for(self.options.timeout, attempt)
     }
 
     pub(super) fn retry_for<T>(
         &self,
-        patience: Duration,
+        limit: Duration,
         mut attempt: impl FnMut() -> Result<T, Fault>,
     ) -> Result<T> {
         let began = Instant::now();
@@ -246,8 +246,8 @@ impl NatsCluster {
                 Ok(done) => return Ok(done),
                 Err(Fault::Final(error)) => return Err(error),
                 Err(Fault::Api(error)) => return Err(error.into()),
-                Err(Fault::Passing(_)) if began.elapsed() < patience => thread::sleep(RETRY_AFTER),
-                Err(Fault::Passing(why)) => {
+                Err(Fault::Transient(_)) if began.elapsed() < limit => thread::sleep(RETRY_AFTER),
+                Err(Fault::Transient(why)) => {
                     let message = format!(
                         "{self} is unavailable: {why}; check that a majority of its nodes runs"
                     );
@@ -342,9 +342,9 @@ impl Fault {
 }
 
 impl ApiError {
-    fn is_for_want_of_room(&self) -> bool {
-        // A full stream and a failing node have the same code, and so have full nodes and missing ones.
-        NO_ROOM.contains(&self.err_code)
+    fn is_out_of_space(&self) -> bool {
+        // The code alone does not distinguish a full stream from a failing node, or full nodes from missing ones.
+        NO_SPACE.contains(&self.err_code)
             || (self.err_code == NOT_STORED && self.description.starts_with("maximum"))
             || self.description.contains("insufficient storage")
     }
@@ -358,9 +358,9 @@ impl From<Error> for Fault {
 
 impl From<ApiError> for Fault {
     fn from(error: ApiError) -> Self {
-        let may_pass = PASSING.contains(&error.err_code) || error.err_code == NOT_STORED;
-        match may_pass && !error.is_for_want_of_room() {
-            true => Self::Passing(error.description),
+        let is_transient = TRANSIENT.contains(&error.err_code) || error.err_code == NOT_STORED;
+        match is_transient && !error.is_out_of_space() {
+            true => Self::Transient(error.description),
             false => Self::Api(error),
         }
     }
@@ -369,7 +369,7 @@ impl From<ApiError> for Fault {
 impl From<ApiError> for Error {
     fn from(error: ApiError) -> Self {
         let (kind, advice) = match error.err_code {
-            _ if error.is_for_want_of_room() => (
+            _ if error.is_out_of_space() => (
                 ErrorKind::Full,
                 "remove old records with `proglog truncate`, by the log's URL if a server has it, or raise the limit with \
                  `nats stream edit`",

@@ -1,4 +1,4 @@
-//! The small files that a server keeps beside its logs, such as `stream.json`, in one stream of JetStream.
+//! A server's metadata files, such as `stream.json`, stored in one stream of JetStream.
 //!
 //! A file is the last message of the subjects `{log}.{file}.0`, `.1` and so on. The header says how many parts it has.
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, random};
 
-/// The log and the name of the file that says which server is in charge. No log has this name.
+/// The file that identifies the active server, as (log, file). No real log is named `/`.
 const OWNER: (&str, &str) = ("/", "server");
 
 pub(super) struct Files {
@@ -37,7 +37,7 @@ impl Files {
         }
     }
 
-    /// Takes charge, so that an earlier server can no longer change files.
+    /// Becomes the active server, so that an earlier server can no longer change files.
     pub(super) fn take_over(&self) -> Result<()> {
         let id = self.owner.get().cloned().unwrap_or(random().to_string());
         self.write(OWNER.0, OWNER.1, id.as_bytes())?;
@@ -45,7 +45,7 @@ impl Files {
         Ok(())
     }
 
-    /// Fails if another server has taken charge since this one did.
+    /// Fails if another server has become the active one.
     pub(super) fn check_in_charge(&self) -> Result<()> {
         if let Some(own) = self.owner.get()
             && self
@@ -81,7 +81,7 @@ impl Files {
                     Some(more) if more.sequence == first.sequence + part => {
                         content.extend(more.payload)
                     }
-                    _ => return Err(Fault::Passing(format!("{file} is changing"))),
+                    _ => return Err(Fault::Transient(format!("{file} is changing"))),
                 }
             }
             Ok(Some(content))
@@ -107,14 +107,14 @@ impl Files {
         };
         let messages: Vec<_> = parts.zip(0..).map(message).collect();
         self.cluster.retry(|| {
-            // The condition keeps an attempt that arrives late from replacing a newer version.
+            // The condition prevents a delayed attempt from replacing a newer version.
             let old = stream
                 .only(&subject(log, file, 0))?
                 .map_or(0, |it| it.sequence);
             self.check_in_charge()?;
             match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
                 Err(fault) if fault.is(WRONG_SEQUENCE) => {
-                    Err(Fault::Passing(format!("{file} is changing")))
+                    Err(Fault::Transient(format!("{file} is changing")))
                 }
                 published => published.map(drop),
             }

@@ -1,7 +1,7 @@
 //! One stream of JetStream: its settings and its messages.
 //!
-//! A stream is found by its subjects, and its name ends with a random number. So a request that a stopped node passes on
-//! late cannot reach a newer stream with the same subjects.
+//! A stream is found by its subjects, and its name ends with a random number. So a delayed request from a stalled node
+//! cannot reach a newer stream with the same subjects.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -58,7 +58,7 @@ pub(super) struct Status {
 }
 
 impl Status {
-    /// Returns whether the stream has no second replica. It can then keep a part of an atomic batch when it runs full.
+    /// Returns whether the stream has one replica. Such a stream may store part of a batch when it fills up.
     pub(super) fn is_single(&self) -> bool {
         self.config["num_replicas"] == 1
     }
@@ -88,10 +88,10 @@ struct Replica {
     active: u64,
 }
 
-/// A node that keeps a stream.
+/// A node that stores a stream.
 pub(super) struct Node {
     pub(super) name: String,
-    /// Whether it has just answered.
+    /// Whether the leader has heard from it recently.
     pub(super) is_running: bool,
 }
 
@@ -107,7 +107,7 @@ impl JetStream {
         Ok(name.map(|name| Self::named(cluster, prefix, name)))
     }
 
-    /// Creates a stream, with `config` and the settings that all have. If another client is faster, returns its stream.
+    /// Creates a stream, with `config` and the common settings. If another client is faster, returns its stream.
     pub(super) fn create(cluster: &NatsCluster, prefix: &str, mut config: Value) -> Result<Self> {
         let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         let name = format!("{plain:.80}-{:016x}", random());
@@ -121,7 +121,7 @@ impl JetStream {
         let create = format!("STREAM.CREATE.{name}");
         let name = cluster.retry(|| match cluster.api::<Value>(&create, &config) {
             Err(fault) if fault.is(SUBJECT_TAKEN) => name_of(cluster, prefix)?
-                .ok_or_else(|| Fault::Passing(format!("another stream has {prefix}"))),
+                .ok_or_else(|| Fault::Transient(format!("another stream has {prefix}"))),
             created => created.map(|_| name.clone()),
         })?;
         Ok(Self::named(cluster, prefix, name))
@@ -141,13 +141,15 @@ impl JetStream {
         answer.map_err(|fault| self.confirmed(fault))
     }
 
-    /// Asks again if the stream is said to be missing: a node that has just started may not know it yet.
+    /// Verifies a report that the stream is missing: a node that has just started may not know it yet.
     fn confirmed(&self, fault: Fault) -> Fault {
         if !fault.is(NO_STREAM) {
             return fault;
         }
         match name_of(&self.cluster, &self.prefix) {
-            Ok(Some(name)) if name == self.name => Fault::Passing("a node is starting".to_owned()),
+            Ok(Some(name)) if name == self.name => {
+                Fault::Transient("a node is starting".to_owned())
+            }
             Ok(_) => {
                 let message = format!("the NATS stream {} was deleted; start again", self.name);
                 Error::new(ErrorKind::NotFound, message).into()
@@ -162,14 +164,14 @@ impl JetStream {
 
     fn status_for(&self, request: &Value) -> Result<Status, Fault> {
         let status: Status = self.api("INFO", request)?;
-        // Without a leader, a replica answers that may be behind.
+        // Without a leader, the answer comes from a replica, which may be stale.
         match &status.cluster {
-            Some(Replicas { leader: None, .. }) => Err(Fault::Passing("it has no leader".into())),
+            Some(Replicas { leader: None, .. }) => Err(Fault::Transient("it has no leader".into())),
             _ => Ok(status),
         }
     }
 
-    /// Returns the nodes that keep the stream.
+    /// Returns the nodes that store the stream.
     pub(super) fn nodes(&self, status: &Status) -> Vec<Node> {
         let running = |name| Node {
             name,
@@ -219,7 +221,7 @@ impl JetStream {
             return Err(Error::new(ErrorKind::Corrupt, message).into());
         }
         self.api::<Value>("LEADER.STEPDOWN", &json!({}))?;
-        Err(Fault::Passing(format!(
+        Err(Fault::Transient(format!(
             "{subject} is damaged on the leader"
         )))
     }
@@ -245,7 +247,7 @@ impl JetStream {
         };
         let decoded = |text| {
             let decoded = BASE64_STANDARD.decode(text);
-            decoded.map_err(|error| Fault::Passing(format!("its answer is invalid: {error}")))
+            decoded.map_err(|error| Fault::Transient(format!("its answer is invalid: {error}")))
         };
         let headers = String::from_utf8_lossy(&decoded(&message.hdrs)?).into_owned();
         let mut lines = headers.lines();
@@ -318,7 +320,7 @@ impl JetStream {
             let Acknowledged { seq } = answer.map_err(|fault| self.confirmed(fault))?;
             last = seq;
         }
-        last.ok_or_else(|| Fault::Passing("its answer has no sequence".to_owned()))
+        last.ok_or_else(|| Fault::Transient("its answer has no sequence".to_owned()))
     }
 
     /// Removes the messages below a sequence: all of them, or those whose subject matches.
@@ -364,7 +366,7 @@ fn name_of(cluster: &NatsCluster, prefix: &str) -> Result<Option<String>, Fault>
     match names.streams.and_then(|mut names| names.pop()) {
         Some(name) if !name.starts_with("proglog-") => {
             let message = format!(
-                "the NATS stream {name} takes the subjects of {prefix}; narrow its subjects, or use another account"
+                "the NATS stream {name} already uses the subjects of {prefix}; narrow its subjects, or use another account"
             );
             Err(Error::new(ErrorKind::Unsupported, message).into())
         }

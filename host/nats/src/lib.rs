@@ -38,13 +38,13 @@ use self::{
 const NAME_BYTES_MAX: usize = 400;
 /// The content of `stream.json` while a stream is created or removed. NATS cannot rename a stream instead.
 const DISCARDED: &[u8] = b"null";
-/// How long a writer waits for a node that runs, as far as its leader knows, but whose monitoring port is silent.
+/// How long a writer waits for the monitoring port of a node that the leader considers alive.
 const SILENT_WAIT: Duration = Duration::from_secs(5);
 const SILENT_RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// The place of one log on NATS.
+/// The home of one log on NATS.
 #[derive(Clone)]
-struct OnNats {
+struct NatsHome {
     name: String,
     files: Arc<Files>,
 }
@@ -61,10 +61,10 @@ pub fn home(cluster: &NatsCluster, name: &str) -> Result<Arc<dyn HomeBackend>> {
         return Err(Error::new(ErrorKind::InvalidArgument, message));
     }
     let files = Arc::new(Files::new(cluster.clone(), &name));
-    Ok(Arc::new(OnNats { name, files }))
+    Ok(Arc::new(NatsHome { name, files }))
 }
 
-impl OnNats {
+impl NatsHome {
     fn prefix(&self) -> String {
         format!("proglog.log.{}", token(&self.name))
     }
@@ -91,7 +91,7 @@ impl OnNats {
     fn check_syncs(&self, in_memory: bool, nodes: &[Node]) -> Result<()> {
         if in_memory {
             let message = format!(
-                "{self} is kept in memory and cannot be synced; use --nats-storage file, or append with --durability written"
+                "{self} is stored in memory and cannot be synced; use --nats-storage file, or append with --durability written"
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
@@ -100,23 +100,23 @@ impl OnNats {
     }
 
     /// Returns the status of the log's stream, and whether its nodes sync. A node that has just died looks like one with a
-    /// wrong monitoring URL, so this asks again for up to `patience`.
-    fn examine(&self, stream: &JetStream, patience: Duration) -> Result<(Status, Result<()>)> {
+    /// wrong monitoring URL, so this retries for up to `timeout`.
+    fn examine(&self, stream: &JetStream, timeout: Duration) -> Result<(Status, Result<()>)> {
         let began = Instant::now();
         loop {
             let status = self.files.cluster.retry(|| stream.status())?;
             let syncs =
                 self.check_syncs(status.config["storage"] != "file", &stream.nodes(&status));
             let is_silent = matches!(&syncs, Err(error) if error.kind() == ErrorKind::Unavailable);
-            if !is_silent || began.elapsed() >= patience {
+            if !is_silent || began.elapsed() >= timeout {
                 return Ok((status, syncs));
             }
             thread::sleep(SILENT_RETRY_AFTER);
         }
     }
 
-    /// Fails if a stream has fewer than `replicas`, a setting with which it would drop or hold back acknowledged
-    /// messages, or one that differs from `needed`.
+    /// Checks a stream's settings: it needs at least `replicas` replicas and the values in `needed`, and must never
+    /// drop or delay acknowledged messages.
     fn check_settings(
         &self,
         stream: &JetStream,
@@ -148,7 +148,7 @@ impl OnNats {
         Err(Error::new(ErrorKind::Unsupported, message))
     }
 
-    /// Fails unless the server's files are as safe as its log. Without them, its streams cannot be found.
+    /// Fails unless the metadata files are replicated like the log. The server needs them to find its streams.
     fn check_files(&self) -> Result<()> {
         let Some(files) = self.files.stream()? else {
             return Ok(());
@@ -160,8 +160,13 @@ impl OnNats {
     }
 }
 
-impl HomeBackend for OnNats {
-    fn open(&self, mode: Mode, options: Options, tell: OutageReporter) -> Result<Box<dyn Engine>> {
+impl HomeBackend for NatsHome {
+    fn open(
+        &self,
+        mode: Mode,
+        options: Options,
+        report: OutageReporter,
+    ) -> Result<Box<dyn Engine>> {
         options.validate()?;
         self.check_in_charge()?;
         let cluster = &self.files.cluster;
@@ -181,11 +186,11 @@ impl HomeBackend for OnNats {
                 JetStream::create(cluster, &self.prefix(), config)?
             }
         };
-        let patience = match mode {
+        let timeout = match mode {
             Mode::Write => SILENT_WAIT,
             Mode::Read => Duration::ZERO,
         };
-        let (status, syncs) = self.examine(&stream, patience)?;
+        let (status, syncs) = self.examine(&stream, timeout)?;
         if must_sync {
             syncs.clone()?;
         }
@@ -196,14 +201,14 @@ impl HomeBackend for OnNats {
             ];
             self.check_settings(&stream, &status.config, None, &needed)?;
         }
-        let log = NatsLog::open(stream, mode, options, syncs, tell)?;
+        let log = NatsLog::open(stream, mode, options, syncs, report)?;
         Ok(Box::new(log.ok_or_else(missing)?))
     }
 
     fn take_over(&self) -> Result<()> {
         self.check_files()?;
         match self.files.take_over() {
-            // A server must start on a full cluster, so that streams can be deleted.
+            // Ignore `Full`: the server must still start, so that streams can be deleted.
             Err(error) if error.kind() == ErrorKind::Full => Ok(()),
             taken => taken,
         }
@@ -247,7 +252,7 @@ impl HomeBackend for OnNats {
     fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
         self.delete()?;
         if self.find()?.is_some() {
-            let message = format!("{self} is a log already; choose another name");
+            let message = format!("{self} is already a log; choose another name");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         self.write(CONFIG_FILE, DISCARDED)?;
@@ -270,7 +275,7 @@ impl HomeBackend for OnNats {
     }
 
     fn delete(&self) -> Result<()> {
-        // A new stream may have got the name in the meantime.
+        // A new stream may have taken the name in the meantime.
         if !self.is_discarded()? {
             return Ok(());
         }
@@ -278,7 +283,7 @@ impl HomeBackend for OnNats {
     }
 }
 
-impl fmt::Display for OnNats {
+impl fmt::Display for NatsHome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.files.cluster, self.name)
     }

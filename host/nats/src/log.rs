@@ -32,8 +32,8 @@ use crate::{
     },
 };
 
-/// How often a subscription looks for new records.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// How often a subscription polls for new records.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct NatsLog {
     reader: Arc<Reader>,
@@ -42,7 +42,7 @@ pub(super) struct NatsLog {
     counters: Arc<Counters>,
     options: Options,
     mode: Mode,
-    /// Whether acknowledged messages are on stable storage, or why they may not be.
+    /// `Ok` if the nodes sync each write. Otherwise the error for appends that need a sync.
     syncs: Result<()>,
     may_buffer: AtomicBool,
 }
@@ -54,7 +54,7 @@ impl NatsLog {
         mode: Mode,
         options: Options,
         syncs: Result<()>,
-        tell: OutageReporter,
+        report: OutageReporter,
     ) -> Result<Option<Self>> {
         let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
         let writer = match mode {
@@ -62,7 +62,7 @@ impl NatsLog {
                 reader.clone(),
                 options.clone(),
                 counters.clone(),
-                tell,
+                report,
             )?),
             Mode::Read => Err(proglog::Error::ReadOnly.into()),
         };
@@ -91,7 +91,7 @@ impl NatsLog {
                     return;
                 };
                 // The next change reports a failure.
-                let _ = lock(&writer).as_mut().map(Writer::flush_for_others);
+                let _ = lock(&writer).as_mut().map(Writer::flush_in_background);
             }
         });
     }
@@ -104,13 +104,13 @@ impl NatsLog {
     ) -> Result<T> {
         let mut writer = lock(&self.writer);
         let writer = writer.as_mut().map_err(|error| error.clone())?;
-        // Buffered records are meant to be synced later.
+        // `Buffered` also promises a sync, only later.
         if durability != Durability::Written {
             self.syncs.clone()?;
         }
         writer.settle()?;
         let changed = change(writer);
-        // Even a conflict may reveal only records that are as durable as requested.
+        // Flush after an error too: a conflict reveals offsets, which must be as durable as requested.
         if durability != Durability::Buffered || !self.may_buffer.load(SeqCst) {
             writer.flush()?;
         }
@@ -124,7 +124,7 @@ impl NatsLog {
             && published < self.next_offset()?
             && let Ok(writer) = &mut *lock(&self.writer)
         {
-            writer.flush_for_others()?;
+            writer.flush_in_background()?;
         }
         Ok(self.reader.bounds())
     }
@@ -251,7 +251,7 @@ impl Engine for NatsLog {
                 return Ok(());
             }
             let kept = if offset == bounds.last.next {
-                // A full stream needs room for the empty block first.
+                // Purge first: a full stream has no space for the marker block.
                 reader.stream.purge(bounds.last.sequence, None)?;
                 writer.publish_empty_block()?;
                 writer.end().sequence
@@ -306,7 +306,7 @@ impl Engine for NatsLog {
             .total_bytes
             .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
         if removed > first.position() {
-            // The block with the last byte that is too many goes as a whole, unless it is the newest.
+            // Round up to a whole block, but never remove the newest.
             let within = self.reader.first_above(Key::Bytes, removed - 1)?;
             from = self.block_of(within)?[0].head.next.min(last.first);
         }
@@ -422,7 +422,7 @@ fn unsupported(what: &str) -> Error {
     Error::new(ErrorKind::Unsupported, message)
 }
 
-/// A subscription that asks for the log's end at intervals. It waits while NATS is unavailable.
+/// A subscription that polls the log's end. It waits while NATS is unavailable.
 struct Polling<'a> {
     log: &'a NatsLog,
     next: Offset,
@@ -458,7 +458,7 @@ impl Subscription for Polling<'_> {
                     return Err(error);
                 }
                 _ => match timeout.checked_sub(began.elapsed()) {
-                    Some(left) => thread::sleep(left.min(LOOK_EVERY)),
+                    Some(left) => thread::sleep(left.min(POLL_INTERVAL)),
                     None => return Ok(Next::NotYet),
                 },
             }

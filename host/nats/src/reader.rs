@@ -15,19 +15,19 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, scan::READ_BYTES};
 
-/// How many heads are remembered to begin searches from.
+/// How many block heads are cached as starting points for searches.
 const LANDMARKS_MAX: usize = 256;
 
 pub(super) struct Reader {
     pub(super) stream: JetStream,
-    seen: Mutex<Seen>,
+    cache: Mutex<Cache>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Cache {
     bounds: Bounds,
     landmarks: VecDeque<Head>,
-    /// The blocks that were last read or published. Readers who follow the log all want these.
+    /// The blocks that were last read or published. Readers at the end of the log share them.
     recent: Arc<[Block]>,
 }
 
@@ -42,17 +42,18 @@ pub(super) struct Bounds {
 
 impl Reader {
     pub(super) fn new(stream: JetStream) -> Self {
-        let seen = Mutex::default();
-        Self { stream, seen }
+        let cache = Mutex::default();
+        Self { stream, cache }
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        lock(&self.seen).bounds
+        lock(&self.cache).bounds
     }
 
     /// Returns the size of the cached blocks.
     pub(super) fn cached_bytes(&self) -> u64 {
-        lock(&self.seen).recent.iter().map(|it| it.head.bytes).sum()
+        let cache = lock(&self.cache);
+        cache.recent.iter().map(|it| it.head.bytes).sum()
     }
 
     /// Asks the leader where the log begins and ends. The bounds never move back.
@@ -65,8 +66,8 @@ impl Reader {
         let status = self.stream.status()?;
         let state = &status.state;
         if state.last_seq < sequence {
-            return Err(Fault::Passing(format!(
-                "its stream ends at message {}, though it had {sequence}",
+            return Err(Fault::Transient(format!(
+                "its stream ends at message {}, but had reached {sequence} before",
                 state.last_seq
             )));
         }
@@ -89,7 +90,7 @@ impl Reader {
         if last.sequence > 0 && state.first_seq > first.sequence {
             first = self.head(state.first_seq)?.ok_or_else(|| self.emptied())?;
         }
-        Ok(lock(&self.seen).advance(first, last, state.last_seq))
+        Ok(lock(&self.cache).advance(first, last, state.last_seq))
     }
 
     fn emptied(&self) -> Error {
@@ -101,19 +102,19 @@ impl Reader {
         Error::new(ErrorKind::Corrupt, message)
     }
 
-    /// Shows readers the blocks that NATS has acknowledged.
+    /// Makes blocks that NATS has acknowledged visible to readers.
     pub(super) fn published(&self, blocks: Vec<Block>) {
-        let mut seen = lock(&self.seen);
+        let mut cache = lock(&self.cache);
         if let Some(last) = blocks.last() {
-            seen.advance(Head::default(), last.head, 0);
+            cache.advance(Head::default(), last.head, 0);
         }
-        seen.keep(&blocks.into());
+        cache.insert(&blocks.into());
     }
 
     /// Returns consecutive blocks, the first of which has this offset: at least one, and about `bytes_max` bytes.
     pub(super) fn blocks(&self, offset: Offset, bytes_max: usize) -> Result<Blocks> {
         self.bounds().check(offset)?;
-        let recent = Arc::clone(&lock(&self.seen).recent);
+        let recent = Arc::clone(&lock(&self.cache).recent);
         if let Some(blocks) = Blocks::with(recent, offset) {
             return Ok(blocks);
         }
@@ -126,7 +127,7 @@ impl Reader {
             }
             read => read,
         }?;
-        lock(&self.seen).keep(&blocks.all);
+        lock(&self.cache).insert(&blocks.all);
         Ok(blocks)
     }
 
@@ -181,15 +182,15 @@ impl Reader {
         Ok(head.map_or(last.next, |head| head.first))
     }
 
-    /// Returns the sequence of the first block whose key is above `value`. The last block's must be. Interpolates, and
-    /// halves the range instead after two guesses that gained little.
+    /// Returns the sequence of the first block whose key is above `value`. The last block's key must be above it.
+    /// Uses interpolation search, and bisects after two poor guesses.
     pub(super) fn search(&self, key: Key, value: u64) -> Result<u64> {
-        let seen = lock(&self.seen);
-        let (mut low, mut high) = (seen.bounds.first, seen.bounds.last);
+        let cache = lock(&self.cache);
+        let (mut low, mut high) = (cache.bounds.first, cache.bounds.last);
         if key.of(&low) > value {
             return Ok(low.sequence);
         }
-        for &head in &seen.landmarks {
+        for &head in &cache.landmarks {
             if (low.sequence..high.sequence).contains(&head.sequence) {
                 *(if key.of(&head) > value {
                     &mut high
@@ -198,7 +199,7 @@ impl Reader {
                 }) = head;
             }
         }
-        drop(seen);
+        drop(cache);
         let mut poor_guesses = 0;
         while let between @ 1.. = high.sequence.saturating_sub(low.sequence + 1) {
             match key {
@@ -242,7 +243,7 @@ impl Reader {
         if head.is_none_or(|it| it.sequence != sequence) {
             head = of_any_replica(of_replica).or(head);
         }
-        lock(&self.seen).mark(head);
+        lock(&self.cache).mark(head);
         Ok(head)
     }
 
@@ -258,12 +259,12 @@ impl Reader {
     }
 }
 
-/// Looks for a message that the leader has lost. NATS picks the replica at random, so this asks several times.
+/// Fetches a message that the leader has lost. NATS picks the replica at random, so this asks several times.
 fn of_any_replica<T>(ask: impl Fn() -> Option<T>) -> Option<T> {
     (0..16).find_map(|_| ask())
 }
 
-impl Seen {
+impl Cache {
     fn advance(&mut self, first: Head, last: Head, sequence: u64) -> Bounds {
         let later = |a: Head, b: Head| if a.sequence < b.sequence { b } else { a };
         let first = later(self.bounds.first, first);
@@ -277,7 +278,7 @@ impl Seen {
         self.bounds
     }
 
-    fn keep(&mut self, blocks: &Arc<[Block]>) {
+    fn insert(&mut self, blocks: &Arc<[Block]>) {
         self.mark(blocks.last().map(|it| it.head));
         if blocks.iter().map(|it| it.head.bytes).sum::<u64>() <= 2 * READ_BYTES as u64 {
             self.recent = Arc::clone(blocks);

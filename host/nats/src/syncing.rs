@@ -1,5 +1,5 @@
-//! Finds out whether the nodes sync each write before they acknowledge it. By default they sync every two minutes, and
-//! the protocol does not tell a client. Their monitoring ports do.
+//! Checks whether the nodes sync each write before they acknowledge it. By default they sync every two minutes. Only
+//! their monitoring ports report this setting.
 
 use std::{
     sync::Mutex,
@@ -12,8 +12,8 @@ use super::{NatsOptions, jet_stream::Node, lock};
 use crate::{Error, ErrorKind, Result};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// How long good answers are used again, so that opening a log does not ask every node.
-const ANSWERS_KEPT: Duration = Duration::from_secs(60);
+/// How long successful answers are cached, so that opening a log need not query every node.
+const ANSWERS_CACHED: Duration = Duration::from_secs(60);
 
 /// The last answers of the monitoring ports, and their time.
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl Monitors {
         }
         let mut last = lock(&self.0);
         if let Some((time, answers)) = &*last
-            && time.elapsed() < ANSWERS_KEPT
+            && time.elapsed() < ANSWERS_CACHED
             && answers.cover(nodes).is_ok()
         {
             return Ok(());
@@ -60,7 +60,7 @@ impl Answers {
             let request = request.config().timeout_global(Some(ANSWER_WAIT)).build();
             let body = request.call().and_then(|it| it.into_body().read_to_vec());
             let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
-            // Messages must not have a password.
+            // Strip credentials, because the URL appears in messages.
             let url = url.rsplit('@').next().unwrap_or_default();
             let config = &node["jetstream"]["config"];
             match node["server_name"].as_str().filter(|_| config.is_object()) {
@@ -83,7 +83,7 @@ impl Answers {
         let unknown: Vec<&str> = unknown.map(|node| node.name.as_str()).collect();
         if unknown.len() > self.silent.len() {
             return Err(unsupported(&format!(
-                "--nats-monitor has no URL for {}, where the log is kept; give that of every node",
+                "--nats-monitor has no URL for {}, where the log is stored; give one URL for each node",
                 unknown.join(", ")
             )));
         }

@@ -1,8 +1,8 @@
 //! Publishes the blocks of a log, each exactly once.
 //!
 //! Every publish names the sequence at which the stream must end. So it can be repeated at any later time: at most one
-//! attempt is stored, and of two writers only one succeeds. After a refusal, the stored message tells whose it is.
-//! Blocks whose fate is unknown are kept, and nothing else is published until it is known.
+//! attempt is stored, and of two writers only one succeeds. After a refusal, the stored message identifies its
+//! writer. While the outcome of a publish is unknown, its blocks stay buffered and nothing else is published.
 
 use std::{
     iter, mem,
@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
 
-/// The size of a block with more than one frame. A read fetches a whole block, and a single server syncs each.
+/// The maximum size of a block with more than one frame. A read fetches a whole block, and a single server syncs each.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// JetStream stores at most 1,000 messages atomically, and blocks are on average more than half full.
 const BATCH_BYTES_MAX: u64 = 30 << 20;
@@ -34,14 +34,14 @@ const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 /// The end of the log that is searched for producers, as in core/FORMAT.md.
 const PRODUCERS_BYTES: u64 = 256 << 20;
 const PRODUCERS_FRAMES: u64 = 1_000_000;
-/// How long calls fail at once after the cluster was found unavailable, so that a queue of them does not add up waits.
+/// How long calls fail at once after the cluster was found unavailable, so that queued calls do not each time out.
 const FAIL_FAST: Duration = Duration::from_millis(500);
 
 pub(super) struct Writer {
     reader: Arc<Reader>,
     options: Options,
     counters: Arc<Counters>,
-    tell: OutageReporter,
+    report: OutageReporter,
     /// `None` after another writer has published.
     claim: Option<Claim>,
     sequencer: Sequencer,
@@ -56,7 +56,7 @@ pub(super) struct Writer {
     unreported: Option<Error>,
 }
 
-/// Numbers that can be read while the writer waits for NATS.
+/// Counters that are readable without the writer's lock.
 #[derive(Default)]
 pub(super) struct Counters {
     /// The offset after the buffered records.
@@ -70,14 +70,14 @@ impl Writer {
         reader: Arc<Reader>,
         options: Options,
         counters: Arc<Counters>,
-        tell: OutageReporter,
+        report: OutageReporter,
     ) -> Result<Self> {
         let mut writer = Self {
             sequencer: Sequencer::new(options.clone()),
             reader,
             options,
             counters,
-            tell,
+            report,
             claim: None,
             knows_producers: false,
             published: Head::default(),
@@ -95,7 +95,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Gets ready for a change: finds out the fate of the last publish, and claims the log again if that is needed.
+    /// Prepares a change: resolves the last publish, and claims the log again if necessary.
     pub(super) fn settle(&mut self) -> Result<()> {
         if let Some(error) = self.unreported.take() {
             return Err(error);
@@ -134,7 +134,7 @@ impl Writer {
         if bounds.last.sequence > self.published.sequence {
             self.flush()?;
             self.claim = None;
-            self.forget();
+            self.discard_buffered();
         }
         self.settle()
     }
@@ -172,10 +172,10 @@ impl Writer {
         let now_ms = self.options.clock.now_ms().unwrap_or(0);
         for frame in frames {
             let bytes = frame.bytes().len() as u64;
-            let with_room = self
+            let with_space = self
                 .buffered
                 .pop_if(|it| it.head.bytes + bytes <= block_bytes_max);
-            let mut block = with_room.unwrap_or_else(|| Block::after(self.end()));
+            let mut block = with_space.unwrap_or_else(|| Block::after(self.end()));
             block.push(frame, now_ms);
             self.buffered.push(block);
         }
@@ -184,7 +184,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Publishes a block without frames, which keeps the log's next offset when all others are removed.
+    /// Publishes a block without frames, which preserves the log's next offset when all other blocks are removed.
     pub(super) fn publish_empty_block(&mut self) -> Result<()> {
         self.buffered.push(Block::after(self.end()));
         self.flush()
@@ -211,14 +211,14 @@ impl Writer {
             }
             Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
             Err(error) => {
-                self.forget();
+                self.discard_buffered();
                 Err(error)
             }
         }
     }
 
-    /// Flushes for a reader or a timer. If that drops records, their sender learns it from its next call.
-    pub(super) fn flush_for_others(&mut self) -> Result<()> {
+    /// Flushes for a reader or a timer. If that drops records, the next change returns the error.
+    pub(super) fn flush_in_background(&mut self) -> Result<()> {
         let flushed = self.flush();
         if flushed.is_err() && self.buffered.is_empty() {
             self.unreported = flushed.err();
@@ -235,7 +235,7 @@ impl Writer {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
         match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
             Ok(sequence) if sequence == self.end().sequence => return Ok(()),
-            // An earlier attempt may be what has filled the stream.
+            // If the stream has grown, an earlier attempt may have succeeded and filled it.
             Err(fault @ Fault::Api(_)) if !fault.is(WRONG_SEQUENCE) => {
                 if stream.status()?.state.last_seq <= after {
                     return Err(fault);
@@ -247,7 +247,7 @@ impl Writer {
         let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
         match stream.next(after + 1, ">")? {
             Some(found) if found.header.is_empty() => {
-                // Another program has published to the log's subject. Go on after its message.
+                // Another program has published to the log's subject. Continue after its message.
                 self.published.sequence = found.sequence;
                 for block in &mut self.buffered {
                     block.head.sequence += found.sequence - after;
@@ -273,18 +273,18 @@ impl Writer {
                 {
                     // Claiming the log again removes the torn tail.
                     self.claim = None;
-                    let message = "NATS ran out of room within a batch; remove old records, or raise the limit in NATS";
+                    let message = "NATS ran out of space within a batch; remove old records, or raise the limit in NATS";
                     return Err(Error::new(ErrorKind::Full, message).into());
                 }
             }
         }
-        Err(Fault::Passing(format!(
+        Err(Fault::Transient(format!(
             "its stream does not end at message {after}, the last that it acknowledged"
         )))
     }
 
-    /// Drops the buffered blocks and all that was derived from them.
-    fn forget(&mut self) {
+    /// Drops the buffered blocks and the state derived from them.
+    fn discard_buffered(&mut self) {
         self.buffered.clear();
         self.sent.clear();
         self.knows_producers = false;
@@ -293,7 +293,7 @@ impl Writer {
         self.counters.generation.fetch_add(1, SeqCst);
     }
 
-    /// Repeats an attempt. During an outage it makes only one, so that clients soon get their errors.
+    /// Repeats an attempt. During an outage it tries only once, so that clients fail fast.
     fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Self) -> Result<T, Fault>) -> Result<T> {
         let reader = Arc::clone(&self.reader);
         let cluster = &reader.stream.cluster;
@@ -307,15 +307,15 @@ impl Writer {
             .err()
             .filter(|it| it.kind() == ErrorKind::Unavailable);
         match (&self.outage, error) {
-            (None, Some(error)) => (self.tell)(&format!("appends fail: {error}")),
-            (Some(_), None) => (self.tell)(&format!("{cluster} answers again")),
+            (None, Some(error)) => (self.report)(&format!("appends fail: {error}")),
+            (Some(_), None) => (self.report)(&format!("{cluster} answers again")),
             _ => {}
         }
         self.outage = error.map(|error| (Instant::now(), error.clone()));
         done
     }
 
-    /// Returns the sequencer, once it knows the producers at the end of the log.
+    /// Returns the sequencer, after loading the producers from the log if necessary.
     pub(super) fn producers(&mut self) -> Result<&Sequencer> {
         if !self.knows_producers {
             self.flush()?;
@@ -335,7 +335,7 @@ fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
     {
         if !message.header.is_empty() {
             if !stream.status()?.is_single() || stream.next(bounds.sequence + 1, ">")?.is_some() {
-                return Err(Fault::Passing("it is still storing a batch".to_owned()));
+                return Err(Fault::Transient("it is still storing a batch".to_owned()));
             }
             stream.delete_message(message.sequence)?;
         }
@@ -381,7 +381,7 @@ pub(super) fn check_sizes(cluster: &NatsCluster, frames: &[Frame]) -> Result<u64
         total += bytes as u64;
         let message = if bytes > bytes_max {
             format!(
-                "record {offset} has {bytes} bytes, more than the {bytes_max} that {cluster} takes; raise `max_payload` \
+                "record {offset} has {bytes} bytes, more than the {bytes_max} that {cluster} accepts; raise `max_payload` \
                  on its nodes"
             )
         } else if total > BATCH_BYTES_MAX {

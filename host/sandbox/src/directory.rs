@@ -93,7 +93,7 @@ impl GuestDir {
         self.shared.mode
     }
 
-    /// Returns the file that was opened last, unless it was taken before.
+    /// Takes the most recently opened file.
     pub(super) fn take_opened(&self) -> Option<OpenFile> {
         lock(&self.shared.opened).take()
     }
@@ -237,7 +237,7 @@ impl WasiDir for GuestDir {
             shared.names_made.fetch_add(1, Relaxed);
             shared.sync_directory()?;
         }
-        // Use the same open file. If its name were opened again, that could be another file by then.
+        // Duplicate the descriptor: by now the name may refer to another file.
         let same = file.try_clone().map_err(|e| for_guest(e.into()))?;
         let same = shared.host.adopt(same.into_std(), path);
         let bytes_read = Arc::clone(&shared.bytes_read);
@@ -325,9 +325,8 @@ impl WasiDir for GuestDir {
     }
 }
 
-/// Returns what a log needs to know of a file, and no times. After a look at a file's times, Linux 6.13 and later stores
-/// a new time with the next write, which makes a synced append take half as long again. Returns `None` if the call fails
-/// for any reason.
+/// Returns a file's metadata without its timestamps, or `None` on any error. Once timestamps were queried, Linux 6.13
+/// and later updates them with the next write, which makes a synced append 50% slower.
 #[cfg(target_os = "linux")]
 fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
     use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
@@ -361,7 +360,7 @@ fn require_plain(path: &str) -> Result<(), Error> {
     }
 }
 
-/// Converts an error to one that the guest's C library has a number for. Other errors would end the guest.
+/// Converts an error to an errno. Any other error would trap the guest.
 pub(super) fn for_guest(error: Error) -> Error {
     match error.downcast() {
         Ok(errno) => errno.into(),
@@ -398,7 +397,7 @@ mod tests {
     fn errno<T>(result: Result<T, Error>) -> Result<(), Errno> {
         result
             .map(drop)
-            .map_err(|error| error.downcast().expect("an error that the guest is told"))
+            .map_err(|error| error.downcast().expect("an errno"))
     }
 
     fn names(sandbox: &GuestDir) -> Vec<String> {
@@ -488,7 +487,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn what_is_no_regular_file_is_listed_as_what_it_is_and_not_opened() {
+    fn special_files_are_listed_with_their_type_but_not_opened() {
         let (directory, sandbox) = sandbox(Mode::Write);
         let path = |name| directory.path().join(name);
         let elsewhere = tempfile::NamedTempFile::new().unwrap();
@@ -571,7 +570,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_name_that_is_no_text_is_no_obstacle() {
+    fn a_name_that_is_not_unicode_is_skipped() {
         use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
         let (directory, sandbox) = sandbox(Mode::Write);

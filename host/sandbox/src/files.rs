@@ -1,7 +1,7 @@
-//! The guest's open files, as appends and reads use them: for a single read or write at a position, and for syncs.
+//! A fast path for the guest's positioned reads and writes, and for its syncs.
 //!
 //! wasi-common decides what a guest may do with a file, and handles all other operations. For a small record, its read
-//! and write functions take longer than the system call: they allocate futures and lists of parts, take a lock, and do
+//! and write functions take longer than the system call: they allocate futures and iovec lists, take a lock, and do
 //! two lookups. wasi-common also has only one way to sync, which some file systems do not support.
 
 use std::{
@@ -57,7 +57,7 @@ pub(super) struct OpenFiles {
     files: BTreeMap<i32, OpenFile>,
 }
 
-/// The arguments of `fd_pread` and `fd_pwrite`: the address and length of the list of parts, the position in the file,
+/// The arguments of `fd_pread` and `fd_pwrite`: the address and length of the iovec array, the position in the file,
 /// and the address for the number of bytes transferred.
 #[derive(Clone, Copy)]
 pub(super) struct Transfer {
@@ -76,7 +76,7 @@ impl OpenFiles {
         self.files.remove(&fd);
     }
 
-    /// Handles `fd_pread` if it reads into a single part of the memory. Returns `None` if anything is unusual;
+    /// Handles `fd_pread` with a single iovec. Returns `None` if anything is unusual;
     /// wasi-common then handles the call.
     pub(super) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.reads)?;
@@ -100,8 +100,8 @@ impl OpenFiles {
 }
 
 impl Transfer {
-    /// Returns the ranges of the only part and of the number of bytes. `None` if they are not entirely in the guest's
-    /// memory.
+    /// Returns the memory ranges of the single iovec's buffer and of the byte count. Returns `None` if either is out of
+    /// bounds.
     fn ranges(self, memory: &[u8]) -> Option<(Range<usize>, Range<usize>)> {
         let place = |ptr: i32, len| {
             let ptr = ptr.cast_unsigned();
@@ -121,7 +121,7 @@ impl Transfer {
     }
 }
 
-/// Tells the guest how many bytes were transferred, or returns the number of the error.
+/// Stores the number of bytes transferred in the guest's memory, and returns the errno.
 fn finish(memory: &mut [u8], done: Range<usize>, result: io::Result<usize>) -> i32 {
     let bytes = result.map(|bytes| u32::try_from(bytes).unwrap_or(u32::MAX));
     match bytes {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_was_not_opened_for_is_left_to_wasi_common() {
+    fn forbidden_operations_are_left_to_wasi_common() {
         let mut bytes = memory(16, 4);
         let (_directory, files) = opened(true, false);
         assert_eq!(files.write(&mut bytes, FD, transfer(0)), None);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn so_is_whatever_does_not_lie_in_memory() {
+    fn addresses_out_of_bounds_are_left_to_wasi_common() {
         let (directory, files) = opened(true, true);
         let parts = [
             (16, 0),

@@ -33,7 +33,7 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 /// Assumed minimum speed of a disk, in bytes per second. Calls that read the whole directory get that much more time.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
 
-/// The keys of a compaction may take the guest's memory divided by this.
+/// A compaction may use one part in this many of the guest's memory for keys.
 const COMPACT_MEMORY_PART: u64 = 4;
 
 /// The reason why a call failed.
@@ -75,7 +75,7 @@ pub(super) struct Guest {
     options: Options,
     /// The size of the memory right after instantiation.
     initial_bytes: usize,
-    /// A buffer from the guest's `alloc`, kept for the next request. Empty if there is none.
+    /// A buffer from the guest's `alloc`, reused for requests. Empty until it is allocated.
     request: Span,
     /// The path of the guest's directory on the host.
     directory: PathBuf,
@@ -84,7 +84,7 @@ pub(super) struct Guest {
     /// The offset after the last buffered record. `None` after a sync or a truncation.
     buffered_end: Option<Offset>,
     opened_at: Instant,
-    /// The clock for the ages of records, once it was needed.
+    /// Created when retention by age first needs it.
     age_clock: Option<AgeClock>,
 }
 
@@ -322,7 +322,7 @@ impl Guest {
 
     pub(super) fn truncate_before(&mut self, offset: Offset) -> Result<()> {
         if i64::try_from(offset.0).is_err() {
-            // On a read-only log this call returns the error. On any other log it removes nothing.
+            // Report `ReadOnly` before `OffsetOutOfRange`, as the native log does. This call removes nothing.
             self.done(|exports| &exports.truncate_before, (self.handle, 0))?;
         }
         let at = self.offset_arg(offset)?;
@@ -334,8 +334,7 @@ impl Guest {
         let at = match i64::try_from(offset.0) {
             Ok(at) => at,
             Err(_) => {
-                // If the guest can return its next offset, it has no records above `i64::MAX`, so that offset means the
-                // same.
+                // Clamp, after checking that the log has no records above `i64::MAX`.
                 self.next_offset()?;
                 i64::MAX
             }
@@ -350,9 +349,8 @@ impl Guest {
 
     pub(super) fn skip_to(&mut self, next: Offset, cause: GapCause) -> Result<()> {
         let Ok(to) = i64::try_from(next.0) else {
-            let message = format!(
-                "offset {next} is higher than the wasm engine supports; use the native engine for such a log"
-            );
+            let message =
+                format!("offset {next} is above the wasm engine's maximum; use the native engine");
             return Err(Fault::Refused(
                 proglog::Error::InvalidArgument(message).into(),
             ));
@@ -399,16 +397,16 @@ impl Guest {
         self.nothing(result)
     }
 
-    /// Removes a record for good. Returns whether a copy shares the file and still has it.
+    /// Erases a record. Returns whether a hard-linked copy of its file still has it.
     pub(super) fn redact(&mut self, offset: Offset) -> Result<bool> {
         let at = self.offset_arg(offset)?;
-        // It copies a segment, and syncs the copy.
+        // Allow extra time: this rewrites a segment.
         let result = self.scan(|exports| &exports.redact, (self.handle, at))?;
         Ok(self.checked(result.into())? > 0)
     }
 
     pub(super) fn first_since(&mut self, timestamp_ms: u64) -> Result<Offset> {
-        // No record has a higher timestamp than the module can be given.
+        // Clamp: the ABI takes an `i64`.
         let timestamp_ms = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
         let result = self.scan(|exports| &exports.first_since, (self.handle, timestamp_ms))?;
         self.offset(result)
@@ -543,7 +541,7 @@ impl Guest {
 /// handles at least as many keys as fit into half of the memory. A key takes at most four times the bytes of its record
 /// and index entry.
 pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
-    /// Memory that the smallest key needs, in bytes. There is always room for one.
+    /// Memory that the smallest key needs, in bytes. One key always fits.
     const KEY_BYTES_MIN: u64 = 128;
     let parts = bytes.saturating_mul(8) / memory_bytes_max.max(KEY_BYTES_MIN);
     // Add one pass for the last keys, which do not fill the memory, and two to read and write the remaining records.

@@ -1,4 +1,4 @@
-//! Keeps what a guest writes to its standard error, which tells why it panicked.
+//! Captures a guest's standard error, which has its panic message.
 
 use std::{
     io,
@@ -7,7 +7,7 @@ use std::{
 
 use proglog_engine::lock;
 
-/// A writer that keeps the first [`BYTES_MAX`] bytes.
+/// A writer that stores the first [`BYTES_MAX`] bytes.
 #[derive(Clone, Default)]
 pub(super) struct GuestStderr {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -29,8 +29,8 @@ impl GuestStderr {
 impl io::Write for GuestStderr {
     fn write(&mut self, written: &[u8]) -> io::Result<usize> {
         let mut bytes = lock(&self.bytes);
-        let room = BYTES_MAX.saturating_sub(bytes.len());
-        bytes.extend_from_slice(&written[..written.len().min(room)]);
+        let space = BYTES_MAX.saturating_sub(bytes.len());
+        bytes.extend_from_slice(&written[..written.len().min(space)]);
         Ok(written.len())
     }
 

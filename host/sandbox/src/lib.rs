@@ -84,7 +84,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the limits that suit a log with these options: memory for four of the largest records, but at least 1
+    /// Returns the default limits for these options: memory for four of the largest records, but at least 1
     /// GiB and at most 4 GiB, and one minute for a call.
     #[must_use]
     pub fn of(options: &Options) -> Self {
@@ -100,7 +100,7 @@ impl WasmLog {
     /// Opens the log in a directory. In [`Mode::Write`] the directory is created if it is missing, and it stays locked
     /// until the log is closed or dropped. In [`Mode::Read`] nothing is ever written.
     ///
-    /// The thread `proglog-sync` takes care of [`Options::sync_interval`]; it starts when it is first needed.
+    /// A thread named `proglog-sync` implements [`Options::sync_interval`]; it starts on first use.
     /// [`Options::retention`] is enforced by each append that begins a new segment, before it returns.
     /// [`Options::verify`] has no effect, because it concerns mapped files, and a module maps none.
     ///

@@ -8,11 +8,11 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result};
 
-/// Number of bytes requested at a time. The copies of the guest and of the host fit into the processor's cache
-/// together.
+/// Number of bytes requested at a time. Small enough that the guest's and the host's copy both fit in the CPU
+/// cache.
 const SCAN_BYTES: usize = 256 << 10;
 
-/// How many times in a row a scan skips records that were truncated before it reached them.
+/// How many consecutive truncations a scan follows before it fails.
 const TRUNCATIONS_MAX: u32 = 8;
 
 /// An iterator over the records of a [`WasmLog`].

@@ -10,7 +10,7 @@ use proglog::{Next, Offset};
 use super::{WasmLog, guest::Guest, scan::WasmScan};
 use crate::{Engine, ErrorKind, Result, Subscription};
 
-/// Minimum and maximum time between two checks for new records, as for a [`proglog::Subscription`].
+/// Minimum and maximum time between two polls, as for a [`proglog::Subscription`].
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -19,10 +19,10 @@ pub(super) struct WasmSubscription<'a> {
     log: &'a WasmLog,
     next: Offset,
     scan: Option<WasmScan<'a>>,
-    /// The next offset of the log when it was last asked. Raised by records that were returned since.
+    /// The highest known next offset of the log. If the log ends earlier, it was truncated.
     end: Offset,
     ended: bool,
-    /// Whether the last check found no new record.
+    /// Whether the last poll found no new record.
     at_end: bool,
     /// When a record was last found after waiting for it.
     found: Instant,
@@ -112,7 +112,7 @@ impl<'a> WasmSubscription<'a> {
 
 impl Subscription for WasmSubscription<'_> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        // At the end of the log, do not check before the next check is due.
+        // At the end of the log, wait until the next poll is due.
         let mut found = Ok(Next::NotYet);
         if !self.at_end {
             found = self.try_next();
@@ -123,7 +123,7 @@ impl Subscription for WasmSubscription<'_> {
         let deadline = Instant::now().checked_add(timeout);
         loop {
             let mut now = Instant::now();
-            // If the check is almost due, do it now instead of sleeping again.
+            // If the poll is almost due, do it now instead of sleeping again.
             if now + WAIT_MIN > self.due {
                 if let Err(e) = self.log.refresh() {
                     return self.end_with(Err(e));

@@ -29,7 +29,7 @@ macro_rules! guest {
 }
 
 mod damage;
-mod keeping;
+mod maintenance;
 mod outages;
 mod skipping;
 
@@ -130,7 +130,7 @@ fn records_come_back() {
 }
 
 #[test]
-fn what_was_compacted_is_read_as_by_the_native_log() {
+fn a_compacted_log_reads_as_in_the_native_engine() {
     let directory = directory();
     let options = || Options::new().segment_bytes_max(1000);
     let log = Log::open(directory.path(), options()).unwrap();
@@ -311,7 +311,7 @@ fn a_scan_of_a_log_that_always_begins_later_ends() {
 }
 
 #[test]
-fn an_append_has_a_promise_of_its_own() {
+fn an_append_can_choose_its_durability() {
     let directory = directory();
     let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
     let records = [NewRecord::new("a"), NewRecord::new("b").key("k")];
@@ -334,7 +334,7 @@ fn an_append_has_a_promise_of_its_own() {
 }
 
 #[test]
-fn weaker_promises_are_synced_in_time() {
+fn the_timer_syncs_buffered_and_written_records() {
     let directory = directory();
     let interval = Duration::from_millis(50);
     let options = Options::new().sync_interval(interval);
@@ -507,7 +507,7 @@ fn a_guest_has_no_more_files_open_than_it_may() {
 }
 
 #[test]
-fn what_cannot_run_is_not_started() {
+fn an_incompatible_module_is_refused() {
     let directory = directory();
     let module = guest!("future").unwrap();
     let options = Options::new();
@@ -562,12 +562,12 @@ fn memory_is_limited() {
     let log = WasmLog::open_with_limits(directory.path(), Mode::Write, options, limits).unwrap();
     log.append_batch(&[NewRecord::new("kept")]).unwrap();
 
-    // The guest has no room for this request.
+    // The guest has no memory for this request.
     let larger = vec![b'x'; 15 << 20];
     let error = log.append_batch(&[NewRecord::new(&larger)]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::TooLarge, "{error}");
     assert!(error.to_string().contains("12582912"), "{error}");
-    // The guest has room for this one twice: in the request, and in its frame.
+    // The guest has memory for this one twice: in the request, and in its frame.
     let large = vec![b'x'; 4 << 20];
     log.append_batch(&[NewRecord::new(&large)]).unwrap();
 
@@ -611,7 +611,7 @@ fn one_writer_at_a_time_whatever_the_engine() {
 }
 
 #[test]
-fn it_is_told_how_much_was_read() {
+fn bytes_read_are_counted() {
     let directory = directory();
     let log = WasmLog::open(directory.path(), Mode::Write, Options::new()).unwrap();
     let value = vec![b'a'; 1 << 20];
@@ -748,7 +748,7 @@ fn offsets_beyond_the_guests_are_refused_as_by_the_native_log() {
 }
 
 #[test]
-fn offsets_that_the_guest_cannot_say_are_not_given() {
+fn offsets_above_the_guests_maximum_are_not_assigned() {
     let directory = directory();
     let initial = i64::MAX.cast_unsigned() - 1;
     let options = Options::new().initial_offset(initial);

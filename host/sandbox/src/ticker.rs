@@ -24,7 +24,7 @@ pub(super) struct Ticker {
 }
 
 struct Shared {
-    /// Number of calls that have begun, and number of those that have ended.
+    /// Counts of calls begun and ended.
     begun: AtomicU64,
     ended: AtomicU64,
     asleep: AtomicBool,
@@ -53,7 +53,7 @@ impl Ticker {
         Ok(Self { shared })
     }
 
-    /// Notes that a call begins.
+    /// Registers a running call.
     pub(super) fn call(&self) -> Call<'_> {
         let shared = &*self.shared;
         shared.begun.fetch_add(1, SeqCst);

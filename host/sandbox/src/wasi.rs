@@ -22,10 +22,10 @@ use super::{
     guest_stderr::GuestStderr,
 };
 
-/// Maximum number of parts in a read or write, as in POSIX. The host allocates memory for each part, so a guest must
-/// not be able to ask for any number of them.
+/// Maximum number of iovecs in a read or write, as in POSIX. The limit matters because the host allocates memory for
+/// each.
 const PARTS_MAX: u32 = 1024;
-/// Maximum number of files that a guest may have open. A log needs fewer, and a process may have many more.
+/// Maximum number of files that a guest may have open. A log needs fewer.
 pub(super) const OPEN_FILES_MAX: u32 = 256;
 
 /// The host's data for a guest.
@@ -37,7 +37,7 @@ pub(super) struct State {
     pub(super) directory: GuestDir,
     pub(super) limits: StoreLimits,
     pub(super) guest_stderr: GuestStderr,
-    /// How many more times the running call may get the extra time for reading the whole log.
+    /// How many deadline extensions the running call has left. Each allows one pass over the log.
     pub(super) scans_left: u64,
     /// `None` until the guest is instantiated.
     pub(super) memory: Option<Memory>,
@@ -49,7 +49,7 @@ pub(super) const GUEST_PATH: &str = "/directory-of-this-log";
 
 impl State {
     /// Returns the data for a guest with one directory, [`GUEST_PATH`]. The guest has no arguments, environment or
-    /// clocks. Its standard error is kept for the host's messages.
+    /// clocks. Its standard error is captured for the host's messages.
     pub(super) fn new(
         directory: GuestDir,
         limits: StoreLimits,
@@ -71,7 +71,7 @@ impl State {
     }
 }
 
-/// Calls a function of wasi-common, which returns an error number.
+/// Calls a function of wasi-common, which returns an errno.
 macro_rules! call {
     ($caller:ident, $name:ident($($arg:ident),*)) => {{
         let (bytes, state) = memory(&mut $caller)?;
@@ -80,7 +80,7 @@ macro_rules! call {
     }};
 }
 
-/// Links a function with these parameters, which returns an error number.
+/// Links a function with these parameters, which returns an errno.
 macro_rules! link {
     ($linker:ident, $name:ident($($arg:ident: $type:ty),*) $(if $parts:ident)?) => {
         $linker.func_wrap(
@@ -137,7 +137,7 @@ pub(super) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[expect(clippy::too_many_arguments, reason = "as wasip1 has it")]
+#[expect(clippy::too_many_arguments, reason = "the signature of wasip1")]
 fn path_open(
     mut caller: Caller<'_, State>,
     fd: i32,
@@ -153,7 +153,7 @@ fn path_open(
     if caller.data().open_files >= OPEN_FILES_MAX {
         return Ok(Errno::Mfile as i32);
     }
-    // Drop a file that an earlier guest opened and that was not taken.
+    // Drop a file left over from a guest that trapped while opening it.
     caller.data().directory.take_opened();
     let errno = call!(
         caller,

@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// The smallest size of the request buffer, and the largest size that is kept after use, both in bytes.
+/// The request buffer's minimum size, and the maximum size at which it is reused.
 const REQUEST_BYTES_MIN: u32 = 64 << 10;
 pub(super) const REQUEST_BYTES_KEPT: u32 = 16 << 20;
 /// Maximum size in bytes of a message from a guest.
@@ -158,9 +158,7 @@ impl Guest {
             .map_err(|e| Fault::Broken(format!("it returned a report that cannot be read: {e}")))
     }
 
-    /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. Returns the error `OffsetOutOfRange`
-    /// for a higher one. That error names the log's lowest and next offset. If the guest cannot return these, returns
-    /// the guest's error instead.
+    /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. A higher one is out of range.
     pub(super) fn offset_arg(&mut self, offset: Offset) -> Result<i64> {
         match i64::try_from(offset.0) {
             Ok(offset) => Ok(offset),
@@ -177,15 +175,14 @@ impl Guest {
         }
     }
 
-    /// Returns room for a request of `bytes` bytes in the guest's memory.
+    /// Returns a buffer of `bytes` bytes in the guest's memory.
     pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
         let too_large = |why: String| Fault::Refused(Error::new(ErrorKind::TooLarge, why));
         let len = match u32::try_from(bytes) {
             Ok(len) if len <= abi::BUFFER_BYTES_MAX => len,
             _ => {
                 return Err(too_large(format!(
-                    "{bytes} bytes at once are more than the {} that the wasm engine accepts; append fewer \
-                     records at a time",
+                    "a request of {bytes} bytes exceeds the wasm engine's limit of {}; append fewer records at a time",
                     abi::BUFFER_BYTES_MAX
                 )));
             }
@@ -200,7 +197,7 @@ impl Guest {
             let ptr = self.call(|exports| &exports.alloc, params)?.cast_unsigned();
             if ptr == 0 {
                 return Err(too_large(format!(
-                    "the wasm module has no memory for {bytes} bytes at once: it may use {} bytes in all",
+                    "the wasm module cannot allocate {bytes} bytes: its memory limit is {} bytes",
                     self.limits.memory_bytes_max
                 )));
             }

@@ -25,7 +25,7 @@ thread_local! {
 struct Failing {
     root: TempDir,
     log: Log,
-    told: Arc<Mutex<Vec<String>>>,
+    reported: Arc<Mutex<Vec<String>>>,
 }
 
 enum Log {
@@ -47,19 +47,23 @@ impl Failing {
                 1
             });
             let options = options.clone().clock(clock);
-            let told = Arc::new(Mutex::new(Vec::new()));
-            let lines = Arc::clone(&told);
-            let tell = Box::new(move |line: &str| lines.lock().unwrap().push(line.to_owned()));
+            let reported = Arc::new(Mutex::new(Vec::new()));
+            let lines = Arc::clone(&reported);
+            let reporter = Box::new(move |line: &str| lines.lock().unwrap().push(line.to_owned()));
             let log = if is_wasm {
                 let log = WasmLog::open(directory, Mode::Write, options).unwrap();
-                log.report_to(tell);
+                log.report_to(reporter);
                 Log::Wasm(log)
             } else {
                 let log = NativeLog::open(&directory, options).unwrap();
-                log.report_to(tell);
+                log.report_to(reporter);
                 Log::Native(Box::new(log))
             };
-            Self { root, log, told }
+            Self {
+                root,
+                log,
+                reported,
+            }
         })
     }
 
@@ -120,13 +124,13 @@ impl Failing {
         records.collect()
     }
 
-    fn told(&self) -> Vec<String> {
-        std::mem::take(&mut self.told.lock().unwrap())
+    fn reported(&self) -> Vec<String> {
+        std::mem::take(&mut self.reported.lock().unwrap())
     }
 }
 
 #[test]
-fn what_was_lost_gives_its_offsets_to_no_others() {
+fn offsets_of_lost_records_are_not_reused() {
     for log in Failing::both() {
         assert_eq!(log.append("kept", Durability::Synced), Ok(0));
         for offset in 1..3 {
@@ -153,12 +157,12 @@ fn what_was_lost_gives_its_offsets_to_no_others() {
         }
         drop(subscription);
 
-        let told = log.told();
-        let [.., reopened] = &told[..] else {
-            panic!("nothing was told");
+        let reported = log.reported();
+        let [.., reopened] = &reported[..] else {
+            panic!("nothing was reported");
         };
-        assert!(reopened.contains("was opened again"), "{told:?}");
-        assert!(reopened.contains("(offsets 1 to 2)"), "{told:?}");
+        assert!(reopened.contains("was opened again"), "{reported:?}");
+        assert!(reopened.contains("(offsets 1 to 2)"), "{reported:?}");
         assert!(log.engine().verify().unwrap().is_sound());
         log.engine().close_anyway().unwrap();
         let closed = log.append("never", Durability::Synced).unwrap_err();
@@ -218,9 +222,9 @@ fn a_log_that_was_put_in_the_place_of_another_is_opened() {
         let error = subscription.next_timeout(Duration::ZERO).unwrap_err();
         assert!(error.to_string().contains("continue from"), "{error}");
         drop(subscription);
-        let told = log.told();
+        let reported = log.reported();
         let another = |line: &String| line.contains("holds another log than before");
-        assert!(told.iter().any(another), "{told:?}");
+        assert!(reported.iter().any(another), "{reported:?}");
         // The new log is locked.
         let other = proglog::Log::open(log.directory(), Options::new());
         assert!(matches!(other, Err(proglog::Error::Locked { .. })));
@@ -242,9 +246,9 @@ fn another_log_of_the_same_length_is_noticed() {
         other.close().unwrap();
         log.fail();
         assert_eq!(log.append("next", Durability::Synced), Ok(1));
-        let told = log.told();
+        let reported = log.reported();
         let another = |line: &String| line.contains("holds another log than before");
-        assert!(told.iter().any(another), "{told:?}");
+        assert!(reported.iter().any(another), "{reported:?}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Skipping offsets works as in the native log.
 
-use super::{keeping::both, *};
+use super::{maintenance::both, *};
 
 /// Returns the parts of a result that must be the same for both engines. The offsets must be below 2^63, because the
 /// wasm engine supports no others.
@@ -20,7 +20,7 @@ fn either_engine_leaves_the_same_offsets_out_in_the_same_bytes() {
                 .start
         };
         // Gaps between records, next to each other, as a whole segment, and at the beginning of a segment.
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for (offsets, cause) in [
             (1, GapCause::Skipped),
             (7, GapCause::Lost),
@@ -42,7 +42,7 @@ fn either_engine_leaves_the_same_offsets_out_in_the_same_bytes() {
                 let place = log.locate(offset).unwrap();
                 let gap = place.gap.expect("it is one of the gap");
                 assert_eq!((gap.first, gap.next(), gap.cause), (first, next, cause));
-                told.push((read.to_string(), place));
+                reported.push((read.to_string(), place));
             }
         }
         log.skip_to_because(log.next_offset().unwrap().plus(2), GapCause::Skipped)
@@ -51,7 +51,7 @@ fn either_engine_leaves_the_same_offsets_out_in_the_same_bytes() {
         let given = log.next_offset().unwrap();
         for refused in [Offset(0), Offset(given.0 - 1)] {
             let done = log.skip_to_because(refused, GapCause::Skipped);
-            told.push((outcome(done).unwrap_err().1, log.locate(Offset(0)).unwrap()));
+            reported.push((outcome(done).unwrap_err().1, log.locate(Offset(0)).unwrap()));
         }
         let kind = |next| {
             outcome(log.skip_to_because(next, GapCause::Skipped))
@@ -67,7 +67,7 @@ fn either_engine_leaves_the_same_offsets_out_in_the_same_bytes() {
         log.close().unwrap();
         let opened = Log::open_read_only(directory.path(), options.clone()).unwrap();
         assert_eq!(opened.next_offset(), given);
-        (files(directory.path()), told, records)
+        (files(directory.path()), reported, records)
     });
     let [on_wasm, on_native] = stores;
     assert_eq!(on_wasm, on_native);

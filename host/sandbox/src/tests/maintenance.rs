@@ -311,7 +311,7 @@ fn a_compaction_that_does_not_return_is_stopped() {
 }
 
 #[test]
-fn what_breaks_in_passing_is_told_to_the_next_appender() {
+fn a_trap_in_the_background_is_reported_by_the_next_append() {
     let directory = directory();
     let options = Options::new()
         .durability(Durability::Written)
@@ -330,7 +330,7 @@ fn what_breaks_in_passing_is_told_to_the_next_appender() {
 }
 
 #[test]
-fn what_cannot_be_written_anew_is_named_as_the_host_names_it() {
+fn compaction_errors_name_the_path_on_the_host() {
     let directory = directory();
     let options = Options::new().segment_bytes_max(200);
     let log = WasmLog::open(directory.path(), Mode::Write, options).unwrap();
