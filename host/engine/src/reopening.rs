@@ -160,6 +160,15 @@ impl<O: Opener> Reopening<O> {
         self.state().log()
     }
 
+    /// Returns the current log, unless a call has reported that it failed.
+    pub fn writable(&self) -> Result<Arc<O::Log>> {
+        let state = self.state();
+        match &state.poison {
+            Some(poison) => Err(poison.error()),
+            None => state.log(),
+        }
+    }
+
     pub fn append(&self, records: &[NewRecord<'_>], how: AppendOptions) -> Result<Range<Offset>> {
         let durability = how.durability.unwrap_or(self.options.durability);
         let offsets = self.change(|log| {
@@ -176,14 +185,12 @@ impl<O: Opener> Reopening<O> {
 
     /// Makes a call that changes the log. Reopens the log first if an earlier call reported a failure.
     pub fn change<T>(&self, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
-        let writable = self.state().writable();
-        self.run(&writable.or_else(|_| self.reopen())?, call)
+        self.run(&self.writable().or_else(|_| self.reopen())?, call)
     }
 
     /// Syncs the log. Does not reopen a failed log, because that would not sync the records appended to it.
     pub fn sync(&self) -> Result<()> {
-        let log = self.state().writable()?;
-        self.run(&log, OpenLog::sync)
+        self.run(&self.writable()?, OpenLog::sync)
     }
 
     pub fn sync_from_now_on(&self) -> Result<()> {
@@ -269,7 +276,7 @@ impl<O: Opener> Reopening<O> {
             *retry_at = Some(self.opener.now() + PAUSE);
             reopened?;
         }
-        self.state().writable()
+        self.writable()
     }
 
     /// Reopens the log if it has failed. The caller holds `retry_at`.
@@ -350,13 +357,6 @@ impl<L> State<L> {
     fn log(&self) -> Result<Arc<L>> {
         let log = self.log.clone();
         log.ok_or_else(|| proglog::Error::Closed.into())
-    }
-
-    fn writable(&self) -> Result<Arc<L>> {
-        match &self.poison {
-            Some(poison) => Err(poison.error()),
-            None => self.log(),
-        }
     }
 }
 

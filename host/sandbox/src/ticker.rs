@@ -2,14 +2,13 @@
 
 use std::{
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
-    thread,
+    thread::{self, Thread},
     time::Duration,
 };
 
-use proglog_engine::lock;
 use wasmtime::EngineWeak;
 
 /// The interval at which the engine's epoch increases while calls are running.
@@ -21,15 +20,15 @@ const IDLE_TICKS: u32 = 1;
 /// call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
+    thread: Thread,
 }
 
+#[derive(Default)]
 struct Shared {
     /// Counts of calls begun and ended.
     begun: AtomicU64,
     ended: AtomicU64,
     asleep: AtomicBool,
-    mutex: Mutex<()>,
-    woken: Condvar,
 }
 
 /// A running call. It ends when this is dropped.
@@ -39,18 +38,13 @@ pub(super) struct Call<'a> {
 
 impl Ticker {
     pub(super) fn start(engine: EngineWeak) -> std::io::Result<Self> {
-        let shared = Arc::new(Shared {
-            begun: AtomicU64::new(0),
-            ended: AtomicU64::new(0),
-            asleep: AtomicBool::new(false),
-            mutex: Mutex::new(()),
-            woken: Condvar::new(),
-        });
+        let shared = Arc::<Shared>::default();
         let of_thread = Arc::clone(&shared);
-        thread::Builder::new()
+        let spawned = thread::Builder::new()
             .name("proglog-ticker".to_owned())
             .spawn(move || of_thread.run(&engine))?;
-        Ok(Self { shared })
+        let thread = spawned.thread().clone();
+        Ok(Self { shared, thread })
     }
 
     /// Registers a running call.
@@ -59,9 +53,7 @@ impl Ticker {
         shared.begun.fetch_add(1, SeqCst);
         // Either this thread sees that the ticker sleeps, or the ticker sees the new call before it falls asleep.
         if shared.asleep.load(SeqCst) {
-            let _guard = lock(&shared.mutex);
-            shared.asleep.store(false, SeqCst);
-            shared.woken.notify_one();
+            self.thread.unpark();
         }
         Call { shared }
     }
@@ -111,17 +103,12 @@ impl Shared {
         self.begun.load(SeqCst) == ended
     }
 
+    /// Parks the thread until more than `seen` calls have begun.
     fn sleep(&self, seen: u64) {
-        let mut guard = lock(&self.mutex);
         self.asleep.store(true, SeqCst);
-        if self.begun.load(SeqCst) != seen {
-            self.asleep.store(false, SeqCst);
+        while self.begun.load(SeqCst) == seen {
+            thread::park();
         }
-        while self.asleep.load(SeqCst) {
-            guard = self
-                .woken
-                .wait(guard)
-                .unwrap_or_else(PoisonError::into_inner);
-        }
+        self.asleep.store(false, SeqCst);
     }
 }

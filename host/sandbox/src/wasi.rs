@@ -96,6 +96,32 @@ macro_rules! link {
     };
 }
 
+/// Links `fd_pread` or `fd_pwrite`, which first tries the fast path in [`OpenFiles`].
+macro_rules! link_transfer {
+    ($linker:ident, $name:ident, $fast:ident) => {
+        $linker.func_wrap(
+            "wasi_snapshot_preview1",
+            stringify!($name),
+            |mut caller: Caller<'_, State>, fd: i32, parts: i32, len: i32, at: i64, done: i32| {
+                let transfer = Transfer {
+                    parts,
+                    len,
+                    at,
+                    done,
+                };
+                let (memory, state) = memory(&mut caller)?;
+                if let Some(errno) = state.files.$fast(memory, fd, transfer) {
+                    return anyhow::Ok(errno);
+                }
+                if len.cast_unsigned() > PARTS_MAX {
+                    return Ok(Errno::Inval as i32);
+                }
+                call!(caller, $name(fd, parts, len, at, done))
+            },
+        )?
+    };
+}
+
 /// Returns the guest's memory, and the other data for the guest.
 fn memory<'a>(caller: &'a mut Caller<'_, State>) -> anyhow::Result<(&'a mut [u8], &'a mut State)> {
     match caller.data().memory {
@@ -112,10 +138,10 @@ pub(super) fn add_to_linker(linker: &mut Linker<State>) -> anyhow::Result<()> {
     link!(linker, fd_fdstat_get(fd: i32, stat: i32));
     link!(linker, fd_filestat_get(fd: i32, stat: i32));
     link!(linker, fd_filestat_set_size(fd: i32, size: i64));
-    linker.func_wrap("wasi_snapshot_preview1", "fd_pread", fd_pread)?;
+    link_transfer!(linker, fd_pread, read);
     link!(linker, fd_prestat_dir_name(fd: i32, path: i32, len: i32));
     link!(linker, fd_prestat_get(fd: i32, stat: i32));
-    linker.func_wrap("wasi_snapshot_preview1", "fd_pwrite", fd_pwrite)?;
+    link_transfer!(linker, fd_pwrite, write);
     link!(linker, fd_read(fd: i32, parts: i32, len: i32, read: i32) if len);
     link!(linker, fd_readdir(fd: i32, entries: i32, len: i32, cookie: i64, used: i32));
     link!(linker, fd_seek(fd: i32, by: i64, whence: i32, position: i32));
@@ -185,54 +211,6 @@ fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
         *open_files = open_files.saturating_sub(1);
     }
     Ok(errno)
-}
-
-fn fd_pread(
-    mut caller: Caller<'_, State>,
-    fd: i32,
-    parts: i32,
-    len: i32,
-    at: i64,
-    done: i32,
-) -> anyhow::Result<i32> {
-    let transfer = Transfer {
-        parts,
-        len,
-        at,
-        done,
-    };
-    let (memory, state) = memory(&mut caller)?;
-    if let Some(errno) = state.files.read(memory, fd, transfer) {
-        return Ok(errno);
-    }
-    if len.cast_unsigned() > PARTS_MAX {
-        return Ok(Errno::Inval as i32);
-    }
-    call!(caller, fd_pread(fd, parts, len, at, done))
-}
-
-fn fd_pwrite(
-    mut caller: Caller<'_, State>,
-    fd: i32,
-    parts: i32,
-    len: i32,
-    at: i64,
-    done: i32,
-) -> anyhow::Result<i32> {
-    let transfer = Transfer {
-        parts,
-        len,
-        at,
-        done,
-    };
-    let (memory, state) = memory(&mut caller)?;
-    if let Some(errno) = state.files.write(memory, fd, transfer) {
-        return Ok(errno);
-    }
-    if len.cast_unsigned() > PARTS_MAX {
-        return Ok(Errno::Inval as i32);
-    }
-    call!(caller, fd_pwrite(fd, parts, len, at, done))
 }
 
 fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {

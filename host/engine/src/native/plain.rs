@@ -7,7 +7,9 @@ use proglog::{
     Report, SegmentReport,
 };
 
-use crate::{Engine, Error, Records, Result, Subscription, forward, reopening::OpenLog};
+use crate::{
+    Engine, Records, Result, Subscription, forward, reopening::OpenLog, scan::until_error,
+};
 
 impl<B: Backend> Engine for Log<B>
 where
@@ -37,15 +39,10 @@ where
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        if let Err(error) = check_start(self, from) {
-            return Box::new(iter::once(Err(error)));
+        match check_start(self, from) {
+            Ok(()) => until_error(Log::scan(self, from..).map(|record| Ok(record?))),
+            Err(error) => Box::new(iter::once(Err(error))),
         }
-        let mut failed = false;
-        Box::new(Log::scan(self, from..).map_while(move |record| {
-            let go_on = !failed;
-            failed |= record.is_err();
-            go_on.then(|| record.map_err(Error::from))
-        }))
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {

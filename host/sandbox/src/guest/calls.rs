@@ -235,82 +235,52 @@ impl Guest {
     }
 }
 
-type OpenParams = (i32, i32, i32, i64, i64, i64, i64);
+macro_rules! exports {
+    ($($name:ident: $params:ty => $result:ty,)*) => {
+        /// The functions that a guest exports. They are described in [`proglog_wasm::abi`].
+        pub(super) struct Exports {
+            $(pub(super) $name: TypedFunc<$params, $result>,)*
+        }
 
-/// The functions that a guest exports. They are described in [`proglog_wasm::abi`].
-pub(super) struct Exports {
-    pub(super) abi_version: TypedFunc<(), i32>,
-    pub(super) alloc: TypedFunc<i32, i32>,
-    pub(super) dealloc: TypedFunc<(i32, i32), i32>,
-    pub(super) open: TypedFunc<OpenParams, i32>,
-    pub(super) append: TypedFunc<(i32, i32, i32, i64, i32, i64), i64>,
-    pub(super) append_batch: TypedFunc<(i32, i32, i32, i32, i64), i64>,
-    pub(super) producer_last: TypedFunc<(i32, i32, i32), i64>,
-    pub(super) read: TypedFunc<(i32, i64), i64>,
-    pub(super) read_batch: TypedFunc<(i32, i64, i32), i64>,
-    pub(super) truncate_before: TypedFunc<(i32, i64), i32>,
-    pub(super) truncate_after: TypedFunc<(i32, i64), i32>,
-    pub(super) reset: TypedFunc<i32, i32>,
-    pub(super) skip_to: TypedFunc<(i32, i64, i32), i32>,
-    pub(super) compact: TypedFunc<(i32, i64, i64, i64), i64>,
-    pub(super) enforce_retention: TypedFunc<(i32, i64, i64, i64), i32>,
-    pub(super) retained_from: TypedFunc<(i32, i64, i64, i64), i64>,
-    pub(super) redact: TypedFunc<(i32, i64), i32>,
-    pub(super) first_since: TypedFunc<(i32, i64), i64>,
-    pub(super) sync: TypedFunc<i32, i32>,
-    pub(super) refresh: TypedFunc<i32, i32>,
-    pub(super) close: TypedFunc<i32, i32>,
-    pub(super) lowest_offset: TypedFunc<i32, i64>,
-    pub(super) next_offset: TypedFunc<i32, i64>,
-    pub(super) durable_offset: TypedFunc<i32, i64>,
-    pub(super) locate: TypedFunc<(i32, i64), i64>,
-    pub(super) recovery_report: TypedFunc<i32, i64>,
-    pub(super) verify: TypedFunc<i32, i64>,
-    pub(super) segments: TypedFunc<i32, i64>,
-    pub(super) last_error: TypedFunc<(), i64>,
-    pub(super) last_conflict: TypedFunc<(), i64>,
+        impl Exports {
+            pub(super) fn of(instance: &Instance, store: &mut Store<State>) -> anyhow::Result<Self> {
+                Ok(Self {
+                    $($name: instance.get_typed_func(&mut *store, stringify!($name))?,)*
+                })
+            }
+        }
+    };
 }
 
-impl Exports {
-    pub(super) fn of(instance: &Instance, store: &mut Store<State>) -> anyhow::Result<Self> {
-        macro_rules! exports {
-            ($($name:ident),* $(,)?) => {
-                Self {
-                    $($name: instance.get_typed_func(&mut *store, stringify!($name))?,)*
-                }
-            };
-        }
-        Ok(exports!(
-            abi_version,
-            alloc,
-            dealloc,
-            open,
-            append,
-            append_batch,
-            producer_last,
-            read,
-            read_batch,
-            truncate_before,
-            truncate_after,
-            reset,
-            skip_to,
-            compact,
-            enforce_retention,
-            retained_from,
-            redact,
-            first_since,
-            sync,
-            refresh,
-            close,
-            lowest_offset,
-            next_offset,
-            durable_offset,
-            locate,
-            recovery_report,
-            verify,
-            segments,
-            last_error,
-            last_conflict,
-        ))
-    }
+exports! {
+    abi_version: () => i32,
+    alloc: i32 => i32,
+    dealloc: (i32, i32) => i32,
+    open: (i32, i32, i32, i64, i64, i64, i64) => i32,
+    append: (i32, i32, i32, i64, i32, i64) => i64,
+    append_batch: (i32, i32, i32, i32, i64) => i64,
+    producer_last: (i32, i32, i32) => i64,
+    read: (i32, i64) => i64,
+    read_batch: (i32, i64, i32) => i64,
+    truncate_before: (i32, i64) => i32,
+    truncate_after: (i32, i64) => i32,
+    reset: i32 => i32,
+    skip_to: (i32, i64, i32) => i32,
+    compact: (i32, i64, i64, i64) => i64,
+    enforce_retention: (i32, i64, i64, i64) => i32,
+    retained_from: (i32, i64, i64, i64) => i64,
+    redact: (i32, i64) => i32,
+    first_since: (i32, i64) => i64,
+    sync: i32 => i32,
+    refresh: i32 => i32,
+    close: i32 => i32,
+    lowest_offset: i32 => i64,
+    next_offset: i32 => i64,
+    durable_offset: i32 => i64,
+    locate: (i32, i64) => i64,
+    recovery_report: i32 => i64,
+    verify: i32 => i64,
+    segments: i32 => i64,
+    last_error: () => i64,
+    last_conflict: () => i64,
 }

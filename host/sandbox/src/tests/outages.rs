@@ -30,7 +30,7 @@ struct Failing {
 
 enum Log {
     Native(Box<NativeLog>),
-    Wasm(WasmLog),
+    Wasm(Box<WasmLog>),
 }
 
 impl Failing {
@@ -53,7 +53,7 @@ impl Failing {
             let log = if is_wasm {
                 let log = WasmLog::open(directory, Mode::Write, options).unwrap();
                 log.report_to(reporter);
-                Log::Wasm(log)
+                Log::Wasm(Box::new(log))
             } else {
                 let log = NativeLog::open(&directory, options).unwrap();
                 log.report_to(reporter);
@@ -70,7 +70,7 @@ impl Failing {
     fn engine(&self) -> &dyn Engine {
         match &self.log {
             Log::Native(log) => &**log,
-            Log::Wasm(log) => log,
+            Log::Wasm(log) => &**log,
         }
     }
 
@@ -167,6 +167,25 @@ fn offsets_of_lost_records_are_not_reused() {
         log.engine().close_anyway().unwrap();
         let closed = log.append("never", Durability::Synced).unwrap_err();
         assert_eq!(closed.kind(), ErrorKind::Closed);
+    }
+}
+
+#[test]
+fn a_subscription_that_has_read_lost_records_waits_through_the_reopening() {
+    for log in Failing::both() {
+        assert_eq!(log.append("lost", Durability::Buffered), Ok(0));
+        let mut subscription = log.engine().subscribe(Offset(0));
+        let mut next = move || match subscription.next_timeout(Duration::from_secs(60)) {
+            Ok(Next::Record(record)) => record.offset().0,
+            found => panic!("{found:?}"),
+        };
+        assert_eq!(next(), 0);
+        log.fail();
+        thread::scope(|scope| {
+            let waiting = scope.spawn(next);
+            assert_eq!(log.append("later", Durability::Synced), Ok(1));
+            assert_eq!(waiting.join().unwrap(), 1);
+        });
     }
 }
 
