@@ -1,4 +1,4 @@
-//! Who may use a server: the tokens, and what each of them allows.
+//! The tokens of a server, and their rights.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// What a request does with a log.
+/// A permission to use a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Right {
     Read,
@@ -25,7 +25,7 @@ pub(crate) enum Right {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum LogName<'a> {
     /// The log at `/`.
-    Own,
+    Root,
     Stream(&'a str),
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum LogName<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// Who has the token. Error messages contain it.
+    /// The name of the token's owner. Error messages contain it.
     pub name: String,
     /// Logs that it can read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -88,7 +88,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> String {
 
 fn covers(pattern: &str, log: LogName<'_>) -> bool {
     match (log, pattern.strip_suffix('*')) {
-        (LogName::Own, _) => matches!(pattern, "/" | "*"),
+        (LogName::Root, _) => matches!(pattern, "/" | "*"),
         (LogName::Stream(name), Some(prefix)) => name.starts_with(prefix),
         (LogName::Stream(name), None) => name == pattern && name != "/",
     }
@@ -269,7 +269,7 @@ mod tests {
             ("shop/orders/*", false, false),
             ("", false, false),
         ] {
-            assert_eq!(covers(pattern, LogName::Own), own, "{pattern}");
+            assert_eq!(covers(pattern, LogName::Root), own, "{pattern}");
             assert_eq!(covers(pattern, orders), stream, "{pattern}");
         }
         assert!(!covers("/", LogName::Stream("/")));

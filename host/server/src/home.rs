@@ -2,16 +2,16 @@
 
 mod directory;
 pub(crate) mod disk;
+mod metadata;
 mod open;
 
 use std::{fmt, sync::Arc};
 
 use proglog::Options;
 pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
-use serde::{Serialize, de::DeserializeOwned};
 
 pub use self::open::{EngineKind, open, open_telling};
-use crate::{Engine, Error, ErrorKind, Mode, Result};
+use crate::{Engine, Mode, Result};
 
 /// The place of a log, and of what a server keeps beside it: the positions of readers, and its streams.
 #[derive(Clone)]
@@ -33,7 +33,7 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::InvalidArgument`] unless the name has 1 to 400 bytes.
+    /// [`ErrorKind::InvalidArgument`](crate::ErrorKind::InvalidArgument) unless the name has 1 to 400 bytes.
     ///
     /// # Example
     ///
@@ -58,8 +58,8 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// Those of [`open`](crate::open). On NATS also [`ErrorKind::NotFound`], [`ErrorKind::Unavailable`], and
-    /// [`ErrorKind::Unsupported`] if its settings would break a promise.
+    /// Those of [`open`](crate::open). On NATS also [`NotFound`](crate::ErrorKind::NotFound), [`Unavailable`](crate::ErrorKind::Unavailable), and
+    /// [`Unsupported`](crate::ErrorKind::Unsupported) if its settings would break a promise.
     pub fn open(&self, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
         self.open_telling(mode, options, |_| ())
     }
@@ -76,25 +76,6 @@ impl Home {
         tell: impl Fn(&str) + Send + Sync + 'static,
     ) -> Result<Box<dyn Engine>> {
         self.backend.open(mode, options, Box::new(tell))
-    }
-
-    pub(crate) fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
-        let parsed = self
-            .backend
-            .read(file)?
-            .map(|it| serde_json::from_slice(&it));
-        parsed
-            .transpose()
-            .map_err(|error| self.invalid(file, &error))
-    }
-
-    pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<()> {
-        let json = serde_json::to_vec(content).map_err(|error| self.invalid(file, &error))?;
-        self.backend.write(file, &json)
-    }
-
-    pub(crate) fn invalid(&self, file: &str, why: &dyn fmt::Display) -> Error {
-        Error::new(ErrorKind::Io, format!("{file} in {self} is invalid: {why}"))
     }
 }
 

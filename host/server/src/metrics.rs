@@ -1,4 +1,4 @@
-//! Counts what the server does, for `GET /metrics`.
+//! The metrics of the server, for `GET /metrics`.
 
 use std::{
     sync::{
@@ -18,7 +18,9 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-/// The counts of all servers in this process.
+use crate::{Error, posted::PostedRecord};
+
+/// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
 pub(crate) struct Metrics {
@@ -30,6 +32,7 @@ pub(crate) struct Metrics {
     commit_appends: Histogram,
     requests: Histogram,
     failures: Counter,
+    damage: Counter,
     restarts: Counter,
     pub(crate) streams_open: Gauge,
     pub(crate) readers_waiting: Gauge,
@@ -50,6 +53,7 @@ impl Metrics {
             commit_appends: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
             requests: seconds(),
             failures: Counter::default(),
+            damage: Counter::default(),
             restarts: Counter::default(),
             streams_open: Gauge::default(),
             readers_waiting: Gauge::default(),
@@ -69,7 +73,7 @@ impl Metrics {
         );
         all.register_with_unit(
             "appended",
-            "Size of these records",
+            "Size of the values of these records",
             Unit::Bytes,
             self.record_bytes.clone(),
         );
@@ -102,6 +106,11 @@ impl Metrics {
             self.failures.clone(),
         );
         all.register(
+            "damage_found",
+            "How often a damaged record or metadata file was found",
+            self.damage.clone(),
+        );
+        all.register(
             "sandbox_restarts",
             "How often a wasm module was discarded and started again",
             self.restarts.clone(),
@@ -130,9 +139,16 @@ impl Metrics {
         self
     }
 
-    pub(crate) fn appended(&self, records: usize, bytes: u64) {
-        self.records.inc_by(records as u64);
-        self.record_bytes.inc_by(bytes);
+    pub(crate) fn appended(&self, records: &[PostedRecord]) {
+        self.records.inc_by(records.len() as u64);
+        self.record_bytes
+            .inc_by(records.iter().map(|it| it.value.len() as u64).sum());
+    }
+
+    /// Logs and counts a damaged record or metadata file.
+    pub(crate) fn report_damage(&self, place: &str, error: &Error) {
+        tracing::error!("{place}: {error}");
+        self.damage.inc();
     }
 
     pub(crate) fn append_answered(&self, took: Duration) {
@@ -141,7 +157,7 @@ impl Metrics {
 
     pub(crate) fn committed(&self, took: Duration, requests: usize) {
         self.commits.observe(took.as_secs_f64());
-        // No commit has so many requests that a float could not count them.
+        // The count is far below the precision of a float.
         #[expect(clippy::cast_precision_loss)]
         self.commit_appends.observe(requests as f64);
     }
@@ -153,7 +169,7 @@ impl Metrics {
         }
     }
 
-    /// Returns all counts as Prometheus reads them.
+    /// Returns all metrics in the OpenMetrics text format.
     pub(crate) fn text(&self, next_offset: u64, durable_offset: u64) -> String {
         let restarts = proglog_sandbox::RESTARTS.load(Relaxed);
         self.restarts.inner().store(restarts, Relaxed);
@@ -166,7 +182,7 @@ impl Metrics {
     }
 }
 
-/// Counts one more of something until this is dropped.
+/// Increments a gauge until this is dropped.
 pub(crate) struct Counted(&'static Gauge);
 
 impl Counted {

@@ -1,145 +1,82 @@
 //! Logs with names, in homes of their own. The server offers them at `/v1/stream/{name}`.
 
+mod checkpoint;
+mod clock;
 mod config;
-mod descriptors;
-mod limits;
-mod readers;
+mod create;
+mod policy;
 mod redact;
-mod snapshot;
+mod settings;
+pub(crate) mod snapshot;
 mod state;
 mod stream;
+mod tidy;
 
 use std::{
-    collections::HashMap,
-    iter,
-    ops::Range,
+    collections::BTreeMap,
     path::Path,
-    sync::{Arc, Mutex, MutexGuard},
-    thread,
-    time::{Duration, Instant},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
 };
 
-use proglog::{Offset, Options};
-pub(crate) use proglog_engine::wire::time_of;
-use tokio::sync::watch;
+use proglog::Options;
+use tokio::{sync::watch, time::Instant};
 
+use self::{clock::ServerClock, settings::Settings};
 pub(crate) use self::{
-    config::{Config, Expiry, Fork, Kept, NAME_CHARS_MAX, home_of, media_type},
-    readers::{Position, Readers},
-    state::{Append, Appended, FILES, ProducerSeq, is_reserved},
-    stream::{Chunk, Stream, Tail},
+    config::{Config, Expiry, StreamRetention, home_of, media_type},
+    create::{Create, ForkFrom, without_state},
+    state::{Effect, ProducerSeq, is_reserved},
+    stream::Stream,
 };
-use self::{descriptors::Descriptors, stream::Settings};
-pub use self::{limits::StreamLimits, snapshot::snapshot_streams};
+pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Mode, Result, copy::copy_portion, lock,
-    posted::PostedRecord,
+    EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, home::CONFIG_FILE,
+    lock, served::READERS_FILE,
 };
 
-/// How long the files of a removed stream are kept while the server runs. If a wrong clock has expired it, they can be
-/// put back by hand.
-const REMOVED_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
-/// A stream that was not used for this time is closed, until it is used again.
-const IDLE: Duration = Duration::from_secs(30);
-/// How often messages that are too old are removed from streams that get no new ones.
-const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// How many streams are closed at the same time when the server stops. Their syncs share the disk's flushes.
-const CLOSED_AT_ONCE: usize = 32;
+/// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
+pub(crate) const FILES: [&str; 2] = [checkpoint::FILE, READERS_FILE];
 
 /// The streams of a server. Each is a log with a name, in a directory of its own below `streams/` in the server's
 /// directory.
 pub struct Streams {
-    home: Home,
     settings: Arc<Settings>,
-    named: Arc<Named>,
-    /// Held while streams are created or removed. Has the last outage that such a change met, and its time.
+    named: Mutex<BTreeMap<String, Arc<Stream>>>,
+    /// The homes whose stream could not be read, by their description, with the reason.
+    damaged: Mutex<BTreeMap<String, Error>>,
+    /// Held while a stream is created, removed or redacted. Has the last outage that such a change met, and its time.
     changing: Mutex<Option<(Instant, Error)>>,
     /// The files of removed streams, and the time of their removal, or of the server's start.
     removed: Mutex<Vec<(Instant, Home)>>,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
+    /// When retention by age was last enforced.
     retained: Mutex<Instant>,
-    /// The readers of the log at `/`.
-    pub(crate) own_readers: Arc<Readers>,
-}
-
-/// The streams by their names.
-type Named = Mutex<HashMap<String, Arc<Stream>>>;
-
-/// The reason why a request was not carried out.
-#[derive(Debug)]
-pub(crate) enum Refusal {
-    NoSuchStream,
-    /// The stream was deleted, but has forks.
-    Deleted,
-    /// The name belongs to a deleted stream that has forks.
-    NameInUse,
-    /// There is a stream of this name that was created in another way.
-    Differs,
-    /// The stream has this type.
-    ContentType(String),
-    Closed {
-        next: Offset,
-    },
-    OldEpoch {
-        epoch: u64,
-    },
-    ProducerGap {
-        expected: u64,
-        received: u64,
-    },
-    StreamSeq,
-    /// A reader has given an offset outside of those that the stream has.
-    Outside {
-        offset: Offset,
-        offsets: Range<Offset>,
-    },
-    /// The stream is as large as it may be.
-    StreamFull {
-        bytes_max: u64,
-    },
-    /// What is left of the disk is kept for the log at `/`.
-    DiskFull,
-    Invalid(String),
-    Log(Error),
-}
-
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Self {
-        Self::Log(error)
-    }
-}
-
-/// How a stream is to be created.
-pub(crate) struct Create {
-    /// `None` for the type of the fork's source, or of any bytes.
-    pub(crate) content_type: Option<String>,
-    pub(crate) expiry: Expiry,
-    pub(crate) kept: Kept,
-    pub(crate) fork: Option<ForkFrom>,
-    pub(crate) messages: Vec<Vec<u8>>,
-    pub(crate) is_closed: bool,
-}
-
-pub(crate) struct ForkFrom {
-    pub(crate) name: String,
-    /// `None` for the end of the source.
-    pub(crate) offset: Option<Offset>,
-    pub(crate) sub_offset: u64,
+    /// The disk space that is set aside for removals on a full disk.
+    spare_bytes: AtomicU64,
 }
 
 impl Streams {
     /// Opens the streams below a server's directory. Nothing is created there before the first stream is.
     #[must_use]
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
-        Self::load(Home::directory(kind, server), options, limits).0
+        let home = Home::directory(kind, server);
+        let taken = home.backend.take_over();
+        let (mut streams, _) = Self::load(home, options, limits);
+        streams
+            .unreadable
+            .extend(taken.err().map(|it| it.to_string()));
+        streams
     }
 
     /// Opens the streams of a server, like [`Streams::open`], in any home.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unavailable`] if a cluster does not say which streams there are.
+    /// [`ErrorKind::Unavailable`] if a cluster does not list its streams; [`ErrorKind::Io`].
     pub fn open_in(server: Home, options: Options, limits: StreamLimits) -> Result<Self> {
         server.backend.take_over()?;
         let (streams, outage) = Self::load(server, options, limits);
@@ -148,49 +85,71 @@ impl Streams {
 
     /// Finds the streams. Stops at an outage of the cluster, and returns it too.
     fn load(home: Home, options: Options, limits: StreamLimits) -> (Self, Option<Error>) {
-        let options = options.initial_offset(Offset(0));
-        let named = Arc::default();
+        let (homes, clock) = (home.streams(), ServerClock::load(&home, options.clock));
         let mut streams = Self {
             settings: Arc::new(Settings {
+                home,
                 options,
                 limits,
-                descriptors: Descriptors::new(&home, &named),
+                clock,
+                state_bytes_max: AtomicU64::new(0),
             }),
-            named,
+            named: Mutex::default(),
+            damaged: Mutex::default(),
             changing: Mutex::default(),
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
-            own_readers: Readers::new(home.clone()),
-            home,
+            spare_bytes: AtomicU64::new(0),
         };
-        let homes = match streams.home.streams() {
-            Ok(homes) => homes.into_iter().map(Ok).collect(),
-            Err(error) => vec![Err(error)],
-        };
+        let homes = homes.map_or_else(
+            |error| vec![Err(error)],
+            |all| all.into_iter().map(Ok).collect(),
+        );
         for home in homes {
-            match home.and_then(|home| streams.adopt(home)) {
-                Ok(()) => {}
+            let place = home.as_ref().unwrap_or(streams.home()).to_string();
+            match home.and_then(|home| streams.adopt(&home)) {
+                Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
                     return (streams, Some(error));
                 }
-                Err(error) => streams.unreadable.push(error.to_string()),
+                Err(error) => {
+                    streams.unreadable.push(error.to_string());
+                    lock(&streams.damaged).insert(place, error);
+                }
             }
         }
+        streams.finish_operations();
         (streams, None)
     }
 
-    /// Takes charge of the stream in a home, or of its remains. Leaves anything else alone.
-    fn adopt(&self, home: Home) -> Result<()> {
+    /// Takes charge of the stream in a home, and returns its configuration. Notes the remains of a removed stream, and
+    /// leaves anything else alone.
+    fn adopt(&self, home: &Home) -> Result<Option<Config>> {
         if home.backend.is_discarded()? {
-            lock(&self.removed).push((Instant::now(), home));
-        } else if let Some(config) = Config::read(&home)? {
-            let name = config.name.clone();
-            let stream = Stream::new(config, home, Arc::clone(&self.settings));
-            self.named().entry(name).or_insert(Arc::new(stream));
+            // A new stream of the same name must not get one of its lives.
+            if let Ok(Some(config)) = Config::read(home) {
+                self.settings.clock.note_life(config.lives.latest());
+            }
+            lock(&self.removed).push((Instant::now(), home.clone()));
+            return Ok(None);
         }
-        Ok(())
+        let Some(config) = Config::read(home)? else {
+            let next = home
+                .backend
+                .path()
+                .map(|_| home.open(Mode::Read, Options::new())?.next_offset());
+            return match next {
+                Some(Ok(next)) if next.0 > 0 => Err(home.damaged(CONFIG_FILE, &"it is missing")),
+                _ => Ok(None),
+            };
+        };
+        self.settings.clock.note_life(config.lives.latest());
+        lock(&self.damaged).remove(&home.to_string());
+        let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
+        self.named().entry(config.name.clone()).or_insert(stream);
+        Ok(Some(config))
     }
 
     /// Returns whether a stream keeps its state in record headers of this name: its producers, and whether it is closed.
@@ -200,7 +159,7 @@ impl Streams {
         state::HEADERS.contains(&name)
     }
 
-    /// Returns for each stream that could not be opened the reason. The others work all the same.
+    /// Returns the reason for each stream that could not be read at the start. The others work all the same.
     #[must_use]
     pub fn unreadable(&self) -> &[String] {
         &self.unreadable
@@ -211,8 +170,9 @@ impl Streams {
     /// # Errors
     ///
     /// [`ErrorKind::Locked`] if another server has taken over; this one must stop then. [`ErrorKind::Unavailable`].
+    /// [`ErrorKind::Io`] if the server's directory was moved or replaced.
     pub fn check_in_charge(&self) -> Result<()> {
-        self.home.backend.check_in_charge()
+        self.home().backend.check_in_charge()
     }
 
     /// Ends the requests that wait for new messages.
@@ -224,119 +184,75 @@ impl Streams {
         self.stopping.subscribe()
     }
 
-    /// Closes all streams. Running calls finish first.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first error. The other streams are closed all the same.
-    pub fn close(&self) -> Result<()> {
-        // The next start would begin their time to live again.
-        let expired: Vec<_> = self
-            .named()
-            .values()
-            .filter(|it| it.is_expired())
-            .cloned()
-            .collect();
-        expired
-            .iter()
-            .for_each(|stream| drop(self.remove_if_due(stream)));
-        let streams: Vec<_> = self.named().drain().map(|(_, stream)| stream).collect();
-        let helpers = streams.len().min(CLOSED_AT_ONCE);
-        let (left, outcomes) = (Mutex::new(streams), Mutex::new(Vec::new()));
-        let close_all = || {
-            for stream in iter::from_fn(|| lock(&left).pop()) {
-                let closed = stream.close();
-                lock(&outcomes).push(closed);
-            }
-        };
-        thread::scope(|scope| {
-            for _ in 1..helpers {
-                // Ignore errors: the other threads do the work.
-                let _ = thread::Builder::new().spawn_scoped(scope, close_all);
-            }
-            close_all();
-        });
-        lock(&outcomes).drain(..).collect()
+    pub(crate) fn home(&self) -> &Home {
+        &self.settings.home
     }
 
-    /// Closes streams that are not used, removes those that are expired, and the files of those that were removed long
-    /// ago, or whose space is needed. Call this every few seconds.
-    pub fn tidy(&self) {
-        let streams: Vec<_> = self.named().values().cloned().collect();
-        let mut retained = lock(&self.retained);
-        let must_retain = retained.elapsed() > RETAIN_EVERY;
-        if must_retain {
-            *retained = Instant::now();
-        }
-        for stream in streams {
-            if must_retain && let Err(Refusal::Log(error)) = stream.retain_by_age() {
-                tracing::warn!("stream {}: {error}", stream.config.name);
-            }
-            if stream.is_expired() || stream.is_gone() {
-                // Ignore errors: the stream is not found any more, and the next call tries again.
-                let _ = self.remove_if_due(&stream);
-            } else if stream.unused() > IDLE {
-                let _ = stream.close_if_unused();
-            }
-        }
-        let needs_space = self.settings.limits.is_disk_full(&self.home);
-        let is_due =
-            |(since, _): &mut (Instant, Home)| needs_space || since.elapsed() >= REMOVED_KEPT;
-        let due: Vec<_> = lock(&self.removed).extract_if(.., is_due).collect();
-        for (since, home) in due {
-            // On NATS, a new stream of the same name is built in the same home.
-            let _changing = self.changing();
-            if home.backend.delete().is_err() {
-                lock(&self.removed).push((since, home));
-            }
-        }
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.settings.clock.wall_ms()
     }
 
-    /// Returns all streams, sorted by name.
+    /// Returns the streams that clients can use, sorted by name.
     pub(crate) fn list(&self) -> Vec<Arc<Stream>> {
-        let streams = self.named();
-        let listed = streams
-            .values()
-            .filter(|stream| !stream.is_deleted() && !stream.is_expired());
-        let mut listed: Vec<_> = listed.cloned().collect();
-        listed.sort_by(|a, b| a.config.name.cmp(&b.config.name));
-        listed
+        let mut streams = self.all();
+        streams.retain(|stream| !stream.is_leaving() && !stream.is_expired());
+        streams
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<Arc<Stream>, Refusal> {
-        let stream = self.named().get(name).cloned();
-        let stream = stream.ok_or(Refusal::NoSuchStream)?;
-        if stream.is_deleted() {
-            return Err(Refusal::Deleted);
+    pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
+        let Some(stream) = self.named().get(name).cloned() else {
+            return Err(self
+                .damage_of(name)
+                .map_or(ServerError::NoSuchStream, ServerError::Log));
+        };
+        match (stream.is_leaving(), stream.is_expired()) {
+            (false, false) => Ok(stream),
+            (true, _) if stream.is_deleted() => Err(ServerError::Deleted),
+            (_, true) if self.forks_of(&stream).is_empty() => Err(ServerError::NoSuchStream),
+            (_, true) => Err(ServerError::Deleted),
+            // The deletion is not durable yet.
+            (true, false) => Err(ServerError::Busy),
         }
-        if stream.is_expired() {
-            return Err(if self.forks(&stream) == 0 {
-                Refusal::NoSuchStream
-            } else {
-                Refusal::Deleted
-            });
-        }
-        Ok(stream)
     }
 
-    /// Creates a stream. Returns whether it is new: if there is one that was created in the same way, that is returned.
-    pub(crate) fn create(
-        &self,
-        name: &str,
-        create: Create,
-    ) -> Result<(Arc<Stream>, bool), Refusal> {
-        self.change(|| self.find_or_make(name, create))
+    /// Returns why the stream of this name cannot be read, if it may exist.
+    fn damage_of(&self, name: &str) -> Option<Error> {
+        let home = home_of(self.home(), name).ok()?;
+        let damaged = lock(&self.damaged);
+        damaged
+            .get(&home.to_string())
+            .or(damaged.get(&self.home().to_string()))
+            .cloned()
     }
 
-    /// Makes one change at a time. Those that wait for one that meets an outage fail with it, so that waits do not add up.
-    fn change<T>(&self, change: impl FnOnce() -> Result<T, Refusal>) -> Result<T, Refusal> {
+    pub(crate) fn delete(&self, name: &str) -> Outcome<()> {
+        self.change(|| {
+            let found = self.named().get(name).cloned();
+            match (self.get(name), found) {
+                (Ok(stream), _) | (Err(ServerError::Busy), Some(stream)) => {
+                    self.with_space(|| self.remove(&stream))
+                }
+                (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
+                    let home = home_of(self.home(), name)?;
+                    self.discard(&home, crate::random())?;
+                    lock(&self.damaged).remove(&home.to_string());
+                    Ok(())
+                }
+                (Err(error), _) => Err(error),
+            }
+        })
+    }
+
+    /// Makes one change at a time. Changes that wait behind one that meets an outage fail with it, so that waits do not
+    /// add up.
+    fn change<T>(&self, change: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         let arrived = Instant::now();
         let mut outage = self.changing();
         if let Some((_, error)) = outage.as_ref().filter(|(time, _)| *time > arrived) {
             return Err(error.clone().into());
         }
         let changed = change();
-        if let Err(Refusal::Log(error)) = &changed
+        if let Err(ServerError::Log(error)) = &changed
             && error.kind() == ErrorKind::Unavailable
         {
             *outage = Some((Instant::now(), error.clone()));
@@ -344,215 +260,63 @@ impl Streams {
         changed
     }
 
-    fn find_or_make(&self, name: &str, create: Create) -> Result<(Arc<Stream>, bool), Refusal> {
-        let home =
-            home_of(&self.home, name).map_err(|error| Refusal::Invalid(error.to_string()))?;
-        if !self.named().contains_key(name) {
-            // An earlier request may have created the stream although it got an error.
-            self.adopt(home.clone())?;
-        }
-        let found = self.named().get(name).cloned();
-        if let Some(stream) = found {
-            if stream.is_expired() || stream.is_gone() {
-                self.remove(&stream)?;
+    /// Removes a stream, or only marks it as deleted while it has forks. Then also removes its source, if that was
+    /// deleted before and has no other fork.
+    fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        stream.is_leaving.store(true, SeqCst);
+        stream.log.mark_deleted();
+        if !self.forks_of(stream).is_empty() {
+            if !stream.is_deleted() {
+                stream.file.update(|config| config.is_deleted = true)?;
             }
-            if stream.is_deleted() {
-                return Err(Refusal::NameInUse);
-            }
-            if !stream.is_gone() {
-                let is_same = stream.is_like(&create)?;
-                return if is_same {
-                    Ok((stream, false))
-                } else {
-                    Err(Refusal::Differs)
-                };
-            }
+            stream.log.close_if_unused();
+            return Ok(());
         }
-        let stream = Arc::new(self.make(name, home, create)?);
-        self.named().insert(name.to_owned(), Arc::clone(&stream));
-        Ok((stream, true))
-    }
-
-    /// Creates a stream. It gets its name when it is complete.
-    fn make(&self, name: &str, home: Home, create: Create) -> Result<Stream, Refusal> {
-        let source = match &create.fork {
-            None => None,
-            Some(fork) => Some(self.source(fork, create.content_type.as_deref())?),
-        };
-        let mut expiry = create.expiry;
-        if let Some((source, _)) = &source
-            && expiry == Expiry::default()
-        {
-            expiry = source.config.expiry.clone();
-        }
-        let content_type = match (create.content_type, &source) {
-            (Some(given), _) => given,
-            (None, Some((source, _))) => source.config.content_type.clone(),
-            (None, None) => "application/octet-stream".to_owned(),
-        };
-        let fork = source.as_ref().map(|(_, fork)| fork.clone());
-        let config = Config::new(name, content_type, expiry, create.kept, fork);
-        if self.settings.limits.is_disk_full(&self.home) {
-            return Err(Refusal::DiskFull);
-        }
-        let unfinished = Home::of(home.backend.begin(config.id)?);
-        let filled = self.fill(
-            &unfinished,
-            &config,
-            source,
-            create.messages,
-            create.is_closed,
-        );
-        if let Err(refusal) = filled {
-            // If this fails too, the next start finds the remains.
-            let _ = unfinished.backend.delete();
-            return Err(refusal);
-        }
-        home.backend.finish(config.id)?;
-        Ok(Stream::new(config, home, Arc::clone(&self.settings)))
-    }
-
-    fn fill(
-        &self,
-        home: &Home,
-        config: &Config,
-        source: Option<(Arc<Stream>, Fork)>,
-        messages: Vec<Vec<u8>>,
-        is_closed: bool,
-    ) -> Result<(), Refusal> {
-        let mut first = Vec::new();
-        if let Some((source, fork)) = &source {
-            first = source.beginning_of_next(fork)?;
-            copy(source, fork.offset, home, &self.settings, config)?;
-        }
-        let stream = Stream::new(config.clone(), home.clone(), Arc::clone(&self.settings));
-        // This creates the log.
-        stream.tail()?;
-        for (messages, closes) in [(first, false), (messages, is_closed)] {
-            if !messages.is_empty() || closes {
-                stream.append_now(Append {
-                    messages: messages.into_iter().map(PostedRecord::from).collect(),
-                    closes,
-                    ..Append::default()
-                })?;
-            }
-        }
-        stream.close()?;
-        Ok(config.write(home)?)
-    }
-
-    /// Finds the source of a fork, and checks that it has the offset.
-    fn source(
-        &self,
-        from: &ForkFrom,
-        content_type: Option<&str>,
-    ) -> Result<(Arc<Stream>, Fork), Refusal> {
-        let source = self.get(&from.name).map_err(|refusal| match refusal {
-            Refusal::Deleted => Refusal::NameInUse,
-            other => other,
-        })?;
-        let of_source = &source.config.content_type;
-        if content_type.is_some_and(|given| media_type(given) != media_type(of_source)) {
-            return Err(Refusal::ContentType(of_source.clone()));
-        }
-        let next = source.tail()?.next;
-        let offset = from.offset.unwrap_or(next);
-        if offset > next {
-            return Err(Refusal::Invalid(format!(
-                "Stream-Fork-Offset is beyond the end of {:?}; give one that a read has returned",
-                from.name
-            )));
-        }
-        let fork = Fork {
-            from: from.name.clone(),
-            id: source.config.id,
-            offset,
-            sub_offset: from.sub_offset,
-        };
-        Ok((source, fork))
-    }
-
-    pub(crate) fn delete(&self, name: &str) -> Result<(), Refusal> {
-        self.change(|| self.remove(&self.get(name)?))
-    }
-
-    /// Removes a stream if it is expired, or if its removal failed before.
-    fn remove_if_due(&self, stream: &Arc<Stream>) -> Result<(), Refusal> {
-        let _changing = self.changing();
-        let is_named = self
-            .named()
-            .get(&stream.config.name)
-            .is_some_and(|it| Arc::ptr_eq(it, stream));
-        if is_named && (stream.is_gone() || stream.is_expired() && !stream.is_deleted()) {
-            self.remove(stream)?;
+        // Ignore errors: the records are being deleted.
+        let _ = stream.log.close();
+        self.discard(&stream.file.home, stream.config.id)?;
+        self.named().remove(&stream.config.name);
+        if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
+            // Ignore errors: `tidy` tries again, and so does a request for the name.
+            let _ = self.remove(&source);
         }
         Ok(())
     }
 
-    /// Removes a stream, or only marks it as deleted while it has forks. Then also removes its source, if that was
-    /// deleted before and has no other fork.
-    fn remove(&self, stream: &Arc<Stream>) -> Result<(), Refusal> {
-        if self.forks(stream) > 0 {
-            return Ok(stream.mark_deleted()?);
-        }
-        stream.leave()?;
-        let remains = stream.home.backend.discard(stream.config.id)?;
-        lock(&self.removed).extend(remains.map(|home| (Instant::now(), Home::of(home))));
-        self.named().remove(&stream.config.name);
-        let source = stream.config.fork.as_ref().and_then(|fork| {
-            let source = self.named().get(&fork.from).cloned();
-            source.filter(|source| source.config.id == fork.id && source.is_deleted())
-        });
-        match source {
-            Some(source) if self.forks(&source) == 0 => self.remove(&source),
-            _ => Ok(()),
-        }
+    fn discard(&self, home: &Home, id: u64) -> Result<()> {
+        let remains = home.backend.discard(id)?;
+        lock(&self.removed).extend(remains.map(|it| (Instant::now(), Home::of(it))));
+        Ok(())
     }
 
-    /// Returns how many streams were forked from this one.
-    fn forks(&self, source: &Stream) -> usize {
-        self.forks_of(source).len()
+    fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
+        let fork = stream.config.fork.as_ref()?;
+        self.named()
+            .get(&fork.from)
+            .filter(|source| source.config.id == fork.id)
+            .cloned()
     }
 
     fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
-        let id = source.config.id;
-        let is_fork =
-            |stream: &&Arc<Stream>| stream.config.fork.as_ref().is_some_and(|f| f.id == id);
+        let is_fork = |stream: &&Arc<Stream>| {
+            stream
+                .config
+                .fork
+                .as_ref()
+                .is_some_and(|it| it.id == source.config.id)
+        };
         self.named().values().filter(is_fork).cloned().collect()
     }
 
-    fn named(&self) -> MutexGuard<'_, HashMap<String, Arc<Stream>>> {
+    fn all(&self) -> Vec<Arc<Stream>> {
+        self.named().values().cloned().collect()
+    }
+
+    fn named(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Stream>>> {
         lock(&self.named)
     }
 
     fn changing(&self) -> MutexGuard<'_, Option<(Instant, Error)>> {
         lock(&self.changing)
     }
-}
-
-/// Copies the records of a stream below `end` into another home. Directories share the stores of sealed segments.
-fn copy(
-    source: &Stream,
-    end: Offset,
-    home: &Home,
-    settings: &Settings,
-    config: &Config,
-) -> Result<(), Refusal> {
-    let lowest = source.with_untouched(|log| log.lowest_offset())?;
-    if lowest < end
-        && let Some(copied) = source.home.backend.snapshot_to(&*home.backend)
-    {
-        copied?;
-        let copy = settings.open(home, config)?;
-        if copy.next_offset()? > end {
-            copy.truncate_after(Offset(end.0 - 1))?;
-        }
-        return Ok(copy.close()?);
-    }
-    let options = settings.options.clone().initial_offset(lowest.min(end));
-    let copy = home.open(Mode::Write, options)?;
-    while copy.next_offset()? < end {
-        source.with_untouched(|log| copy_portion(log, &*copy, end))?;
-    }
-    Ok(copy.close()?)
 }

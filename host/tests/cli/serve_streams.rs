@@ -120,9 +120,9 @@ fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
         .collect();
     assert_eq!(read.0.body(), &format!("[{}]", expected.join(",")));
     assert_eq!(read.header("stream-closed"), "true");
-    assert_eq!(
-        read.header("stream-next-offset"),
-        "0000000000000000_0000000000000080"
+    assert!(
+        read.header("stream-next-offset")
+            .ends_with("_0000000000000080")
     );
     assert_eq!(
         served

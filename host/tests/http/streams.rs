@@ -246,10 +246,8 @@ fn redacted_records_are_gone_from_forks_too(engine: &str) {
     let path = "/v1/stream/s?offset=0000000000000000_0000000000000059";
     let (_, headers, _) = logs.server.call(request("GET", path, &[], ""));
     assert_eq!(headers["stream-up-to-date"], "true");
-    assert_eq!(
-        headers["stream-next-offset"],
-        "0000000000000000_0000000000000060"
-    );
+    let next = headers["stream-next-offset"].to_str().unwrap();
+    assert!(next.ends_with("_0000000000000060"), "{next}");
 }
 
 /// Appends as a producer, and returns the status of the answer.

@@ -3,7 +3,7 @@
 use std::{
     fmt, io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use proglog::Options;
@@ -11,17 +11,27 @@ use proglog_engine::{home::STREAMS, outage::OutageReporter};
 
 use super::{
     Home, HomeBackend,
-    disk::{Disk, FileSystem},
+    disk::{Disk, FileSystem, Identity},
 };
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
 /// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
 const UNFINISHED: &str = ".unfinished-";
 const REMOVED: &str = ".removed-";
+/// The file that holds the space that is set aside.
+const SPARE_FILE: &str = "streams.spare";
 
 struct Directory {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    server: Arc<ServerDirectory>,
+}
+
+/// The directory of the server, which the homes of its streams share.
+struct ServerDirectory {
+    path: PathBuf,
+    /// Set when a server has taken over, and the directory exists.
+    identity: OnceLock<Identity>,
 }
 
 impl Home {
@@ -31,14 +41,18 @@ impl Home {
     }
 
     pub(crate) fn on_disk(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
-        Self::of(Arc::new(Directory { disk, path }))
+        let server = Arc::new(ServerDirectory {
+            path: path.clone(),
+            identity: OnceLock::new(),
+        });
+        Self::of(Arc::new(Directory { disk, path, server }))
     }
 }
 
 impl Directory {
     fn at(&self, path: PathBuf) -> Arc<dyn HomeBackend> {
-        let disk = Arc::clone(&self.disk);
-        Arc::new(Self { disk, path })
+        let (disk, server) = (Arc::clone(&self.disk), Arc::clone(&self.server));
+        Arc::new(Self { disk, path, server })
     }
 
     fn sibling(&self, prefix: &str, id: u64) -> PathBuf {
@@ -53,6 +67,14 @@ impl Directory {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to)?;
         self.sync_name(to)
+    }
+
+    /// Renames like [`Directory::rename`], also if an earlier call has failed after the rename.
+    fn rename_once(&self, from: &Path, to: &Path) -> io::Result<()> {
+        match self.exists(to) && !self.exists(from) {
+            true => self.sync_name(to),
+            false => self.rename(from, to),
+        }
     }
 
     /// Makes the name of a file or directory durable.
@@ -77,10 +99,32 @@ impl HomeBackend for Directory {
     }
 
     fn take_over(&self) -> Result<()> {
+        if let Some(identity) = self.disk.identity(&self.path) {
+            self.server.identity.get_or_init(|| identity);
+        }
+        // A server that was killed may have left names that a power cut would still undo.
+        let all = self.path.join(STREAMS);
+        if self.exists(&all) {
+            let synced = self
+                .sync_name(&all)
+                .and_then(|()| self.disk.sync_directory(&all));
+            synced.map_err(|error| failed("sync", &all, &error))?;
+        }
         Ok(())
     }
 
     fn check_in_charge(&self) -> Result<()> {
+        let ServerDirectory { path, identity } = &*self.server;
+        if identity
+            .get()
+            .is_some_and(|&it| self.disk.identity(path) != Some(it))
+        {
+            let message = format!(
+                "{} was moved, removed or replaced while the server ran; restart the server",
+                path.display()
+            );
+            return Err(Error::new(ErrorKind::Io, message));
+        }
         Ok(())
     }
 
@@ -95,6 +139,7 @@ impl HomeBackend for Directory {
     }
 
     fn write(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.check_in_charge()?;
         let new = self.path.join(format!("{file}.new"));
         let written = self.disk.write(&new, content);
         let renamed = written.and_then(|()| self.rename(&new, &self.path.join(file)));
@@ -107,6 +152,17 @@ impl HomeBackend for Directory {
 
     fn free_bytes(&self) -> Option<u64> {
         self.disk.free_bytes(&self.path)
+    }
+
+    fn set_aside(&self, bytes: u64) -> Result<()> {
+        self.check_in_charge()?;
+        let file = self.path.join(SPARE_FILE);
+        let done = match usize::try_from(bytes) {
+            Ok(bytes @ 1..) => self.disk.write(&file, &vec![0; bytes]),
+            _ if self.exists(&file) => self.disk.remove_file(&file),
+            _ => Ok(()),
+        };
+        done.map_err(|error| failed("write to", &file, &error))
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
@@ -128,7 +184,9 @@ impl HomeBackend for Directory {
     }
 
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
-        if let Some(all) = self.path.parent().filter(|all| !self.exists(all)) {
+        self.check_in_charge()?;
+        if let Some(all) = self.path.parent() {
+            // Sync each time: an earlier attempt may have failed after creating the directory.
             let made = self
                 .disk
                 .create_directory(all)
@@ -139,17 +197,14 @@ impl HomeBackend for Directory {
     }
 
     fn finish(&self, id: u64) -> Result<()> {
-        let renamed = self.rename(&self.sibling(UNFINISHED, id), &self.path);
+        let renamed = self.rename_once(&self.sibling(UNFINISHED, id), &self.path);
         renamed.map_err(|error| failed("create", &self.path, &error))
     }
 
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
         let removed = self.sibling(REMOVED, id);
-        // An earlier call may have failed after the rename.
-        let renamed = match self.exists(&removed) && !self.exists(&self.path) {
-            true => self.sync_name(&removed),
-            false => self.rename(&self.path, &removed),
-        };
+        self.check_in_charge()?;
+        let renamed = self.rename_once(&self.path, &removed);
         renamed.map_err(|error| failed("remove", &self.path, &error))?;
         Ok(Some(self.at(removed)))
     }

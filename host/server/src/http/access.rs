@@ -1,86 +1,85 @@
-//! Refuses requests that a token does not allow, and requests for other hosts.
+//! Refuses requests that a token does not allow, requests from pages of other origins, and requests for other hosts.
 
 use std::sync::Arc;
 
 use axum::{
-    extract::{MatchedPath, RawPathParams, Request, State},
-    http::{HeaderMap, HeaderValue, Method, header, uri::Authority},
+    extract::{Request, State},
+    http::{HeaderMap, header, uri::Authority},
     middleware::Next,
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use super::problem::Problem;
-use crate::access::{LogName, Right, Tokens};
+use super::call::Call;
+use crate::{
+    Outcome, ServerError, Token,
+    access::{LogName, Right},
+};
 
-/// Lets a request through if its token has the right to it. The token and all tokens are then extensions of the
-/// request.
-pub(super) async fn guard(
-    State(tokens): State<Arc<Tokens>>,
-    route: MatchedPath,
-    parameters: RawPathParams,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let path = request.uri().path();
-    // The route of gRPC's own services has the method as a parameter.
-    let route = if path.starts_with("/grpc.") {
-        path
-    } else {
-        route.as_str()
-    };
-    let Some(rights) = rights_for(route, request.method()) else {
-        return next.run(request).await;
-    };
-    let token = token_in(request.headers()).and_then(|token| tokens.find(&token));
-    let Some(token) = token else {
-        return Problem::unauthorized().into_response();
-    };
-    let name = parameters
-        .iter()
-        .find(|(parameter, _)| *parameter == "name");
-    let log = name.map_or(LogName::Own, |(_, name)| LogName::Stream(name));
-    if !rights.is_empty() && !rights.iter().any(|&right| token.allows(right, log)) {
-        return Problem::forbidden(&token, rights[0], log).into_response();
+/// Checks that the request's token has one of these rights, and notes the token in the call. Refuses a change from a page
+/// of another origin, unless that origin is allowed.
+pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()> {
+    if let (Some(tokens), Some(rights)) = (&call.server.tokens, rights) {
+        let token = token_in(&call.head.headers)
+            .and_then(|token| tokens.find(&token))
+            .ok_or_else(unauthorized)?;
+        let log = call.log_name();
+        if !rights.iter().any(|&right| token.allows(right, log)) {
+            rights
+                .first()
+                .map_or(Ok(()), |&right| require(&token, right, log))?;
+        }
+        call.token = Some(token);
     }
-    request.extensions_mut().insert(token);
-    request.extensions_mut().insert(tokens);
-    let mut response = next.run(request).await;
-    // Caches that several people share must not keep what only some of them may read.
-    if let Some(control) = response.headers_mut().get_mut(header::CACHE_CONTROL)
-        && control == "no-cache"
-    {
-        *control = HeaderValue::from_static("private, no-cache");
+    let headers = &call.head.headers;
+    let is_allowed = || {
+        headers
+            .get(header::ORIGIN)
+            .is_some_and(|it| call.server.options.allowed_origins.contains(it))
+    };
+    if !call.head.method.is_safe() && is_cross_origin(headers) && !is_allowed() {
+        let message = "a page of another site may not append; use this server's own page, or allow the site with \
+                       `proglog serve --allow-origin`";
+        return Err(ServerError::protocol(403, "cross_origin", message));
     }
-    response
+    Ok(())
 }
 
-/// Returns the rights of which a request needs one. If there are none, any valid token is enough. `None` means that the
-/// request needs no token.
-fn rights_for(route: &str, method: &Method) -> Option<&'static [Right]> {
-    let route = route.strip_suffix("/{*name}").unwrap_or(route);
-    Some(match (route, method.as_str()) {
-        // Load balancers have no token.
-        ("/healthz" | "/readyz" | "/openapi.json", _) => return None,
-        (route, _) if route.starts_with("/grpc.health.") => return None,
-        (route, _) if route.starts_with("/grpc.") => &[],
-        ("/log.v1.Log/GetServers", _) => &[],
-        ("/log.v1.Log/Consume" | "/log.v1.Log/ConsumeStream", _) => &[Right::Read],
-        ("/log.v1.Log/Produce" | "/log.v1.Log/ProduceStream", _) => &[Right::Append],
-        // The answer has only the streams that the token gives a right to.
-        ("/v1/streams" | "/metrics", _) => &[],
-        ("/" | "/records" | "/v1/records" | "/v1/stream", "GET")
-        | ("/" | "/records" | "/v1/records", "HEAD")
-        | ("/v1/readers/{reader}", _) => &[Right::Read],
-        // Programs that append also need to know where they stopped.
-        ("/producers/{id}" | "/v1/info", _) | ("/v1/stream", "HEAD") => {
-            &[Right::Append, Right::Read]
+pub(super) fn require(token: &Token, right: Right, log: LogName<'_>) -> Outcome<()> {
+    let action = match right {
+        _ if token.allows(right, log) => return Ok(()),
+        Right::Read => "read",
+        Right::Append => "append to",
+        Right::Admin => "create, delete or change",
+    };
+    let log = match log {
+        LogName::Root => "/",
+        LogName::Stream(name) => name,
+    };
+    let message = format!(
+        "the token of {} may not {action} {log}; give it that right in the server's tokens file",
+        token.name
+    );
+    Err(ServerError::protocol(403, "forbidden", message))
+}
+
+pub(super) fn unauthorized() -> ServerError {
+    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, or as the password of a login";
+    ServerError::protocol(401, "unauthorized", message)
+}
+
+/// Returns whether a browser sends this request for a page of another site. Browsers send such a POST without a
+/// preflight, so without this check any site could append to a log on this machine. The rule is that of Go's
+/// `http.CrossOriginProtection`. Clients other than browsers send none of these headers.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    match (text("sec-fetch-site"), text("origin")) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => {
+            origin.split_once("://").map(|(_, authority)| authority) != text("host")
         }
-        ("/" | "/producers/{id}/records" | "/v1/records" | "/v1/stream", "POST") => {
-            &[Right::Append]
-        }
-        _ => &[Right::Admin],
-    })
+        (None, None) => false,
+    }
 }
 
 /// Returns the token in a request: as `Bearer`, or as the password of `Basic`, which browsers ask their user for.
@@ -100,8 +99,8 @@ fn token_in(headers: &HeaderMap) -> Option<String> {
         .then(|| password.to_owned())
 }
 
-/// Refuses requests for hosts that are not in the list. A page whose own host name is made to point to this machine can
-/// otherwise use the server as if it were its own.
+/// Refuses requests for hosts that are not in the list. This stops DNS rebinding, by which a foreign page could use
+/// the server as its own origin.
 pub(super) async fn check_host(
     State(hosts): State<Arc<[String]>>,
     request: Request,
@@ -119,6 +118,9 @@ pub(super) async fn check_host(
     };
     match asked {
         Some(asked) if is_known(&asked) => next.run(request).await,
-        _ => Problem::other_host().into_response(),
+        _ => {
+            let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
+            ServerError::protocol(421, "other_host", message).into_response()
+        }
     }
 }

@@ -4,22 +4,21 @@ mod messages;
 #[cfg(test)]
 mod tests;
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{
+    pin::Pin,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use axum::{
     Router,
-    extract::{Request as HttpRequest, State},
-    http::{HeaderValue, StatusCode, header, uri::Authority},
-    middleware::{Next, from_fn},
+    extract::Request as HttpRequest,
+    http::{HeaderValue, header},
     response::{IntoResponse, Response as HttpResponse},
-    routing::post,
 };
-use proglog::{Frame, Offset};
+use proglog::{Frames, Offset};
 use prost::Message;
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::sleep,
-};
+use tokio::{sync::mpsc, time::sleep};
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, server::Grpc, service::Routes};
 use tonic_health::pb::{
@@ -28,17 +27,23 @@ use tonic_health::pb::{
     health_server::{Health, HealthServer},
 };
 use tonic_prost::ProstCodec;
-use tower::service_fn;
+use tower::{ServiceExt, service_fn};
 
 use self::messages::{
     ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ProduceRequest,
     ProduceResponse, Record, Server as ServerMessage,
 };
-use super::{AnyLog, Problem, Server};
+use super::{
+    Server, access,
+    book::one_record,
+    call::{Call, append_memory},
+    health::health_of,
+    records,
+};
 use crate::{
-    Result, Token, Tokens,
+    Outcome, ServerError, Token,
     access::{LogName, Right},
-    posted::PostedRecord,
+    served::{Append, Read, Scope, Start},
 };
 
 /// `log.proto`, compiled. A test compares them.
@@ -46,68 +51,119 @@ const DESCRIPTORS: &[u8] = include_bytes!("grpc/log.binpb");
 /// The status of a read beyond the end, which the book's clients expect. gRPC itself has no such code.
 const NO_SUCH_OFFSET: HeaderValue = HeaderValue::from_static("404");
 const STATUS: &str = "grpc-status";
-/// How many answers of a stream may wait for the client or for the log.
+/// How many appends of one stream may wait for the log or for the client.
 const ANSWERS_MAX: usize = 64;
-const READ_BYTES: usize = 1 << 20;
-/// How long to wait for new records before looking whether the client is still there.
+/// How long to wait for new records before checking that the client is still connected.
 const WAIT: Duration = Duration::from_secs(5);
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-pub(super) fn routes(server: Server) -> Router {
-    let log = Router::new()
-        .route("/log.v1.Log/Produce", post(produce))
-        .route("/log.v1.Log/Consume", post(consume))
-        .route("/log.v1.Log/ProduceStream", post(produce_stream))
-        .route("/log.v1.Log/ConsumeStream", post(consume_stream))
-        .route("/log.v1.Log/GetServers", post(get_servers))
-        .route_layer(from_fn(refuse_other_types))
-        .with_state(server.clone());
-    let mut others = Routes::new(HealthServer::new(OwnHealth(server)));
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(DESCRIPTORS)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    // The descriptors are part of the program, and a test reads them.
-    if let Ok(service) = reflection().build_v1() {
-        others = others.add_service(service);
-    }
-    if let Ok(service) = reflection().build_v1alpha() {
-        others = others.add_service(service);
-    }
-    log.merge(others.into_axum_router().reset_fallback())
+/// The client of a call. A stream of requests or answers may outlast its token.
+#[derive(Clone)]
+struct Caller {
+    server: Arc<Server>,
+    token: Option<Arc<Token>>,
 }
 
-/// Refuses what is not gRPC. A browser sends other types for the page of any site, without asking the server first.
-async fn refuse_other_types(request: HttpRequest, next: Next) -> HttpResponse {
-    let given = request.headers().get(header::CONTENT_TYPE);
-    if given.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
-        return next.run(request).await;
-    }
-    let message = "this path takes gRPC; use a client of gRPC, or the REST API at /";
-    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "content_type", message).into_response()
-}
-
-/// The token of a stream of requests or answers, which may last longer than the token does.
-struct Permit(Option<(Arc<Tokens>, Arc<Token>)>);
-
-impl Permit {
-    fn of<T>(request: &Request<T>) -> Self {
-        let extensions = request.extensions();
-        Self(extensions.get().cloned().zip(extensions.get().cloned()))
+impl Caller {
+    /// Refuses a request that is not gRPC.
+    fn of(call: Call) -> Outcome<(Self, HttpRequest)> {
+        let Call {
+            server,
+            head,
+            body,
+            token,
+            ..
+        } = call;
+        if !head
+            .headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+        {
+            return Err(ServerError::protocol(
+                415,
+                "content_type",
+                "this path takes gRPC; use a gRPC client, or the REST API at /",
+            ));
+        }
+        Ok((Self { server, token }, HttpRequest::from_parts(head, body)))
     }
 
     /// Fails if the token no longer has a right to the log.
-    fn check(&self, right: Right) -> Result<(), Problem> {
-        let Some((tokens, token)) = &self.0 else {
+    fn require(&self, right: Right) -> Outcome<()> {
+        let Some((tokens, token)) = self.server.tokens.as_ref().zip(self.token.as_ref()) else {
             return Ok(());
         };
-        match tokens.with_hash(&token.sha256) {
-            None => Err(Problem::unauthorized()),
-            Some(token) if token.allows(right, LogName::Own) => Ok(()),
-            Some(token) => Err(Problem::forbidden(&token, right, LogName::Own)),
+        let token = tokens
+            .with_hash(&token.sha256)
+            .ok_or_else(access::unauthorized)?;
+        access::require(&token, right, LogName::Root)
+    }
+
+    /// Queues an append, and returns its future answer. Appends enter the log in the order of these calls.
+    async fn begin_append(
+        &self,
+        request: ProduceRequest,
+    ) -> Result<impl Future<Output = Result<ProduceResponse, Status>> + use<>, Status> {
+        self.require(Right::Append)?;
+        let value = request.record.unwrap_or_default().value;
+        let memory = append_memory(value.len(), 1).await?;
+        let appended = self.server.root.enqueue(
+            Append {
+                records: vec![value.into()],
+                ..Append::default()
+            },
+            memory,
+            false,
+        );
+        Ok(async {
+            Ok(ProduceResponse {
+                offset: appended.await?.first.0,
+            })
+        })
+    }
+
+    /// Reads records, which hold their share of memory. Also returns where the next read begins.
+    async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
+        let (chunk, frames) = self
+            .server
+            .root
+            .read(read, &self.server.stopping, |chunk| {
+                records::render(chunk, false)
+            })
+            .await?;
+        self.require(Right::Read)?;
+        Ok((Frames::new(frames), Start::At(chunk.next)))
+    }
+
+    /// Sends records, and waits for more, until the client leaves or the server stops.
+    async fn follow(
+        &self,
+        from: Offset,
+        sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
+    ) -> Outcome<()> {
+        let mut start = Start::At(from.into());
+        while !sender.is_closed() && !*self.server.stopping.borrow() {
+            let (frames, next) = self
+                .read(Read {
+                    start,
+                    scope: Scope::Records,
+                    bytes_max: Read::BYTES_MAX,
+                    wait: WAIT,
+                })
+                .await?;
+            start = next;
+            for record in frames {
+                if sender
+                    .send(Ok(response(&record.map_err(|_| ServerError::Bug)?)))
+                    .await
+                    .is_err()
+                {
+                    break;
+                }
+            }
         }
+        Ok(())
     }
 }
 
@@ -119,85 +175,62 @@ where
     Grpc::new(ProstCodec::default())
 }
 
-fn answered(response: axum::http::Response<tonic::body::Body>) -> HttpResponse {
-    response.map(axum::body::Body::new)
-}
-
-async fn produce(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
-    let limit = server.post_body.bytes_max;
+pub(super) async fn produce(call: Call) -> Outcome<HttpResponse> {
+    let (caller, request) = Caller::of(call)?;
+    let mut grpc = grpc().max_decoding_message_size(caller.server.options.body_bytes_max);
     let produce = service_fn(move |request: Request<ProduceRequest>| {
-        let server = server.clone();
+        let caller = caller.clone();
         async move {
-            let appended = append(&server, request.into_inner());
-            Ok(Response::new(offset_of(appended).await?))
+            Ok(Response::new(
+                caller.begin_append(request.into_inner()).await?.await?,
+            ))
         }
     });
-    let mut grpc = grpc().max_decoding_message_size(limit);
-    answered(grpc.unary(produce, request).await)
+    Ok(grpc.unary(produce, request).await.into_response())
 }
 
-/// Begins an append.
-fn append(
-    server: &Server,
-    request: ProduceRequest,
-) -> oneshot::Receiver<Result<std::ops::Range<Offset>, Problem>> {
-    let value = request.record.unwrap_or_default().value;
-    server.own.append_ahead(PostedRecord::from(value))
-}
-
-async fn offset_of(
-    appended: oneshot::Receiver<Result<std::ops::Range<Offset>, Problem>>,
-) -> Result<ProduceResponse, Status> {
-    let appended = appended.await.unwrap_or_else(|_| Err(Problem::bug()))?;
-    let offset = appended.start.0;
-    Ok(ProduceResponse { offset })
-}
-
-async fn produce_stream(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
-    let limit = server.post_body.bytes_max;
+pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
+    let (caller, request) = Caller::of(call)?;
+    let mut grpc = grpc().max_decoding_message_size(caller.server.options.body_bytes_max);
     let produce = service_fn(move |request: Request<Streaming<ProduceRequest>>| {
-        let server = server.clone();
-        async move {
-            let (begun, appends) = mpsc::channel(ANSWERS_MAX);
-            let permit = Permit::of(&request);
-            let mut requests = request.into_inner();
-            tokio::spawn(async move {
-                while let Some(request) = requests.next().await {
-                    let request = permit
-                        .check(Right::Append)
-                        .map_err(Status::from)
-                        .and(request);
-                    let begins = request.map(|request| append(&server, request));
-                    let has_failed = begins.is_err();
-                    if begun.send(begins).await.is_err() || has_failed {
-                        return;
-                    }
+        let (caller, mut requests) = (caller.clone(), request.into_inner());
+        let (sender, appends) = mpsc::channel(ANSWERS_MAX);
+        tokio::spawn(async move {
+            while let Some(request) = requests.next().await {
+                let begun = async { caller.begin_append(request?).await }.await;
+                let has_failed = begun.is_err();
+                if sender.send(begun).await.is_err() || has_failed {
+                    return;
                 }
-            });
-            let answers = ReceiverStream::new(appends).then(async |begun| offset_of(begun?).await);
-            Ok(Response::new(Box::pin(answers) as Answers<ProduceResponse>))
-        }
+            }
+        });
+        let answers = ReceiverStream::new(appends).then(async |begun| begun?.await);
+        async { Ok(Response::new(Box::pin(answers) as Answers<ProduceResponse>)) }
     });
-    let mut grpc = grpc().max_decoding_message_size(limit);
-    answered(grpc.streaming(produce, request).await)
+    Ok(grpc.streaming(produce, request).await.into_response())
 }
 
-async fn consume(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
+pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
+    let (caller, request) = Caller::of(call)?;
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
-        let (server, offset) = (server.clone(), Offset(request.into_inner().offset));
+        let (caller, offset) = (caller.clone(), Offset(request.into_inner().offset));
         async move {
-            let own = Arc::clone(&server.own);
-            let read = server.call(move |_| own.read(offset));
-            Ok(Response::new(response(&read.await?)))
+            let record = caller
+                .read(one_record(offset))
+                .await?
+                .0
+                .next()
+                .and_then(Result::ok);
+            Ok(Response::new(response(&record.ok_or(ServerError::Bug)?)))
         }
     });
-    let mut response = answered(grpc().unary(consume, request).await);
+    let mut response = grpc().unary(consume, request).await.into_response();
     if let Some(status) = response.headers_mut().get_mut(STATUS)
         && status == "11"
     {
         *status = NO_SUCH_OFFSET;
     }
-    response
+    Ok(response)
 }
 
 /// Returns only the fields that the book has, because its clients compare whole records.
@@ -211,61 +244,43 @@ fn response(record: &proglog::Record) -> ConsumeResponse {
     }
 }
 
-async fn consume_stream(State(server): State<Server>, request: HttpRequest) -> HttpResponse {
+pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
+    let (caller, request) = Caller::of(call)?;
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
-        let permit = Permit::of(&request);
-        let (server, from) = (server.clone(), Offset(request.into_inner().offset));
-        async move {
-            let (sender, answers) = mpsc::channel(ANSWERS_MAX);
-            tokio::spawn(async move {
-                if let Err(problem) = follow(&server, &permit, from, &sender).await {
-                    // Ignore errors: the client has left.
-                    let _ = sender.send(Err(problem.into())).await;
-                }
-            });
-            let answers = ReceiverStream::new(answers);
-            Ok(Response::new(Box::pin(answers) as Answers<ConsumeResponse>))
+        let (caller, from) = (caller.clone(), Offset(request.into_inner().offset));
+        // The answers are copies outside the budget, so only one waits.
+        let (sender, answers) = mpsc::channel(1);
+        tokio::spawn(async move {
+            if let Err(error) = caller.follow(from, &sender).await {
+                // Ignore errors: the client has left.
+                let _ = sender.send(Err(error.into())).await;
+            }
+        });
+        async {
+            Ok(Response::new(
+                Box::pin(ReceiverStream::new(answers)) as Answers<ConsumeResponse>
+            ))
         }
     });
-    answered(grpc().server_streaming(consume, request).await)
+    Ok(grpc()
+        .server_streaming(consume, request)
+        .await
+        .into_response())
 }
 
-/// Sends records, and waits for more, until the client leaves or the server stops.
-async fn follow(
-    server: &Server,
-    permit: &Permit,
-    mut from: Offset,
-    sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
-) -> Result<(), Problem> {
-    let log = AnyLog::Own(Arc::clone(&server.own));
-    while !sender.is_closed() && !*server.stopping.borrow() {
-        let (end, mut frames) = log.frames(server, from, READ_BYTES).await?;
-        permit.check(Right::Read)?;
-        if frames.as_bytes().is_empty() {
-            // The log may end with removed records.
-            from = from.max(end);
-            server.wait(from, WAIT).await;
-        }
-        while let Some(frame) = frames.next_frame() {
-            match frame.map_err(|reason| Problem::damaged(from, reason))? {
-                Frame::Gap(gap) => from = gap.next(),
-                Frame::Record(record) => {
-                    from = record.offset().next();
-                    if sender.send(Ok(response(&record))).await.is_err() {
-                        return Ok(());
-                    }
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
-async fn get_servers(request: HttpRequest) -> HttpResponse {
-    let uri = request.uri().authority().cloned();
-    let host = request.headers().get(header::HOST);
-    let host = host.and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
-    let rpc_addr = uri.or(host).map_or_else(String::new, |it| it.to_string());
+pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
+    let (_, request) = Caller::of(call)?;
+    let host = request
+        .headers()
+        .get(header::HOST)
+        .and_then(|it| it.to_str().ok());
+    let rpc_addr = request
+        .uri()
+        .authority()
+        .map(|it| it.as_str())
+        .or(host)
+        .unwrap_or_default()
+        .to_owned();
     let servers = service_fn(move |_: Request<GetServersRequest>| {
         let rpc_addr = rpc_addr.clone();
         async move {
@@ -278,13 +293,43 @@ async fn get_servers(request: HttpRequest) -> HttpResponse {
             }))
         }
     });
-    answered(grpc().unary(servers, request).await)
+    Ok(grpc().unary(servers, request).await.into_response())
 }
 
-impl From<Problem> for Status {
-    fn from(problem: Problem) -> Self {
-        let message = problem.message;
-        match problem.status.as_u16() {
+pub(super) async fn health(call: Call) -> Outcome<HttpResponse> {
+    let (caller, request) = Caller::of(call)?;
+    Ok(HealthServer::new(caller)
+        .oneshot(request)
+        .await
+        .into_response())
+}
+
+pub(super) async fn reflection(call: Call) -> Outcome<HttpResponse> {
+    static SERVICES: LazyLock<Option<Router>> = LazyLock::new(|| {
+        let builder = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        };
+        Some(
+            Routes::new(builder().build_v1().ok()?)
+                .add_service(builder().build_v1alpha().ok()?)
+                .into_axum_router(),
+        )
+    });
+    let (_, request) = Caller::of(call)?;
+    Ok(SERVICES
+        .clone()
+        .ok_or(ServerError::Bug)?
+        .oneshot(request)
+        .await
+        .into_response())
+}
+
+impl From<ServerError> for Status {
+    fn from(error: ServerError) -> Self {
+        let message = error.to_string();
+        match error.status_and_kind().0 {
             400 | 413 => Self::invalid_argument(message),
             401 => Self::unauthenticated(message),
             403 => Self::permission_denied(message),
@@ -298,12 +343,10 @@ impl From<Problem> for Status {
     }
 }
 
-/// Whether the log at `/` takes appends.
-struct OwnHealth(Server);
-
-impl OwnHealth {
+impl Caller {
+    /// Returns whether the log at `/` takes appends.
     async fn status(server: &Server) -> HealthCheckResponse {
-        let is_well = super::health_of(server)
+        let is_well = health_of(&server.root)
             .await
             .is_ok_and(|it| it.error.is_none());
         let status = match is_well {
@@ -317,7 +360,7 @@ impl OwnHealth {
 }
 
 #[tonic::async_trait]
-impl Health for OwnHealth {
+impl Health for Caller {
     type WatchStream = Answers<HealthCheckResponse>;
 
     async fn check(
@@ -325,7 +368,7 @@ impl Health for OwnHealth {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         match &*request.into_inner().service {
-            "" | "log.v1.Log" => Ok(Response::new(Self::status(&self.0).await)),
+            "" | "log.v1.Log" => Ok(Response::new(Self::status(&self.server).await)),
             _ => Err(Status::not_found("there is no such service")),
         }
     }
@@ -335,12 +378,12 @@ impl Health for OwnHealth {
         _: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let (sender, answers) = mpsc::channel(1);
-        let server = self.0.clone();
+        let server = Arc::clone(&self.server);
         tokio::spawn(async move {
-            let mut told = None;
+            let mut sent = None;
             while !sender.is_closed() && !*server.stopping.borrow() {
                 let status = Self::status(&server).await;
-                if told.replace(status) != Some(status) && sender.send(Ok(status)).await.is_err() {
+                if sent.replace(status) != Some(status) && sender.send(Ok(status)).await.is_err() {
                     return;
                 }
                 sleep(WAIT).await;

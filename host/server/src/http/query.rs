@@ -1,7 +1,9 @@
 //! Reads the parameters of a query.
 
-use super::{parse_since, problem::Problem};
-use crate::posted::WHOLE_NUMBER;
+use proglog::Durability;
+
+use super::parse_since;
+use crate::{Outcome, ServerError, posted::WHOLE_NUMBER, served::Start};
 
 /// The parameters of a query that were not taken yet.
 pub(super) struct Query {
@@ -11,12 +13,24 @@ pub(super) struct Query {
 
 impl Query {
     /// Refuses repeated parameters.
-    pub(super) fn parse(query: Option<String>) -> Result<Self, Problem> {
-        let query = query.unwrap_or_default();
+    pub(super) fn parse(query: &str) -> Outcome<Self> {
+        Self::of(form_urlencoded::parse(query.as_bytes()).into_owned())
+    }
+
+    /// Ignores all parameters but these, as the protocol Durable Streams demands.
+    pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> {
+        Self::of(
+            form_urlencoded::parse(query.as_bytes())
+                .into_owned()
+                .filter(|(name, _)| names.contains(&&**name)),
+        )
+    }
+
+    fn of(parameters: impl Iterator<Item = (String, String)>) -> Outcome<Self> {
         let mut left: Vec<(String, String)> = Vec::new();
-        for (name, value) in form_urlencoded::parse(query.as_bytes()).into_owned() {
+        for (name, value) in parameters {
             if left.iter().any(|(known, _)| *known == name) {
-                return Err(Problem::bad_request(format!(
+                return Err(ServerError::invalid(format!(
                     "the query has more than one `{name}`; give only one"
                 )));
             }
@@ -32,7 +46,7 @@ impl Query {
         Some(self.left.swap_remove(at).1)
     }
 
-    pub(super) fn number(&mut self, name: &'static str) -> Result<Option<u64>, Problem> {
+    pub(super) fn number(&mut self, name: &'static str) -> Outcome<Option<u64>> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
@@ -40,38 +54,73 @@ impl Query {
         let is_digits = value.bytes().all(|byte| byte.is_ascii_digit());
         match value.parse() {
             Ok(number) if is_digits => Ok(Some(number)),
-            _ => Err(Problem::bad_request(format!(
+            _ => Err(ServerError::invalid(format!(
                 "{name}={value} is invalid; give {WHOLE_NUMBER}"
             ))),
         }
     }
 
-    pub(super) fn flag(&mut self, name: &'static str) -> Result<bool, Problem> {
+    pub(super) fn flag(&mut self, name: &'static str) -> Outcome<bool> {
         match self.take(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Problem::bad_request(format!("{name} is true or false"))),
+            Some(_) => Err(ServerError::invalid(format!(
+                "{name} must be true or false"
+            ))),
         }
     }
 
+    /// Parses `since`: `90m` or `7d` ago, a time such as `2026-12-31T23:59:59Z`, or milliseconds since 1970.
+    pub(super) fn since_ms(&mut self) -> Outcome<Option<u64>> {
+        let parse = |text: String| {
+            parse_since(&text).ok_or_else(|| {
+                ServerError::invalid(format!(
+                    "since={text} is invalid; give a duration such as 1h, a time such as 2026-12-31T23:59:59Z, or \
+                     milliseconds since 1970"
+                ))
+            })
+        };
+        self.take("since").map(parse).transpose()
+    }
+
+    /// Returns where a read begins: at the `given` start, or by `since`, `last` or `reader`.
+    pub(super) fn start(&mut self, given: Option<Start>) -> Outcome<Option<Start>> {
+        let others = [
+            self.since_ms()?.map(Start::Since),
+            self.number("last")?.map(Start::Last),
+            self.take("reader").map(Start::Reader),
+        ];
+        let mut starts = given.into_iter().chain(others.into_iter().flatten());
+        match (starts.next(), starts.next()) {
+            (start, None) => Ok(start),
+            _ => Err(ServerError::invalid(
+                "the query has more than one start; give an offset, since, last or reader",
+            )),
+        }
+    }
+
+    pub(super) fn durability(&mut self) -> Outcome<Option<Durability>> {
+        Ok(match self.take("durability").as_deref() {
+            None => None,
+            Some("synced") => Some(Durability::Synced),
+            Some("written") => Some(Durability::Written),
+            Some("buffered") => Some(Durability::Buffered),
+            Some(_) => {
+                return Err(ServerError::invalid(
+                    "unknown durability; give synced, written or buffered",
+                ));
+            }
+        })
+    }
+
     /// Refuses parameters that were not taken.
-    pub(super) fn end(self) -> Result<(), Problem> {
+    pub(super) fn end(self) -> Outcome<()> {
         match self.left.first() {
             None => Ok(()),
-            Some((name, _)) => Err(Problem::bad_request(format!(
+            Some((name, _)) => Err(ServerError::invalid(format!(
                 "unknown query parameter `{name}`, expected `{}`",
                 self.known.join("`, `")
             ))),
         }
     }
-}
-
-/// Parses a time: `90m` or `7d` ago, a time such as `2026-12-31T23:59:59Z`, or milliseconds since 1970.
-pub(super) fn since_ms(text: &str) -> Result<u64, Problem> {
-    parse_since(text).ok_or_else(|| {
-        Problem::bad_request(format!(
-            "since={text} is invalid; give a duration such as 1h, a time such as 2026-12-31T23:59:59Z, or milliseconds \
-             since 1970"
-        ))
-    })
 }

@@ -1,6 +1,6 @@
 //! Accepts connections, and ends them in an orderly way.
 
-use std::{io, ops::RangeInclusive, pin::Pin, sync::Arc, time::Duration};
+use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use axum::Router;
 #[cfg(feature = "grpc")]
@@ -20,23 +20,25 @@ use tokio::{
 };
 use tokio_io_timeout::TimeoutStream;
 
-use crate::metrics::{Counted, METRICS};
+use crate::{
+    budget::BUDGET,
+    metrics::{Counted, METRICS},
+    served::descriptor_for_connection,
+};
 
-/// The least and the greatest maximum number of open connections. Further ones wait to be accepted.
-const CONNECTIONS_MAX: RangeInclusive<usize> = 512..=16_384;
 /// How long a connection may take to send the head of a request, or stay idle between requests. Load balancers close
 /// idle connections after 60 seconds, and must do so first: otherwise they can send a request into a closed one.
 const HEAD_WAIT: Duration = Duration::from_secs(75);
-/// How long a client may send nothing before it has chosen HTTP/1 or HTTP/2. Later the shorter [`HEAD_WAIT`] counts, after
-/// which HTTP/2 sends a ping.
+/// How long a connection may be silent. It must exceed [`HEAD_WAIT`], after which HTTP/1 closes an idle connection and
+/// HTTP/2 sends a ping.
 #[cfg(feature = "grpc")]
 const READ_WAIT: Duration = Duration::from_secs(100);
-/// How long a client may take to agree on the encryption.
+/// How long a TLS handshake may take.
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// How long a client may read nothing while there is something to send to it.
+/// How long a write to a client may stall.
 const WRITE_WAIT: Duration = Duration::from_secs(30);
-/// How long running requests may take to finish once the server is told to stop. Docker kills a container ten seconds
+/// How long running requests may take to finish once the server begins to stop. Docker kills a container ten seconds
 /// after the request to stop, and the log must be closed by then.
 pub const GRACE: Duration = Duration::from_secs(6);
 
@@ -53,7 +55,7 @@ pub async fn serve(
     grace: Duration,
 ) -> bool {
     let limits = Limits {
-        connections_max: connections_max(),
+        connections_max: BUDGET.connections_max,
         write_wait: WRITE_WAIT,
     };
     serve_within(limits, listener, Security::default(), app, stop, grace).await
@@ -73,7 +75,7 @@ pub async fn serve_tls(
     grace: Duration,
 ) -> bool {
     let limits = Limits {
-        connections_max: connections_max(),
+        connections_max: BUDGET.connections_max,
         write_wait: WRITE_WAIT,
     };
     let app = app.layer(axum::Extension(Encrypted));
@@ -87,14 +89,6 @@ pub(super) struct Encrypted;
 /// How connections are encrypted, if they are.
 #[derive(Clone, Default)]
 struct Security(#[cfg(feature = "tls")] Option<Arc<super::Tls>>);
-
-/// Leaves 2,048 of the process's file descriptors for the logs, or half of them if there are few.
-fn connections_max() -> usize {
-    let (least, greatest) = CONNECTIONS_MAX.into_inner();
-    let left = crate::descriptors_max().map(|count| count - (count / 2).min(2048));
-    let left = left.and_then(|count| usize::try_from(count).ok());
-    left.unwrap_or(greatest).clamp(least, greatest)
-}
 
 #[derive(Clone, Copy)]
 struct Limits {
@@ -110,21 +104,22 @@ async fn serve_within(
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) -> bool {
-    let room = Arc::new(Semaphore::new(limits.connections_max));
+    let slots = Arc::new(Semaphore::new(limits.connections_max));
     let graceful = GracefulShutdown::new();
     let mut connections = JoinSet::new();
     pin!(stop);
     loop {
         let accepted = async {
-            let place = Arc::clone(&room).acquire_owned().await;
-            (place, accept(&listener).await)
+            let place = Arc::clone(&slots).acquire_owned().await;
+            let descriptor = descriptor_for_connection().await;
+            ((place, descriptor), accept(&listener).await)
         };
         let (place, stream) = select! {
             accepted = accepted => accepted,
             () = &mut stop => break,
         };
         let mut stream = TimeoutStream::new(stream);
-        // A client that stays connected and reads nothing would otherwise keep its place, and its answer in memory,
+        // A client that stays connected and reads nothing would otherwise keep its slot, and its answer in memory,
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
         #[cfg(feature = "grpc")]
@@ -132,7 +127,7 @@ async fn serve_within(
         let (watcher, app, security) = (graceful.watcher(), app.clone(), security.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
-            security.hold(Box::pin(stream), app, watcher).await;
+            security.serve(Box::pin(stream), app, watcher).await;
             drop(place);
         });
         while connections.try_join_next().is_some() {}
@@ -147,7 +142,7 @@ async fn serve_within(
 impl Security {
     /// Answers the requests of a connection. Boxed, so that this crate compiles the future, and not each caller of
     /// [`serve`] with its own optimisation level.
-    fn hold(
+    fn serve(
         self,
         stream: Pin<Box<TimeoutStream<TcpStream>>>,
         app: Router,
@@ -157,7 +152,7 @@ impl Security {
             #[cfg(feature = "tls")]
             if let Some(tls) = self.0 {
                 let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
-                // If this fails, the client has left, or has no certificate that the server wants.
+                // If this fails, the client has left, or has no acceptable certificate.
                 if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
                     answer(stream, app, watcher).await;
                 }
@@ -222,7 +217,7 @@ fn is_of_the_connection(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::Arc, time::Duration};
+    use std::time::Duration;
 
     use axum::{Router, body::Bytes, routing::get};
     use tokio::{
@@ -233,7 +228,7 @@ mod tests {
     };
 
     use super::{Limits, Security, serve_within};
-    use crate::http::answer::Charged;
+    use crate::budget::Charged;
 
     const CONNECTIONS: u32 = 3;
 
@@ -262,12 +257,13 @@ mod tests {
 
     #[tokio::test]
     async fn clients_that_do_not_read_lose_their_place_and_their_answers_memory() {
-        let room = Arc::new(Semaphore::new(CONNECTIONS as usize));
-        let taken = Arc::clone(&room);
+        let room: &Semaphore = Box::leak(Box::new(Semaphore::new(CONNECTIONS as usize)));
         // Larger than the sockets' buffers.
         let large = move || async move {
-            let room = Some(taken.try_acquire_owned().unwrap());
-            Bytes::from_owner(Charged::new(vec![0; 32 << 20], room))
+            Bytes::from_owner(Charged(
+                vec![0; 32 << 20],
+                Some(room.try_acquire().unwrap()),
+            ))
         };
         let app = Router::new()
             .route("/large", get(large))

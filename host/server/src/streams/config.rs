@@ -1,23 +1,28 @@
-//! What a stream was created with. It is kept in `stream.json`, in the stream's home.
+//! `stream.json`: how a stream was created, its lives, and the operations on it that are not finished.
 
 use std::{
     ops::Range,
-    time::{Duration, SystemTime},
+    sync::Mutex,
+    time::{Duration, UNIX_EPOCH},
 };
 
 use proglog::{Offset, Retention};
 use proglog_engine::wire::time_of;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, ErrorKind, Home, Result, access::sha256, home::CONFIG_FILE, random};
+use crate::{
+    Error, ErrorKind, Home, Result,
+    access::sha256,
+    home::CONFIG_FILE,
+    lock, random,
+    served::{Lives, NAME_CHARS_MAX},
+};
 
 const VERSION: u32 = 1;
-/// The longest name of a stream or a reader.
-pub(crate) const NAME_CHARS_MAX: usize = 200;
 /// Most file systems allow names of 255 bytes.
 const DIRECTORY_BYTES_MAX: usize = 255;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Config {
     /// The version of this file's format.
     version: u32,
@@ -28,15 +33,82 @@ pub(crate) struct Config {
     #[serde(flatten)]
     pub(crate) expiry: Expiry,
     #[serde(flatten)]
-    pub(crate) kept: Kept,
+    pub(crate) retention: StreamRetention,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fork: Option<Fork>,
     /// Whether the stream was deleted while it had forks. Its name is free again once they are deleted too.
     #[serde(default)]
-    pub(crate) is_deleted: bool,
+    pub(super) is_deleted: bool,
+    /// Where the stream's own records begin, if a fork was cut below its offset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) own_start: Option<Offset>,
+    /// The first record that a cut removes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cutting: Option<Intent>,
+    /// The record that is being redacted in the stream and its forks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) redacting: Option<Intent>,
+    #[serde(default)]
+    pub(super) lives: Lives,
 }
 
-/// When a stream is removed by itself.
+/// An operation of several steps. It has happened once its intent is stored: after a crash, it is finished.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Intent {
+    pub(super) offset: Offset,
+    /// The fingerprint of the record there. If it differs, the operation was finished and the offset was used again.
+    pub(super) record: Option<String>,
+}
+
+/// The `stream.json` of a stream that is being served.
+pub(super) struct ConfigFile {
+    pub(super) home: Home,
+    stored: Mutex<Config>,
+}
+
+impl ConfigFile {
+    pub(super) fn new(home: Home, config: Config) -> Self {
+        let stored = Mutex::new(config);
+        Self { home, stored }
+    }
+
+    pub(super) fn get(&self) -> Config {
+        lock(&self.stored).clone()
+    }
+
+    /// Changes the file durably. After an error it may have either content, until the next change.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Config)) -> Result<()> {
+        let mut stored = lock(&self.stored);
+        let mut config = stored.clone();
+        change(&mut config);
+        config.write(&self.home)?;
+        *stored = config;
+        Ok(())
+    }
+
+    /// Fails unless the home still has this stream. Otherwise opening the log would create an empty one.
+    pub(super) fn check_in_place(&self) -> Result<()> {
+        let home = &self.home;
+        if home.backend.path().is_none() {
+            return Ok(());
+        }
+        home.backend.check_in_charge()?;
+        match Config::read(home) {
+            Ok(Some(found)) if found.id == self.get().id => Ok(()),
+            // The server still knows the content.
+            Err(error) if error.kind() == ErrorKind::Corrupt => self.update(|_| ()),
+            Err(error) => Err(error),
+            Ok(_) => {
+                let message = format!(
+                    "{home} was moved, removed or replaced while the server ran; restart the server"
+                );
+                Err(Error::new(ErrorKind::Io, message))
+            }
+        }
+    }
+}
+
+/// When a stream expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expiry {
     /// Seconds after its last use.
@@ -47,17 +119,17 @@ pub(crate) struct Expiry {
     pub(crate) expires_at: Option<String>,
 }
 
-/// How much of a stream is kept. The oldest segments are removed.
+/// The limits beyond which a stream's oldest segments are removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Kept {
+pub(crate) struct StreamRetention {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retain_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retain_seconds: Option<u64>,
 }
 
-impl Kept {
-    pub(crate) fn retention(&self) -> Retention {
+impl StreamRetention {
+    pub(super) fn of_log(&self) -> Retention {
         let mut retention = Retention::new();
         retention.bytes_max = self.retain_bytes;
         retention.age_max = self.retain_seconds.map(Duration::from_secs);
@@ -65,7 +137,7 @@ impl Kept {
     }
 }
 
-/// Where the records come from that a stream had from the beginning.
+/// The source of a fork's first records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fork {
     /// The name and the id of the source.
@@ -80,20 +152,23 @@ pub(crate) struct Fork {
 impl Config {
     pub(crate) fn new(
         name: &str,
-        content_type: String,
+        content_type: &str,
         expiry: Expiry,
-        kept: Kept,
-        fork: Option<Fork>,
+        retention: StreamRetention,
     ) -> Self {
         Self {
             version: VERSION,
             name: name.to_owned(),
             id: random(),
-            content_type,
+            content_type: content_type.to_owned(),
             expiry,
-            kept,
-            fork,
+            retention,
+            fork: None,
             is_deleted: false,
+            own_start: None,
+            cutting: None,
+            redacting: None,
+            lives: Lives::default(),
         }
     }
 
@@ -101,8 +176,10 @@ impl Config {
     pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
         match home.read_json(CONFIG_FILE)? {
             Some(Self { version, .. }) if version != VERSION => {
-                let why = format!("it has version {version}; this program reads version {VERSION}");
-                Err(home.invalid(CONFIG_FILE, &why))
+                let message = format!(
+                    "{CONFIG_FILE} in {home} has version {version}, and this program reads version {VERSION}; upgrade proglog"
+                );
+                Err(Error::new(ErrorKind::Io, message))
             }
             config => Ok(config),
         }
@@ -120,7 +197,14 @@ impl Config {
     }
 
     pub(crate) fn write(&self, home: &Home) -> Result<()> {
-        home.write_json(CONFIG_FILE, self)
+        home.write_json(CONFIG_FILE, self).map(drop)
+    }
+
+    /// Returns the offset at which the stream's own records begin. A fork has those of its source before it.
+    pub(super) fn own_start(&self) -> Offset {
+        self.own_start
+            .or(self.fork.as_ref().map(|fork| fork.offset))
+            .unwrap_or_default()
     }
 
     /// Returns the offsets of the messages that a fork has because of its sub-offset.
@@ -142,11 +226,12 @@ impl Config {
 }
 
 impl Expiry {
-    /// Returns whether a stream that was last used `unused` ago is expired.
-    pub(crate) fn is_over(&self, unused: Duration) -> bool {
-        let is_past = |at: &String| time_of(at).is_none_or(|at| at <= SystemTime::now());
-        self.ttl_seconds.is_some_and(|ttl| unused.as_secs() >= ttl)
-            || self.expires_at.as_ref().is_some_and(is_past)
+    /// Returns `expires_at` in milliseconds since 1970.
+    pub(super) fn at_ms(&self) -> Option<u64> {
+        let since = time_of(self.expires_at.as_ref()?)?
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
+        u64::try_from(since.as_millis()).ok()
     }
 }
 
@@ -156,7 +241,7 @@ pub(crate) fn media_type(content_type: &str) -> String {
     media_type.trim().to_ascii_lowercase()
 }
 
-/// Returns the name of the directory for a stream. Only lower-case letters, digits and `-_.` stand for themselves, so
+/// Returns the name of the directory for a stream. Only lower-case letters, digits and `-_.` are not escaped, so
 /// that names stay different on file systems that ignore case. A hash replaces the end of a name that would be too long.
 /// Returns `None` if the stream's name is empty or too long.
 fn directory_name(name: &str) -> Option<String> {
@@ -183,7 +268,7 @@ fn directory_name(name: &str) -> Option<String> {
 /// Returns the home of a server's stream.
 pub(crate) fn home_of(server: &Home, name: &str) -> Result<Home> {
     let encoded = directory_name(name).ok_or_else(|| {
-        let message = format!("a stream's name has 1 to {NAME_CHARS_MAX} characters");
+        let message = format!("a stream's name must have 1 to {NAME_CHARS_MAX} characters");
         Error::new(ErrorKind::InvalidArgument, message)
     })?;
     Ok(Home::of(server.backend.stream(&encoded)))

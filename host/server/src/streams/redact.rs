@@ -1,135 +1,222 @@
 //! Removes one record from a stream, and from the streams that share it through a fork.
 
-use std::sync::Arc;
+use std::{iter, sync::Arc};
 
-use proglog::Offset;
+use proglog::{Offset, Record};
 
-use super::{Config, Refusal, Stream, Streams};
-use crate::{Copies, Error, ErrorKind, lock};
+use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent};
+use crate::{
+    Copies, Error, ErrorKind, Outcome, ServerError,
+    access::sha256,
+    lock,
+    served::{Change, sound_records},
+};
 
 impl Streams {
-    /// Removes one record for good, also from the forks that have it and from deleted streams. The stream that this one
-    /// was forked from, and its other forks, keep their copies.
-    pub(crate) fn redact(&self, stream: &Arc<Stream>, offset: Offset) -> Result<Copies, Refusal> {
+    /// Removes one record for good, also from the forks that have it and from deleted streams. The stream's source, and
+    /// its other forks, keep their copies. Only streams that are `visible` to the client are named.
+    pub(crate) fn redact(
+        &self,
+        stream: &Arc<Stream>,
+        offset: Offset,
+        visible: impl Fn(&str) -> bool,
+    ) -> Outcome<Copies> {
         // No fork may begin meanwhile.
         let _changing = self.changing();
         let family = self.family(stream);
-        let record = match stream.with(|log| log.read(offset)) {
-            Err(Refusal::Log(error)) => return Err(self.name_forks(error, &family, offset).into()),
-            read => read?,
+        let Some(record) = record_at(stream, offset)? else {
+            return Err(self.missing(&family, offset, visible));
         };
-        // A fork that begins within a request has appended the first part of it as records of its own.
-        let has_part = |member: &Arc<Stream>| {
-            let mut line = std::iter::successors(Some(Arc::clone(member)), |it| self.source_of(it));
-            line.any(|it| it.config.sub_offsets().contains(&offset))
-        };
-        let mut streams = Vec::new();
-        // Files that others share are counted as copies, so this stream comes last.
+        // A stream that cannot be read may be a fork.
+        let mut are_left = !lock(&self.damaged).is_empty();
+        let (mut dependents, mut holders) = (Vec::new(), Vec::new());
         for member in &family[1..] {
-            // Another record may have this offset since one of them was truncated.
-            let same = member.with(|log| log.read(offset));
-            if !same.is_ok_and(|same| {
-                same.frame() == record.frame()
-                    || has_part(member) && record.value().starts_with(same.value())
-                    || has_part(stream) && same.value().starts_with(record.value())
-            }) {
-                continue;
-            }
-            if member.is_deleted() || self.is_fork_of(member, stream) {
-                member.remove_records(|log| log.redact(offset))?;
-            } else {
-                streams.push(member.config.name.clone());
+            let has_copy = record_at(member, offset).map(|it| {
+                it.is_some_and(|other| self.is_copy((stream, &record), (member, &other)))
+            });
+            match has_copy {
+                Ok(false) => {}
+                Ok(true)
+                    if member.is_deleted()
+                        || self.sources(member).any(|it| Arc::ptr_eq(&it, stream)) =>
+                {
+                    dependents.push(member)
+                }
+                Ok(true) | Err(_) => holders.push(member),
             }
         }
-        self.forget_removed(&family);
-        let is_shared = stream.remove_records(|log| log.redact(offset))?;
-        // A stream that cannot be read may be a fork.
-        let are_left = is_shared || !streams.is_empty() || !self.unreadable.is_empty();
-        streams.sort();
-        Ok(Copies::new(are_left, streams))
+        if !dependents.is_empty() {
+            check_segment(stream, offset)?;
+            let intent = Intent {
+                offset,
+                record: Some(sha256(record.frame())),
+            };
+            stream
+                .file
+                .update(|config| config.redacting = Some(intent))?;
+        }
+        for member in dependents {
+            match redact_in(member, offset) {
+                Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => holders.push(member),
+                redacted => drop(redacted?),
+            }
+        }
+        are_left |= !self.delete_remains(&family) || !holders.is_empty();
+        // A store that another log shares counts as a copy, so this stream comes last.
+        are_left |= redact_in(stream, offset)?;
+        if stream.file.get().redacting.is_some() {
+            // Ignore errors: the intent names a record that is gone.
+            let _ = stream.file.update(|config| config.redacting = None);
+        }
+        let mut names: Vec<_> = holders
+            .iter()
+            .map(|it| it.config.name.clone())
+            .filter(|it| visible(it))
+            .collect();
+        names.sort();
+        Ok(Copies::new(are_left, names))
+    }
+
+    /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
+    pub(super) fn finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        let Some(intent) = stream.file.get().redacting else {
+            return Ok(());
+        };
+        if stream
+            .log
+            .inspect(|engine, _| Ok(fingerprint(engine, intent.offset)?))?
+            == intent.record
+        {
+            return self.redact(stream, intent.offset, |_| false).map(drop);
+        }
+        Ok(stream
+            .file
+            .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)
+    }
+
+    /// Returns whether two streams have the same message at an offset. After a cut they may have different ones.
+    fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
+        // A fork that begins within a request has appended the first part of it as records of its own.
+        let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
+            let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+            line.any(|it| it.config.sub_offsets().contains(&part.offset()))
+                && whole.value().starts_with(part.value())
+        };
+        a.1.frame() == b.1.frame() || is_part_of(a, b.1) || is_part_of(b, a.1)
+    }
+
+    /// Returns a stream's source, the source of that, and so on.
+    fn sources(&self, stream: &Stream) -> impl Iterator<Item = Arc<Stream>> {
+        iter::successors(self.source_of(stream), |it| self.source_of(it))
     }
 
     /// Returns a stream, followed by its sources, and by all forks of these.
     fn family(&self, stream: &Arc<Stream>) -> Vec<Arc<Stream>> {
-        let mut family = vec![Arc::clone(stream)];
-        while let Some(source) = family.last().and_then(|it| self.source_of(it)) {
-            family.push(source);
-        }
+        let mut family: Vec<_> = iter::once(Arc::clone(stream))
+            .chain(self.sources(stream))
+            .collect();
         let mut at = 0;
         while let Some(member) = family.get(at) {
-            let forks = self.forks_of(member);
-            let is_new = |fork: &Arc<Stream>| !family.iter().any(|it| Arc::ptr_eq(it, fork));
-            let new: Vec<_> = forks.into_iter().filter(is_new).collect();
-            family.extend(new);
+            let mut forks = self.forks_of(member);
+            forks.retain(|fork| !family.iter().any(|it| Arc::ptr_eq(it, fork)));
+            family.append(&mut forks);
             at += 1;
         }
         family
     }
 
-    /// Adds to the error of a stream that lacks a record which of its forks have a record there. It may be another one.
-    fn name_forks(&self, error: Error, family: &[Arc<Stream>], offset: Offset) -> Error {
+    /// Returns the error for a record that the family's first stream lacks. It names the forks that have one there.
+    fn missing(
+        &self,
+        family: &[Arc<Stream>],
+        offset: Offset,
+        visible: impl Fn(&str) -> bool,
+    ) -> ServerError {
+        let stream = &family[0];
         let has_it = |fork: &&Arc<Stream>| {
-            let is_inherited = fork
-                .config
-                .fork
-                .as_ref()
-                .is_some_and(|it| offset < it.offset);
-            is_inherited
-                && !fork.is_deleted()
-                && self.is_fork_of(fork, &family[0])
-                && fork.with(|log| log.read(offset)).is_ok()
+            offset < fork.config.own_start()
+                && !fork.is_leaving()
+                && visible(&fork.config.name)
+                && self.sources(fork).any(|it| Arc::ptr_eq(&it, stream))
+                && matches!(record_at(fork, offset), Ok(Some(_)))
         };
         let forks: Vec<_> = family
             .iter()
             .filter(has_it)
             .map(|it| &*it.config.name)
             .collect();
-        if forks.is_empty() || !matches!(error.kind(), ErrorKind::OffsetOutOfRange | ErrorKind::Gap)
-        {
-            return error;
-        }
-        let forks = forks.join(", ");
         let message = format!(
-            "the stream no longer has record {offset}, but forks of it do; redact it in {forks}"
+            "the stream no longer has record {offset}, but forks of it do; redact it in {}",
+            forks.join(", ")
         );
-        Error::new(error.kind(), message)
-    }
-
-    fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
-        let fork = stream.config.fork.as_ref()?;
-        let source = self.named().get(&fork.from).cloned();
-        source.filter(|source| source.config.id == fork.id)
-    }
-
-    /// Returns whether `stream` was forked from `source`, directly or through others.
-    fn is_fork_of(&self, stream: &Arc<Stream>, source: &Arc<Stream>) -> bool {
-        let mut above = self.source_of(stream);
-        while let Some(stream) = above {
-            if Arc::ptr_eq(&stream, source) {
-                return true;
+        match stream.log.inspect(|engine, _| Ok(engine.read(offset)?)) {
+            Err(ServerError::Log(error)) if !forks.is_empty() => {
+                Error::new(error.kind(), message).into()
             }
-            above = self.source_of(&stream);
+            Err(error) => error,
+            // The record was appended just now.
+            Ok(_) => ServerError::Busy,
         }
-        false
     }
 
-    /// Deletes the files of removed streams that belonged to this family: forks of its members, and their forks.
-    fn forget_removed(&self, family: &[Arc<Stream>]) {
-        let mut ids: Vec<u64> = family.iter().map(|it| it.config.id).collect();
+    /// Deletes the files of removed streams that were related to this family. Returns whether none can be left.
+    fn delete_remains(&self, family: &[Arc<Stream>]) -> bool {
+        let ids_of = |config: &Config| {
+            config
+                .fork
+                .as_ref()
+                .map(|fork| fork.id)
+                .into_iter()
+                .chain([config.id])
+        };
+        let mut ids: Vec<u64> = family.iter().flat_map(|it| ids_of(&it.config)).collect();
         let mut removed = lock(&self.removed);
-        let configs: Vec<_> = removed
-            .iter()
-            .filter_map(|(_, home)| Config::read(home).ok().flatten())
+        let mut remains: Vec<_> = removed
+            .drain(..)
+            .map(|it| (Config::read(&it.1).ok().flatten(), it))
             .collect();
-        let mut at = 0;
-        while let Some(&source) = ids.get(at) {
-            let is_fork = |it: &&Config| it.fork.as_ref().is_some_and(|fork| fork.id == source);
-            ids.extend(configs.iter().filter(is_fork).map(|it| it.id));
-            at += 1;
+        let mut is_clean = true;
+        // Remains that cannot be read may be related.
+        while let Some(at) = remains.iter().position(|(config, _)| {
+            config
+                .as_ref()
+                .is_none_or(|it| ids_of(it).any(|id| ids.contains(&id)))
+        }) {
+            let (config, remain) = remains.swap_remove(at);
+            ids.extend(config.iter().flat_map(ids_of));
+            if remain.1.backend.delete().is_err() {
+                is_clean = false;
+                removed.push(remain);
+            }
         }
-        removed.retain(|(_, home)| {
-            let belongs = matches!(Config::read(home), Ok(Some(it)) if ids.contains(&it.id));
-            !belongs || home.backend.delete().is_err()
-        });
+        removed.extend(remains.into_iter().map(|(_, remain)| remain));
+        is_clean
     }
+}
+
+/// Returns `None` only if the stream certainly has no record at this offset.
+fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
+    stream.log.inspect(|engine, _| match engine.read(offset) {
+        Err(error) if matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange) => {
+            Ok(None)
+        }
+        read => Ok(Some(read?)),
+    })
+}
+
+/// Fails if the segment of a record is damaged, so that it could not be rewritten.
+fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
+    stream.log.inspect(|engine, _| {
+        let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
+        let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
+        sound_records(engine, offsets, |_| ())?.map_or(Ok(()), |damage| Err(damage.into()))
+    })
+}
+
+/// Returns whether another log shares the file that had the record.
+fn redact_in(stream: &Stream, offset: Offset) -> Outcome<bool> {
+    Ok(stream
+        .log
+        .mutate(Change::Redact(offset), |engine| engine.redact(offset))?
+        == Some(true))
 }

@@ -2,8 +2,11 @@
 
 use std::path::Path;
 
-use super::{Config, FILES, home_of, readers};
-use crate::{EngineKind, Error, Home, Result};
+use super::{Config, checkpoint, clock, home_of};
+use crate::{EngineKind, Error, ErrorKind, Home, Result, served::READERS_FILE};
+
+/// How often a stream is copied again because it was cut meanwhile.
+const ATTEMPTS: usize = 5;
 
 /// Copies all streams of a server's directory, as each is at one moment, to another directory that has none. Returns
 /// how many there are. The server may run meanwhile.
@@ -13,12 +16,15 @@ use crate::{EngineKind, Error, Home, Result};
 /// Returns an error if a stream cannot be read or copied. The others are complete.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     let [from, to] = [server, copy].map(|path| Home::directory(EngineKind::Native, path));
-    // The log at `/` has readers too.
-    if let Some(readers) = from.backend.read(readers::FILE)? {
-        to.backend.write(readers::FILE, &readers)?;
-    }
+    snapshot_home(&from, &to)
+}
+
+pub(crate) fn snapshot_home(from: &Home, to: &Home) -> Result<u64> {
+    // The log at `/` has readers too. The server moves back those that are beyond the end of its copy.
+    copy_file(from, to, READERS_FILE)?;
+    copy_file(from, to, clock::FILE)?;
     let streams = from.streams()?;
-    let copied: Vec<_> = streams.iter().map(|it| snapshot_stream(it, &to)).collect();
+    let copied: Vec<_> = streams.iter().map(|it| snapshot_stream(it, to)).collect();
     let failed = copied.iter().filter(|it| it.is_err()).count();
     let count: Result<u64> = copied.into_iter().map(|it| it.map(u64::from)).sum();
     count.map_err(|error| {
@@ -31,28 +37,40 @@ pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
 
 /// Copies a stream to another server's directory. Returns `false` if there is no stream, or if it is removed meanwhile.
 fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
-    if from.backend.is_discarded()? {
-        return Ok(false);
-    }
-    let Some(config) = Config::read(from)? else {
-        return Ok(false);
-    };
-    // What the stream remembers must not be newer than the copy of its records.
-    let files = FILES.map(|name| (name, from.backend.read(name)));
-    let to = home_of(server, &config.name)?;
-    let unfinished = Home::of(to.backend.begin(config.id)?);
-    let copied = from.backend.snapshot_to(&*unfinished.backend);
-    if Config::read(from)?.is_none_or(|now| now.id != config.id) {
+    for _ in 0..ATTEMPTS {
+        let config = if from.backend.is_discarded()? {
+            None
+        } else {
+            Config::read(from)?
+        };
+        let Some(config) = config else {
+            return Ok(false);
+        };
+        let to = home_of(server, &config.name)?;
+        let unfinished = Home::of(to.backend.begin(config.id)?);
+        // Positions must not be newer than the records. The state must not be older, or it could lack removed ones.
+        let readers = from.backend.read(READERS_FILE)?;
+        let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
+        let copied = copied.and_then(|_| copy_file(from, &unfinished, checkpoint::FILE));
+        if Config::read(from)?.as_ref() == Some(&config) {
+            copied?;
+            readers
+                .map(|it| unfinished.backend.write(READERS_FILE, &it))
+                .transpose()?;
+            config.write(&unfinished)?;
+            return to.backend.finish(config.id).map(|()| true);
+        }
         // There is nothing to delete if the copy failed.
         let _ = unfinished.backend.delete();
-        return Ok(false);
     }
-    copied.transpose()?;
-    for (name, content) in files {
-        if let Some(content) = content? {
-            unfinished.backend.write(name, &content)?;
-        }
-    }
-    config.write(&unfinished)?;
-    to.backend.finish(config.id).map(|()| true)
+    Err(Error::new(
+        ErrorKind::Conflict,
+        format!("{from} was cut during each attempt to copy it; try again"),
+    ))
+}
+
+fn copy_file(from: &Home, to: &Home, file: &str) -> Result<()> {
+    from.backend
+        .read(file)?
+        .map_or(Ok(()), |content| to.backend.write(file, &content))
 }

@@ -14,18 +14,18 @@ use tracing::Level;
 
 use crate::metrics::METRICS;
 
-/// Adds all this to each route.
-pub(super) fn watched(mut app: Router) -> Router {
+/// Adds metrics, logging and cache headers to each route.
+pub(super) fn observed(mut app: Router) -> Router {
     if tracing::enabled!(Level::DEBUG) {
         app = app.layer(from_fn(log));
     }
     // Unlike `from_fn`, these layers allocate nothing.
-    let layers = ServiceBuilder::new().map_request(name_host);
+    let layers = ServiceBuilder::new().map_request(add_host);
     app.layer(layers.map_future(measure))
 }
 
 /// Adds the header `Host` to a request of HTTP/2, which has the host in its URI. All checks read the header.
-fn name_host(mut request: Request) -> Request {
+fn add_host(mut request: Request) -> Request {
     let authority = request.uri().authority();
     let host = authority.and_then(|it| HeaderValue::from_str(it.as_str()).ok());
     if let Some(host) = host {
@@ -34,7 +34,7 @@ fn name_host(mut request: Request) -> Request {
     request
 }
 
-/// Measures how long an answer takes to begin. Tells caches not to keep it, unless its handler has said what they may do.
+/// Measures how long an answer takes to begin. Forbids caching, unless the handler has set `Cache-Control`.
 async fn measure(
     answer: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {

@@ -1,17 +1,22 @@
 //! Appends records that another log sends, in the frames of its stores.
 
-use std::ops::Range;
-
-use axum::body::Bytes;
-use proglog::{
-    AppendOptions, Damaged, Durability, Frame, Frames, Header, NewRecord, Offset, ProducerLast,
-    Record,
-};
+use axum::{body::Bytes, response::Response};
+use proglog::{Clock, Damaged, Durability, Frame, Frames, Header, Offset, ProducerLast, Record};
 use serde::Serialize;
 
-use super::{own::Health, problem::Problem};
-use crate::{Engine, Result};
+use super::parse_producer_id;
+use crate::{
+    Outcome, ServerError,
+    http::{
+        call::{Call, append_memory},
+        json,
+    },
+    posted::PostedRecord,
+    served::{Append, ServedLog},
+};
 
+/// The size of the smallest frames.
+const FRAME_BYTES_MIN: usize = 16;
 /// The name of the header that contains a record's timestamp, in decimal milliseconds since 1970. Clients read it
 /// because older servers gave a record that arrived late the timestamp of the record before it.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
@@ -31,21 +36,22 @@ pub(super) struct Shipped {
     known: u64,
 }
 
+pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
+    let source = parse_producer_id(call.param("id"))?;
+    let body = call.records_body().await?;
+    let memory = append_memory(body.0.len(), body.0.len() / FRAME_BYTES_MIN).await?;
+    let shipped = call.server.root.call(move |log| {
+        let _memory = memory;
+        append_new(log, &source, &Bytes::from_owner(body))
+    });
+    json(&shipped.await?)
+}
+
 /// Appends the records of `frames` that this log does not have yet. The producer of a record becomes `source`, the log
 /// that it comes from, and its sequence becomes its offset there. All records counted in the result are durable.
 ///
 /// Batches stay together: if the end of a batch is missing in `frames`, none of it is appended.
-pub(super) fn ship(
-    engine: &dyn Engine,
-    health: &Health,
-    source: &[u8],
-    frames: &Bytes,
-    now_ms: u64,
-) -> Result<Shipped, Problem> {
-    let mut shipped = Shipped {
-        last: engine.producer_last(source)?,
-        ..Shipped::default()
-    };
+fn append_new(log: &ServedLog, source: &[u8], frames: &Bytes) -> Outcome<Shipped> {
     let mut batches = Batches::of(frames.clone());
     // Check all frames before appending anything, so that an invalid request changes nothing.
     let mut whole = 0;
@@ -53,53 +59,60 @@ pub(super) fn ship(
         whole += u64::from(batch.is_whole);
     }
     if whole == 0 && !frames.is_empty() {
-        return Err(Problem::bad_request(
+        return Err(ServerError::invalid(
             "the body contains no complete batch; send at least one batch with all its records",
         ));
     }
-    let mut batches = Batches::of(frames.clone());
-    while let Some(batch) = batches.next()?.filter(|batch| batch.is_whole) {
-        let records = batch.records.len() as u64;
-        let sequence = batch.last.0;
-        if shipped.last.is_some_and(|last| sequence <= last.sequence) {
-            shipped.known += records;
-            continue;
+    let (mut batches, now_ms) = (
+        Batches::of(frames.clone()),
+        Clock::default().now_ms().unwrap_or_default(),
+    );
+    log.commit(0, |commit| {
+        let last = log.inspect(|engine, _| {
+            let last = engine.producer_last(source)?;
+            // Records that the log has already may not be durable yet.
+            commit.owe(Durability::Synced, engine);
+            Ok(last)
+        })?;
+        let mut shipped = Shipped {
+            last,
+            ..Shipped::default()
+        };
+        while let Some(batch) = batches.next()?.filter(|batch| batch.is_whole) {
+            let (count, sequence) = (batch.records.len() as u64, batch.last.0);
+            if shipped.last.is_some_and(|last| sequence <= last.sequence) {
+                shipped.known += count;
+                continue;
+            }
+            let records = batch
+                .records
+                .iter()
+                .map(|record| posted(record, source, now_ms))
+                .collect();
+            let appended = commit.append(&Append {
+                records,
+                options: Durability::Synced.into(),
+                expected_end: None,
+            })?;
+            shipped.last = Some(ProducerLast::new(
+                sequence,
+                Offset(appended.next.offset.0 - 1),
+            ));
+            shipped.appended += count;
         }
-        let appended = append(engine, source, &batch.records, now_ms);
-        health.note(&appended);
-        let offsets = appended?;
-        shipped.last = Some(ProducerLast::new(sequence, Offset(offsets.end.0 - 1)));
-        shipped.appended += records;
-    }
-    let synced = engine.sync();
-    health.note(&synced);
-    synced?;
-    Ok(shipped)
+        Ok(shipped)
+    })?
 }
 
-fn append(
-    engine: &dyn Engine,
-    source: &[u8],
-    records: &[Record],
-    now_ms: u64,
-) -> Result<Range<Offset>> {
-    let headers: Vec<Vec<Header>> = records
-        .iter()
-        .map(|record| headers(record, now_ms))
-        .collect();
-    let records: Vec<NewRecord<'_>> = records
-        .iter()
-        .zip(&headers)
-        .map(|(record, headers)| {
-            NewRecord::new(record.value())
-                .key(record.key().unwrap_or_default())
-                .headers(headers)
-                .timestamp_ms(record.timestamp_ms().unwrap_or_default())
-                .producer(source, record.offset().0)
-        })
-        .collect();
-    // The caller syncs once for all batches.
-    engine.append_batch_with(&records, AppendOptions::from(Durability::Buffered))
+fn posted(record: &Record, source: &[u8], now_ms: u64) -> PostedRecord {
+    PostedRecord {
+        value: record.value().to_vec(),
+        key: record.key().unwrap_or_default().to_vec(),
+        headers: headers(record, now_ms),
+        timestamp_ms: Some(record.timestamp_ms().unwrap_or_default()),
+        producer: Some((source.to_vec(), record.offset().0)),
+        ..PostedRecord::default()
+    }
 }
 
 fn headers(record: &Record, now_ms: u64) -> Vec<Header> {
@@ -114,25 +127,6 @@ fn headers(record: &Record, now_ms: u64) -> Vec<Header> {
         .filter(|_| !has)
         .map(|ms| Header::new(SOURCE_TIMESTAMP_HEADER, ms.to_string()));
     headers.chain(source).collect()
-}
-
-/// Returns the last record in this log that came from `source`. If the log no longer remembers the producer, because
-/// too many other records followed, this reads the whole log.
-pub(super) fn find_last(
-    engine: &dyn Engine,
-    source: &[u8],
-) -> Result<Option<ProducerLast>, Problem> {
-    if let Some(last) = engine.producer_last(source)? {
-        return Ok(Some(last));
-    }
-    let mut found = None;
-    for record in engine.scan(engine.lowest_offset()?) {
-        let record = record?;
-        if let Some(producer) = record.producer().filter(|producer| producer.id == source) {
-            found = Some(ProducerLast::new(producer.sequence, record.offset()));
-        }
-    }
-    Ok(found)
 }
 
 /// Records that were appended together.
@@ -162,7 +156,7 @@ impl Batches {
         }
     }
 
-    fn next(&mut self) -> Result<Option<Batch>, Problem> {
+    fn next(&mut self) -> Outcome<Option<Batch>> {
         let mut batch: Option<Batch> = None;
         loop {
             let frame = match self.first.take() {
@@ -199,16 +193,16 @@ impl Batches {
         }
     }
 
-    fn frame(&mut self) -> Result<Option<Frame>, Problem> {
+    fn frame(&mut self) -> Outcome<Option<Frame>> {
         let Some(frame) = self.rest.next_frame() else {
             return Ok(None);
         };
         let bad = |what: String| {
-            Problem::bad_request(format!("{what}; send frames as they are stored in the log"))
+            ServerError::invalid(format!("{what}; send frames as they are stored in the log"))
         };
         let frame = frame.map_err(|reason| match reason {
             Damaged::Length => {
-                Problem::bad_request("the body ends within a frame; send whole frames")
+                ServerError::invalid("the body ends within a frame; send whole frames")
             }
             _ => bad(format!(
                 "the frame at or after offset {} is damaged: {reason}",

@@ -1,6 +1,6 @@
-//! Parses requests, from JSON and from the query.
+//! Parses the requests of the book's API.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use base64::{
     Engine as _, alphabet,
@@ -9,11 +9,15 @@ use base64::{
         general_purpose::{GeneralPurpose, GeneralPurposeConfig},
     },
 };
-use proglog::{AppendOptions, Offset};
+use proglog::Offset;
 use serde::{Deserialize, de::DeserializeOwned};
 
-use super::{problem::Problem, query::Query};
-use crate::posted::{Fields, Object, PostedRecord, WholeNumber};
+use crate::{
+    Outcome, ServerError,
+    http::query::Query,
+    posted::{Fields, Object, PostedRecord, WholeNumber},
+    served::Append,
+};
 
 /// The body of an append.
 #[derive(Debug, Deserialize)]
@@ -24,19 +28,21 @@ pub(super) struct AppendRequest {
 }
 
 impl AppendRequest {
-    pub(super) fn parse(body: &[u8]) -> Result<Self, Problem> {
+    pub(super) fn parse(body: &[u8]) -> Outcome<Self> {
         let Object::<Self>(mut request) = parse_json(body, r#"{"record":{"value":"<base64>"}}"#)?;
         request.record.appended_ms = None;
         Ok(request)
     }
+}
 
-    pub(super) fn options(&self) -> AppendOptions {
-        let mut options = AppendOptions::new();
-        options.expected_next_offset = self
-            .expected_next_offset
-            .as_ref()
-            .map(|offset| Offset(offset.0));
-        options
+impl From<AppendRequest> for Append {
+    fn from(request: AppendRequest) -> Self {
+        let mut append = Self {
+            records: vec![request.record],
+            ..Self::default()
+        };
+        append.options.expected_next_offset = request.expected_next_offset.map(|it| Offset(it.0));
+        append
     }
 }
 
@@ -55,90 +61,47 @@ impl Fields for ReadRequest {
 }
 
 /// Returns the offset of the record to read, from the query or from the body.
-pub(super) fn parse_offset(query: &str, body: &[u8]) -> Result<Offset, Problem> {
+pub(super) fn parse_offset(query: &str, body: &[u8]) -> Outcome<Offset> {
     match (query.is_empty(), body.is_empty()) {
         (false, true) => parse_query(query),
         (true, false) => {
             let Object::<ReadRequest>(request) = parse_json(body, r#"{"offset":0}"#)?;
             Ok(Offset(request.offset.0))
         }
-        (false, false) => Err(Problem::bad_request(
+        (false, false) => Err(ServerError::invalid(
             "both the query and the body have content; send the offset in only one of them",
         )),
-        (true, true) => Err(Problem::bad_request(
+        (true, true) => Err(ServerError::invalid(
             "the request has no offset; send GET /?offset=0, or the body {\"offset\":0}",
         )),
     }
 }
 
 /// Decodes a producer's id from a path.
-pub(super) fn parse_producer_id(id: &str) -> Result<Vec<u8>, Problem> {
+pub(in crate::http) fn parse_producer_id(id: &str) -> Outcome<Vec<u8>> {
     const OF_URLS: GeneralPurpose = GeneralPurpose::new(
         &alphabet::URL_SAFE,
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
     );
     OF_URLS.decode(id).map_err(|error| {
-        Problem::bad_request(format!(
+        ServerError::invalid(format!(
             "{id} is not a producer's id: {error}; encode the id as base64 with - and _ instead of + and /"
         ))
     })
 }
 
-/// Returns whether to search the whole log.
-pub(super) fn parse_search(query: &str) -> Result<bool, Problem> {
-    match query {
-        "" => Ok(false),
-        "search=log" => Ok(true),
-        _ => Err(Problem::bad_request(
-            "unknown query; to search the whole log, use ?search=log",
-        )),
-    }
-}
-
-fn parse_query(query: &str) -> Result<Offset, Problem> {
-    let mut query = Query::parse(Some(query.to_owned()))?;
+fn parse_query(query: &str) -> Outcome<Offset> {
+    let mut query = Query::parse(query)?;
     let offset = query.number("offset")?;
     query.end()?;
     offset
         .map(Offset)
-        .ok_or_else(|| Problem::bad_request("the query has no `offset`; send GET /?offset=0"))
+        .ok_or_else(|| ServerError::invalid("the query has no `offset`; send GET /?offset=0"))
 }
 
-/// The parameters of `GET /records`.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct RecordsRequest {
-    pub(super) from: Offset,
-    pub(super) bytes_max: usize,
-    pub(super) wait: Duration,
-}
-
-impl RecordsRequest {
-    /// Maximum number of bytes read from the log at once.
-    const BYTES_MAX: usize = 1 << 20;
-    /// The longest wait. It is shorter than the time that running requests have when the server stops.
-    const WAIT_MAX: Duration = Duration::from_secs(5);
-
-    pub(super) fn parse(query: &str) -> Result<Self, Problem> {
-        let mut query = Query::parse(Some(query.to_owned()))?;
-        let from = query.number("from")?;
-        let bytes_max = query.number("bytes_max")?;
-        let wait_ms = query.number("wait_ms")?;
-        query.end()?;
-        let from = from.ok_or_else(|| {
-            Problem::bad_request("the query has no `from`; send GET /records?from=0")
-        })?;
-        let bytes_max = bytes_max.and_then(|bytes| usize::try_from(bytes).ok());
-        Ok(Self {
-            from: Offset(from),
-            bytes_max: bytes_max.map_or(Self::BYTES_MAX, |bytes| bytes.min(Self::BYTES_MAX)),
-            wait: Duration::from_millis(wait_ms.unwrap_or_default()).min(Self::WAIT_MAX),
-        })
-    }
-}
-
-fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, Problem> {
+fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Outcome<T> {
     let wrong =
-        |what: &dyn fmt::Display| Problem::bad_request(format!("{what}; send JSON like {example}"));
+        |what: &dyn fmt::Display| ServerError::invalid(format!("{what}; send JSON like {example}"));
     if body.is_empty() {
         return Err(wrong(&"the body is empty"));
     }
@@ -162,7 +125,9 @@ mod tests {
     }
 
     fn refused(body: &str) -> String {
-        AppendRequest::parse(body.as_bytes()).unwrap_err().message
+        AppendRequest::parse(body.as_bytes())
+            .unwrap_err()
+            .to_string()
     }
 
     #[test]
@@ -248,7 +213,7 @@ mod tests {
             assert_eq!(parse_producer_id(id).unwrap(), [0xff, 0xef]);
         }
         for id in ["/+8=", "a", "%"] {
-            let message = parse_producer_id(id).unwrap_err().message;
+            let message = parse_producer_id(id).unwrap_err().to_string();
             assert!(message.contains("base64"), "{message}");
         }
     }
@@ -281,7 +246,9 @@ mod tests {
             ("", r#"{"ofset":1}"#, "unknown field `ofset`"),
             ("", "{}", "missing field `offset`"),
         ] {
-            let message = parse_offset(query, body.as_bytes()).unwrap_err().message;
+            let message = parse_offset(query, body.as_bytes())
+                .unwrap_err()
+                .to_string();
             assert!(message.contains(said), "{query} {body}: {message}");
         }
     }

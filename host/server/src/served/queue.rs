@@ -1,6 +1,4 @@
-//! Jobs that one thread at a time carries out together.
-
-mod holding_up;
+//! A queue whose jobs one thread at a time carries out in batches.
 
 use std::{
     mem,
@@ -10,21 +8,21 @@ use std::{
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
-    task::{block_in_place, spawn_blocking},
+    task::block_in_place,
 };
 
-use self::holding_up::HoldingUp;
-use crate::metrics::METRICS;
+use super::blocking_permit::BlockingPermit;
+use crate::{blocking, lock, metrics::METRICS};
 
-/// A job that takes less time than this may hold up one of the runtime's threads.
+/// A job that takes less time than this may block one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
 
 /// How long to wait for clients that were just answered.
 const GATHER: Duration = Duration::from_micros(120);
-/// With fewer jobs at a time, waiting costs as much as a shared sync saves.
+/// The smallest batch after which gathering pays: below it, the wait costs as much as the shared sync saves.
 const GATHERED_MIN: usize = 8;
 
-/// Something that carries out the jobs of a queue.
+/// Carries out the jobs of a queue.
 pub(crate) trait Worker: Send + Sync + 'static {
     type Job: Send + 'static;
 
@@ -33,17 +31,17 @@ pub(crate) trait Worker: Send + Sync + 'static {
     fn carry_out(&self, jobs: Vec<Self::Job>);
 }
 
-/// Has a job carried out. If nobody else waits, this thread does it: handing it to another one and back would take longer
-/// than many a disk takes to sync.
-pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job) {
+/// Queues a job. If no thread is working and the caller `may_block`, the caller carries it out: a handover to another
+/// thread and back takes longer than a fast disk's sync.
+pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
     if !worker.queue().add(job) {
         return;
     }
     let runtime = Handle::current();
     let once = || worker.queue().work_once(|jobs| worker.carry_out(jobs));
-    let is_done = if runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
+    let is_done = if !may_block || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
         false
-    } else if let Some(_holding) = worker.queue().hold_up(&runtime) {
+    } else if let Some(_permit) = worker.queue().blocking_permit(&runtime) {
         once()
     } else {
         block_in_place(once)
@@ -53,17 +51,9 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job) {
     }
 }
 
-/// Has a job carried out like [`submit`], but always by another thread, so that the caller can submit more meanwhile.
-#[cfg(feature = "grpc")]
-pub(crate) fn submit_ahead<W: Worker>(worker: &Arc<W>, job: W::Job) {
-    if worker.queue().add(job) {
-        spawn_worker(worker);
-    }
-}
-
 fn spawn_worker<W: Worker>(worker: &Arc<W>) {
     let worker = Arc::clone(worker);
-    spawn_blocking(move || {
+    blocking::spawn(move || {
         loop {
             worker.queue().gather();
             if worker.queue().work_once(|jobs| worker.carry_out(jobs)) {
@@ -73,8 +63,7 @@ fn spawn_worker<W: Worker>(worker: &Arc<W>) {
     });
 }
 
-/// Jobs that wait. Those that arrive while others are being carried out are carried out together after them, so that
-/// they share a sync.
+/// Waiting jobs. Those that arrive during a batch form the next one, so that they share a sync.
 pub(crate) struct Queue<J> {
     jobs: Mutex<Jobs<J>>,
     /// Notified when [`Jobs::enough`] are waiting.
@@ -82,15 +71,15 @@ pub(crate) struct Queue<J> {
 }
 
 struct Jobs<J> {
-    /// The jobs, and when each has arrived.
+    /// The jobs, with their times of arrival.
     waiting: Vec<(J, Instant)>,
     /// Whether a thread is working.
     is_working: bool,
     /// Whether the last job came alone and took less time than [`SHORT`].
     was_short: bool,
-    /// How many jobs were just carried out, while others came.
+    /// The size of the last batch, if more jobs arrived during it.
     done: usize,
-    /// How many waiting jobs the worker waits for.
+    /// The number of waiting jobs at which the worker stops gathering.
     enough: Option<usize>,
 }
 
@@ -116,7 +105,7 @@ impl<J> Default for Queue<J> {
 }
 
 impl<J> Queue<J> {
-    /// Adds a job. Returns whether the caller must see to it that somebody works.
+    /// Adds a job. Returns whether the caller must start a worker.
     fn add(&self, job: J) -> bool {
         let mut jobs = self.lock();
         jobs.waiting.push((job, Instant::now()));
@@ -126,10 +115,10 @@ impl<J> Queue<J> {
         !mem::replace(&mut jobs.is_working, true)
     }
 
-    /// Returns whether this thread of the runtime may carry out the jobs without a replacement.
-    fn hold_up(&self, runtime: &Handle) -> Option<HoldingUp> {
+    /// Returns a permit if this runtime thread may carry out the jobs without handing its tasks to another.
+    fn blocking_permit(&self, runtime: &Handle) -> Option<BlockingPermit> {
         let may = self.lock().was_short && runtime.metrics().num_workers() > 1;
-        may.then(|| HoldingUp::take(runtime))?
+        may.then(BlockingPermit::take)?
     }
 
     /// Waits a moment for the clients that were just answered. They often send more at once, which then shares the next
@@ -146,7 +135,7 @@ impl<J> Queue<J> {
         gathered.unwrap_or_else(PoisonError::into_inner).0.enough = None;
     }
 
-    /// Carries out the jobs that wait. Returns whether no others have come meanwhile; otherwise somebody must go on.
+    /// Carries out the waiting jobs. Returns whether the queue is empty afterwards; if not, the caller must continue.
     fn work_once(&self, carry_out: impl FnOnce(Vec<J>)) -> bool {
         /// Lets another thread work if this one panics. The jobs that waited are dropped.
         struct Working<'a, J>(&'a Queue<J>);
@@ -174,6 +163,6 @@ impl<J> Queue<J> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Jobs<J>> {
-        self.jobs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.jobs)
     }
 }

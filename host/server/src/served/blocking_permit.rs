@@ -1,7 +1,10 @@
 //! Lets a thread of the runtime wait for a disk, without stopping the server if the disk hangs.
 
 use std::{
-    sync::{LazyLock, Mutex},
+    sync::{
+        Arc, LazyLock, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     thread::{self, Builder, JoinHandle},
     time::Duration,
 };
@@ -13,30 +16,41 @@ use crate::lock;
 /// The longest time that other requests wait because a thread is blocked.
 const WAKE_EVERY: Duration = Duration::from_millis(10);
 
-/// The runtime of the thread that has the right now.
-static HELD_UP: Mutex<Option<Handle>> = Mutex::new(None);
+static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+/// The runtimes of the threads that have ever taken the permit.
+static RUNTIMES: Mutex<Vec<Weak<Handle>>> = Mutex::new(Vec::new());
 static WATCHER: LazyLock<Option<JoinHandle<()>>> =
     LazyLock::new(|| Builder::new().spawn(watch).ok());
 
-/// The right to block a thread of the runtime without a replacement. That saves waking another thread, about 30 µs of an
-/// append. Only one thread has the right at a time.
-pub(super) struct HoldingUp(());
+thread_local! {
+    /// Registers this thread's runtime until the thread ends.
+    static RUNTIME: Arc<Handle> = {
+        let runtime = Arc::new(Handle::current());
+        let mut runtimes = lock(&RUNTIMES);
+        runtimes.retain(|it| it.strong_count() > 0);
+        runtimes.push(Arc::downgrade(&runtime));
+        runtime
+    };
+}
 
-impl HoldingUp {
-    pub(super) fn take(runtime: &Handle) -> Option<Self> {
+/// The right to block a runtime thread without handing its tasks to another. That saves about 30 µs of an append. Only
+/// one thread has the permit at a time.
+pub(super) struct BlockingPermit(());
+
+impl BlockingPermit {
+    pub(super) fn take() -> Option<Self> {
         let watcher = WATCHER.as_ref()?;
-        let mut held_up = lock(&HELD_UP);
-        held_up.is_none().then(|| {
-            *held_up = Some(runtime.clone());
+        RUNTIME.with(|_| ());
+        (!IS_TAKEN.swap(true, SeqCst)).then(|| {
             watcher.thread().unpark();
             Self(())
         })
     }
 }
 
-impl Drop for HoldingUp {
+impl Drop for BlockingPermit {
     fn drop(&mut self) {
-        *lock(&HELD_UP) = None;
+        IS_TAKEN.store(false, SeqCst);
     }
 }
 
@@ -45,10 +59,12 @@ impl Drop for HoldingUp {
 fn watch() {
     loop {
         thread::sleep(WAKE_EVERY);
-        let held_up = lock(&HELD_UP).clone();
-        match held_up {
-            Some(runtime) => drop(runtime.spawn(async {})),
-            None => thread::park(),
+        match IS_TAKEN.load(SeqCst) {
+            true => lock(&RUNTIMES)
+                .iter()
+                .filter_map(Weak::upgrade)
+                .for_each(|it| drop(it.spawn(async {}))),
+            false => thread::park(),
         }
     }
 }
@@ -76,7 +92,7 @@ mod tests {
         let blocked = runtime.spawn(async move {
             loop {
                 sleep(Duration::from_millis(100)).await;
-                if let Some(_holding) = HoldingUp::take(&Handle::current()) {
+                if let Some(_permit) = BlockingPermit::take() {
                     return fired.recv_timeout(Duration::from_secs(30));
                 }
             }

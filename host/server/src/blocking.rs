@@ -1,0 +1,43 @@
+//! Runs work that blocks on threads of its own, so that it delays no other request.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{
+    runtime::{Handle, RuntimeFlavor},
+    sync::Semaphore,
+    task::{JoinHandle, spawn_blocking},
+    time::timeout,
+};
+
+use crate::{Outcome, ServerError};
+
+/// How long a request waits for a thread, for memory or for file descriptors before it is refused.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// Returns whether the simulator runs the server. All work then stays on one thread, so that a seed is repeatable.
+pub(crate) fn is_simulated() -> bool {
+    cfg!(test)
+        && Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::CurrentThread)
+}
+
+pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    match is_simulated() {
+        true => tokio::spawn(async { work() }),
+        false => spawn_blocking(work),
+    }
+}
+
+/// Runs `work` as soon as one of `slots` is free.
+pub(crate) async fn run<T: Send + 'static>(
+    slots: &Arc<Semaphore>,
+    work: impl FnOnce() -> Outcome<T> + Send + 'static,
+) -> Outcome<T> {
+    let Ok(Ok(slot)) = timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await else {
+        return Err(ServerError::Busy);
+    };
+    let done = spawn(move || {
+        let _slot = slot;
+        work()
+    });
+    done.await.unwrap_or(Err(ServerError::Bug))
+}

@@ -1,0 +1,142 @@
+//! The memory and the file descriptors that all servers of this process may use.
+
+use std::sync::{LazyLock, OnceLock};
+
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
+
+use crate::{Outcome, ServerError, blocking::WAIT_MAX};
+
+const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
+/// Responses up to this size have a pool of their own, so that stalled readers of large ones cannot block them.
+const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+/// The budget of descriptors where the system sets no limit.
+const DESCRIPTORS_MAX: usize = 1 << 20;
+
+static MEMORY_BYTES: OnceLock<u64> = OnceLock::new();
+
+pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
+    let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
+    let sixteenth = usize::try_from(bytes / 16).unwrap_or(usize::MAX / 16);
+    let descriptors = descriptors_max();
+    Budget {
+        bodies: Pool::new(4 * sixteenth),
+        appends: Pool::new(4 * sixteenth),
+        large_responses: Pool::new(4 * sixteenth),
+        small_responses: Pool::new(sixteenth),
+        engine_bytes_max: bytes / 16 * 3,
+        // The rest is for the log at `/`, metadata files and the runtime.
+        descriptors: Pool::new(descriptors.saturating_sub((descriptors / 8).clamp(32, 1024))),
+        connections_max: (descriptors - (descriptors / 2).min(2048)).min(16_384),
+    }
+});
+
+/// Limits the memory that requests, responses and the engines of open streams take together in this process. The
+/// default is 1 GiB. Past the limit, clients wait or get status 503; only a single request that needs more than its
+/// part of the budget exceeds it.
+///
+/// Returns `false`, and changes nothing, if a server has started or the limit was set before.
+pub fn limit_memory(bytes: u64) -> bool {
+    MEMORY_BYTES.set(bytes).is_ok()
+}
+
+/// Each use of memory has a pool of its own, so that none can starve or deadlock another.
+pub(crate) struct Budget {
+    /// Request bodies, from their first byte until they are parsed.
+    pub(crate) bodies: Pool,
+    /// Parsed appends, until they are answered.
+    pub(crate) appends: Pool,
+    large_responses: Pool,
+    small_responses: Pool,
+    /// The memory that the engines of open streams may keep between calls.
+    pub(crate) engine_bytes_max: u64,
+    /// Shared by connections and open streams.
+    pub(crate) descriptors: Pool,
+    /// Leaves descriptors for streams, however many clients connect.
+    pub(crate) connections_max: usize,
+}
+
+impl Budget {
+    /// Returns the pool for a response of this size. Its share is held until the last byte is sent.
+    pub(crate) fn responses(&self, bytes: usize) -> &Pool {
+        match bytes <= SMALL_RESPONSE_BYTES {
+            true => &self.small_responses,
+            false => &self.large_responses,
+        }
+    }
+}
+
+/// Bytes or descriptors. A request for more than the pool's size gets the whole pool, and so runs alone.
+pub(crate) struct Pool {
+    free: Semaphore,
+    pub(crate) size: usize,
+}
+
+/// A part of a [`Pool`], which is returned on drop.
+pub(crate) type Share = SemaphorePermit<'static>;
+
+impl Pool {
+    pub(crate) fn new(size: usize) -> Self {
+        let size = size.clamp(1, Semaphore::MAX_PERMITS);
+        let free = Semaphore::new(size);
+        Self { free, size }
+    }
+
+    pub(crate) fn try_take(&'static self, amount: usize) -> Option<Share> {
+        self.free.try_acquire_many(self.permits(amount)).ok()
+    }
+
+    /// Waits for a share, in the order of arrival.
+    pub(crate) async fn take(&'static self, amount: usize) -> Outcome<Share> {
+        if let Some(share) = self.try_take(amount) {
+            return Ok(share);
+        }
+        let share = timeout(WAIT_MAX, self.free.acquire_many(self.permits(amount))).await;
+        share.ok().and_then(Result::ok).ok_or(ServerError::Busy)
+    }
+
+    fn permits(&self, amount: usize) -> u32 {
+        u32::try_from(amount.min(self.size)).unwrap_or(u32::MAX)
+    }
+}
+
+/// Bytes with their share of memory. As the owner of a `Bytes`, it holds the share until the connection has sent them.
+pub(crate) struct Charged(
+    pub(crate) Vec<u8>,
+    #[expect(dead_code, reason = "held until the drop")] pub(crate) Option<Share>,
+);
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Returns how many files this process may have open.
+fn descriptors_max() -> usize {
+    #[cfg(unix)]
+    if let Some(limit) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        return usize::try_from(limit).map_or(DESCRIPTORS_MAX, |it| it.min(DESCRIPTORS_MAX));
+    }
+    DESCRIPTORS_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_share_is_refused_until_the_bytes_that_hold_it_are_dropped() {
+        let pool: &Pool = Box::leak(Box::new(Pool::new(100)));
+        let held = axum::body::Bytes::from_owner(Charged(vec![0; 60], pool.try_take(60)));
+        assert!(pool.try_take(40).is_some());
+        assert!(matches!(pool.take(41).await, Err(ServerError::Busy)));
+        drop(held);
+        let whole = pool.take(1000).await.unwrap();
+        assert!(pool.try_take(1).is_none(), "a large request runs alone");
+        drop(whole);
+        assert!(pool.try_take(100).is_some());
+    }
+}

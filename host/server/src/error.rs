@@ -1,0 +1,110 @@
+//! The one error type of the server. Each protocol renders it in its own way.
+
+use std::ops::Range;
+
+use proglog::Offset;
+
+use crate::{Error, ErrorKind, served::Cursor};
+
+/// The result of a request.
+pub(crate) type Outcome<T> = Result<T, ServerError>;
+
+/// The reason why a request failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum ServerError {
+    #[error(transparent)]
+    Log(#[from] Error),
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{error}")]
+    NoSuchRecord {
+        error: Error,
+        offsets: Range<Offset>,
+    },
+    /// Reading can continue at `next`.
+    #[error("{error}")]
+    Damaged { error: Error, next: Cursor },
+    #[error("the messages at this offset were removed; read from offset=-1")]
+    Removed { offsets: Range<Offset> },
+    #[error(
+        "the log does not have this offset yet, or was cut or created again; read it from its beginning (offset=-1) or its end (offset=now)"
+    )]
+    UnknownOffset { offsets: Range<Offset> },
+    #[error("the stream does not exist; create it with PUT /v1/stream/NAME")]
+    NoSuchStream,
+    #[error("the stream was deleted; its forks can still be read")]
+    Deleted,
+    #[error(
+        "the stream was deleted but still has forks; its name is free again once they are deleted"
+    )]
+    NameInUse,
+    #[error(
+        "a stream of this name exists with another type, expiry, retention, source or state; choose another name"
+    )]
+    Exists,
+    #[error("the stream has the type {0}; send messages with the header `Content-Type: {0}`")]
+    ContentType(String),
+    #[error("the stream has the type application/json, and a value is not valid JSON: {0}")]
+    NotJson(String),
+    #[error("the stream is closed and takes no more messages")]
+    Closed { next: Cursor },
+    #[error("the stream does not end at the offset in If-Match; read the stream and try again")]
+    NotAtEnd { next: Cursor },
+    #[error("the producer has begun epoch {epoch}; stop this instance of it")]
+    OldEpoch { epoch: u64 },
+    #[error("the producer's next sequence is {expected}; send the missing requests first")]
+    ProducerGap { expected: u64, received: u64 },
+    #[error("Stream-Seq is not higher than that of the last append; read the stream and try again")]
+    StreamSeq,
+    #[error(
+        "the stream has reached its limit of {bytes_max} bytes; remove old messages with DELETE \
+         /v1/records/NAME?before=OFFSET, or raise `proglog serve --stream-bytes-max`"
+    )]
+    StreamFull { bytes_max: u64 },
+    #[error(
+        "the server's disk is nearly full; delete streams or remove old messages, then try again"
+    )]
+    DiskFull,
+    #[error("no position is stored for this reader; store one with PUT")]
+    NoSuchReader,
+    #[error("the log remembers no record of this producer; append its first record")]
+    NoSuchProducer,
+    #[error("too many requests at the same time; try again in a second")]
+    Busy,
+    #[error("the server is stopping; use another one, or try again in a second")]
+    Stopping,
+    #[error(
+        "the request failed because of a bug in proglog, and may or may not have been carried out; see the server's standard error"
+    )]
+    Bug,
+    /// A refusal by a protocol itself, before any log was asked.
+    #[error("{message}")]
+    Protocol {
+        status: u16,
+        kind: &'static str,
+        message: String,
+    },
+}
+
+impl ServerError {
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::Invalid(message.into())
+    }
+
+    pub(crate) fn protocol(status: u16, kind: &'static str, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self::Protocol {
+            status,
+            kind,
+            message,
+        }
+    }
+
+    /// Returns the engine's error kind, if the engine or the disk has failed.
+    pub(crate) fn log_kind(&self) -> Option<ErrorKind> {
+        match self {
+            Self::Log(error) => Some(error.kind()),
+            _ => None,
+        }
+    }
+}

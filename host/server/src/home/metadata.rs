@@ -1,0 +1,105 @@
+//! The metadata files beside a log: JSON with a checksum.
+//!
+//! The checksum is the member `"checksum"` before the file's closing braces, where readers that do not know it ignore
+//! it. It has the first 16 hexadecimal digits of the SHA-256 of all bytes before it. A file without one is accepted.
+
+use std::fmt::Display;
+
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::Home;
+use crate::{Error, ErrorKind, Result, access::sha256, metrics::METRICS};
+
+const MEMBER: &[u8] = b",\"checksum\":\"";
+const DIGITS: usize = 16;
+
+impl Home {
+    /// Reads a metadata file, if it exists. Damage is logged, counted, and returned as [`ErrorKind::Corrupt`].
+    pub(crate) fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
+        let Some(bytes) = self.backend.read(file)? else {
+            return Ok(None);
+        };
+        let parsed = match has_wrong_checksum(&bytes) {
+            true => Err(self.damaged(file, &"its checksum does not match")),
+            false => serde_json::from_slice(&bytes).map_err(|error| self.damaged(file, &error)),
+        };
+        parsed
+            .map(Some)
+            .inspect_err(|error| METRICS.report_damage("metadata", error))
+    }
+
+    /// Replaces a metadata file durably. The last member of `content` must not be a map, unless its values are structs.
+    pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<u64> {
+        let json = serde_json::to_vec(content).map_err(|error| self.damaged(file, &error))?;
+        let (covered, braces) = split_braces(&json);
+        let sealed = match covered.ends_with(b"{") {
+            true => json.clone(),
+            false => [
+                covered,
+                MEMBER,
+                &sha256(covered).as_bytes()[..DIGITS],
+                b"\"",
+                braces,
+            ]
+            .concat(),
+        };
+        self.backend.write(file, &sealed)?;
+        Ok(sealed.len() as u64)
+    }
+
+    pub(crate) fn damaged(&self, file: &str, why: &dyn Display) -> Error {
+        let message = format!(
+            "{file} in {self} is invalid: {why}; restore it from a backup, or run `proglog repair`"
+        );
+        Error::new(ErrorKind::Corrupt, message)
+    }
+}
+
+fn split_braces(json: &[u8]) -> (&[u8], &[u8]) {
+    json.split_at(
+        json.iter()
+            .rposition(|&it| it != b'}')
+            .map_or(0, |at| at + 1),
+    )
+}
+
+fn has_wrong_checksum(json: &[u8]) -> bool {
+    let (content, _) = split_braces(json.trim_ascii_end());
+    let (covered, member) =
+        content.split_at(content.len().saturating_sub(MEMBER.len() + DIGITS + 1));
+    member
+        .strip_prefix(MEMBER)
+        .is_some_and(|digits| !digits.starts_with(&sha256(covered).as_bytes()[..DIGITS]))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, fs};
+
+    use super::*;
+    use crate::{EngineKind, served::Position};
+
+    #[test]
+    fn no_changed_byte_changes_what_is_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let home = Home::directory(EngineKind::Native, directory.path());
+        let position = Position {
+            offset: proglog::Offset(41),
+            stored_ms: 7,
+        };
+        let content = BTreeMap::from([("a\",\"checksum\":\"}".to_owned(), position)]);
+        home.write_json("file", &content).unwrap();
+        let read = || home.read_json::<BTreeMap<String, Position>>("file");
+        assert_eq!(read().unwrap().as_ref(), Some(&content));
+        let sound = fs::read(directory.path().join("file")).unwrap();
+        for (at, bit) in (0..sound.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
+            let mut bytes = sound.clone();
+            bytes[at] ^= 1 << bit;
+            fs::write(directory.path().join("file"), bytes).unwrap();
+            match read() {
+                Ok(found) => assert_eq!(found.as_ref(), Some(&content)),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Corrupt),
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The API of the book *Distributed Services with Go* for the log at `/`, and its producers.
+
+mod request;
+mod ship;
+
+use std::time::Duration;
+
+use axum::{
+    http::{StatusCode, header},
+    response::Response,
+};
+use proglog::{Offset, ProducerLast};
+use serde::Serialize;
+
+use self::request::{AppendRequest, parse_offset};
+pub(super) use self::{request::parse_producer_id, ship::ship};
+use super::{RecordJson, call::Call, json, json_line, json_response, page};
+use crate::{
+    Engine, Outcome, ServerError,
+    served::{Chunk, Read, Scope, Start, sound_records},
+};
+
+pub(super) async fn append(mut call: Call) -> Outcome<Response> {
+    #[derive(Serialize)]
+    struct OffsetJson {
+        offset: Offset,
+    }
+    if call.head.uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(ServerError::invalid(
+            "an append takes no query; send the record in the body, such as {\"record\":{\"value\":\"<base64>\"}}",
+        ));
+    }
+    let body = call.records_body().await?;
+    let (request, memory) = call.parse(body, true, AppendRequest::parse).await?;
+    let offset = call.server.root.append(request.into(), memory).await?.first;
+    json(&OffsetJson { offset })
+}
+
+pub(super) async fn read(mut call: Call) -> Outcome<Response> {
+    #[derive(Serialize)]
+    struct Answer {
+        record: Option<RecordJson>,
+    }
+    let body = call.small_body().await?;
+    let query = call.head.uri.query().unwrap_or_default();
+    let accepts_html = call
+        .head
+        .headers
+        .get_all(header::ACCEPT)
+        .iter()
+        .any(|it| it.to_str().is_ok_and(|it| it.contains("text/html")));
+    if query.is_empty() && body.0.is_empty() && accepts_html {
+        return Ok(page::index());
+    }
+    let read = one_record(parse_offset(query, &body.0)?);
+    let render = |chunk: &Chunk| {
+        json_line(&Answer {
+            record: chunk.records().next().map(RecordJson::from),
+        })
+    };
+    let (_, body) = call
+        .server
+        .root
+        .read(read, &call.server.stopping, render)
+        .await?;
+    Ok(json_response(StatusCode::OK, body))
+}
+
+pub(super) fn one_record(offset: Offset) -> Read {
+    Read {
+        start: Start::At(offset.into()),
+        scope: Scope::OneRecord,
+        bytes_max: 1,
+        wait: Duration::ZERO,
+    }
+}
+
+pub(super) async fn producer(call: Call) -> Outcome<Response> {
+    let id = parse_producer_id(call.param("id"))?;
+    let searches = match call.head.uri.query().unwrap_or_default() {
+        "" => false,
+        "search=log" => true,
+        _ => {
+            return Err(ServerError::invalid(
+                "unknown query; to search the whole log, use ?search=log",
+            ));
+        }
+    };
+    let find = move |engine: &dyn Engine, _| {
+        let mut last = engine.producer_last(&id)?;
+        // The log remembers only the producers of its recent records.
+        if last.is_none() && searches {
+            let damage = sound_records(engine, Offset(0)..Offset(u64::MAX), |record| {
+                if let Some(producer) = record.producer().filter(|it| it.id == id) {
+                    last = Some(ProducerLast::new(producer.sequence, record.offset()));
+                }
+            })?;
+            // The damaged record may be the producer's.
+            damage.filter(|_| last.is_none()).map_or(Ok(()), Err)?;
+        }
+        last.ok_or(ServerError::NoSuchProducer)
+    };
+    json(&call.server.root.call(|log| log.inspect(find)).await?)
+}

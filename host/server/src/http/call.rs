@@ -1,0 +1,310 @@
+//! A request as its handler gets it: the log that it names, its query, and its body within the limits of size, time and
+//! memory.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use axum::{
+    body::{Body, HttpBody},
+    extract::{RawPathParams, Request},
+    http::{header, request::Parts},
+};
+use http_body_util::BodyExt;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Server, access, query::Query};
+use crate::{
+    Outcome, ServerError, Streams, Token,
+    access::{LogName, Right},
+    blocking,
+    budget::{BUDGET, Charged, Pool, Share},
+    served::ServedLog,
+    streams::Stream,
+};
+
+/// The most messages or records in one request.
+pub(super) const RECORDS_MAX: usize = 100_000;
+/// The memory that an append needs for each record, besides the record's bytes.
+const RECORD_OVERHEAD_BYTES: usize = 320;
+/// Larger bodies are parsed on another thread.
+const PARSED_INLINE_BYTES: usize = 64 << 10;
+/// The limit for a body that has no records.
+const SMALL_BODY_BYTES: usize = 4 << 10;
+/// How long a client may pause while it sends a body.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long a whole body may take.
+const BODY_WAIT: Duration = Duration::from_secs(120);
+/// How long the rest of a refused body is read and discarded. If the connection were closed earlier, a client that sends
+/// everything before it reads would not get the answer.
+const DISCARD_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) struct Call {
+    pub(super) server: Arc<Server>,
+    pub(super) head: Parts,
+    pub(super) body: Body,
+    /// `None` if the server or the route needs no token.
+    pub(super) token: Option<Arc<Token>>,
+    params: RawPathParams,
+}
+
+impl Call {
+    pub(super) fn new(server: Arc<Server>, params: RawPathParams, request: Request) -> Self {
+        let (head, body) = request.into_parts();
+        Self {
+            server,
+            head,
+            body,
+            token: None,
+            params,
+        }
+    }
+
+    /// Returns a parameter of the path, or nothing if the route does not have it.
+    pub(super) fn param(&self, name: &str) -> &str {
+        self.params
+            .iter()
+            .find(|(param, _)| *param == name)
+            .map_or("", |(_, value)| value)
+    }
+
+    pub(super) fn query(&self) -> Outcome<Query> {
+        Query::parse(self.head.uri.query().unwrap_or_default())
+    }
+
+    pub(super) fn log_name(&self) -> LogName<'_> {
+        match self.param("name") {
+            "" => LogName::Root,
+            name => LogName::Stream(name),
+        }
+    }
+
+    pub(super) fn stream(&self) -> Outcome<Arc<Stream>> {
+        self.server.streams()?.get(self.param("name"))
+    }
+
+    /// Returns the log that the path names, and its stream unless it is the log at `/`. This counts as a use.
+    pub(super) fn log(&self) -> Outcome<(Arc<ServedLog>, Option<Arc<Stream>>)> {
+        let stream = matches!(self.log_name(), LogName::Stream(_))
+            .then(|| self.stream())
+            .transpose()?;
+        let log = stream.as_ref().map_or(&self.server.root, |it| &it.log);
+        log.touch();
+        Ok((Arc::clone(log), stream))
+    }
+
+    /// Checks a right that the route needs only for some requests.
+    pub(super) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
+        self.token
+            .as_ref()
+            .map_or(Ok(()), |token| access::require(token, right, log))
+    }
+
+    /// Returns whether the client may know that a stream exists.
+    pub(super) fn visibility(&self) -> impl Fn(&str) -> bool + use<> {
+        let token = self.token.clone();
+        move |name| token.as_ref().is_none_or(|token| token.knows(name))
+    }
+
+    pub(super) fn accepts(&self, content_type: &str) -> bool {
+        self.head
+            .headers
+            .get_all(header::ACCEPT)
+            .iter()
+            .any(|it| it.as_bytes().starts_with(content_type.as_bytes()))
+    }
+
+    /// Runs work on the server's streams, which may block, on another thread.
+    pub(super) fn with_streams<
+        T: Send + 'static,
+        W: FnOnce(&Streams) -> Outcome<T> + Send + 'static,
+    >(
+        &self,
+        work: W,
+    ) -> impl Future<Output = Outcome<T>> + use<T, W> {
+        let server = Arc::clone(&self.server);
+        async move {
+            let streams = Arc::clone(server.streams()?);
+            blocking::run(&server.calls, move || work(&streams)).await
+        }
+    }
+
+    /// Receives a body that has a few numbers at most.
+    pub(super) async fn small_body(&mut self) -> Outcome<Charged> {
+        let advice = "a read needs only {\"offset\":0}; to append records, use POST";
+        receive(
+            &self.head,
+            mem::take(&mut self.body),
+            SMALL_BODY_BYTES,
+            advice,
+            &BUDGET.bodies,
+        )
+        .await
+    }
+
+    /// Receives a body with records. Pass it to [`Call::parse`].
+    pub(super) async fn records_body(&mut self) -> Outcome<Charged> {
+        let advice =
+            "raise the limit with `proglog serve --body-bytes-max` or `--record-bytes-max`";
+        receive(
+            &self.head,
+            mem::take(&mut self.body),
+            self.server.options.body_bytes_max,
+            advice,
+            &BUDGET.bodies,
+        )
+        .await
+    }
+
+    /// Waits for the memory that a body takes until its append is answered, and parses it. `is_list` says that it may
+    /// have a record for each comma or line.
+    pub(super) async fn parse<T: Send + 'static>(
+        &mut self,
+        body: Charged,
+        is_list: bool,
+        parse: impl FnOnce(&[u8]) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<(T, Share)> {
+        let separators = if is_list {
+            body.0
+                .iter()
+                .filter(|it| matches!(it, b',' | b'\n'))
+                .count()
+        } else {
+            0
+        };
+        let memory = append_memory(body.0.len(), separators + 1).await?;
+        if body.0.len() <= PARSED_INLINE_BYTES {
+            return Ok((parse(&body.0)?, memory));
+        }
+        blocking::run(&self.server.calls, move || {
+            Ok((parse(body.as_ref())?, memory))
+        })
+        .await
+    }
+}
+
+/// Waits for the memory of an append: for its records as parsed, and as the engine encodes them.
+pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share> {
+    BUDGET
+        .appends
+        .take(
+            bytes
+                .saturating_mul(3)
+                .saturating_add(records.min(RECORDS_MAX) * RECORD_OVERHEAD_BYTES),
+        )
+        .await
+}
+
+/// Returns the whole body, if it is within its limit. Takes memory only for bytes that have arrived, whatever length
+/// the client announced.
+async fn receive(
+    head: &Parts,
+    mut body: Body,
+    bytes_max: usize,
+    advice: &str,
+    pool: &'static Pool,
+) -> Outcome<Charged> {
+    let too_large = || {
+        ServerError::protocol(
+            413,
+            "too_large",
+            format!(
+                "the body is larger than the {bytes_max} bytes that this server accepts; {advice}"
+            ),
+        )
+    };
+    let headers = &head.headers;
+    let announced = headers
+        .get(header::CONTENT_LENGTH)
+        .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+    let refusal = if headers
+        .get(header::CONTENT_ENCODING)
+        .is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"identity"))
+    {
+        ServerError::protocol(
+            415,
+            "content_encoding",
+            "this server takes no compressed bodies; send the body without Content-Encoding",
+        )
+    } else if announced.is_some_and(|bytes| bytes > bytes_max as u64) {
+        // Reading the body would send "100 Continue".
+        if headers.contains_key(header::EXPECT) {
+            return Err(too_large());
+        }
+        too_large()
+    } else {
+        let deadline = Instant::now() + BODY_WAIT;
+        let (mut bytes, mut memory) = (Vec::new(), None::<Share>);
+        loop {
+            let Some(data) = next_data(&mut body, deadline).await? else {
+                return Ok(Charged(bytes, memory));
+            };
+            if data.len() > bytes_max - bytes.len() {
+                break too_large();
+            }
+            // Waiting here could deadlock with other bodies that are half received.
+            let Some(more) = pool.try_take(data.len().min(pool.size.saturating_sub(bytes.len())))
+            else {
+                break ServerError::Busy;
+            };
+            match &mut memory {
+                Some(memory) => memory.merge(more),
+                none => *none = Some(more),
+            }
+            bytes.extend_from_slice(&data);
+        }
+    };
+    // If this takes too long, the answer is sent anyway.
+    let _ = timeout(DISCARD_WAIT, async {
+        while let Some(Ok(_)) = body.frame().await {}
+    })
+    .await;
+    Err(refusal)
+}
+
+async fn next_data(body: &mut Body, deadline: Instant) -> Outcome<Option<axum::body::Bytes>> {
+    if body.is_end_stream() {
+        return Ok(None);
+    }
+    match timeout_at(deadline.min(Instant::now() + PAUSE_MAX), body.frame()).await {
+        Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
+        Ok(Some(Err(error))) => Err(ServerError::invalid(format!(
+            "the body did not arrive completely: {error}"
+        ))),
+        Ok(None) => Ok(None),
+        Err(_) => Err(ServerError::protocol(
+            408,
+            "timeout",
+            "the body took too long to arrive; send it again, faster or in smaller parts",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn received(
+        body: &'static str,
+        bytes_max: usize,
+        pool: &'static Pool,
+    ) -> Result<Charged, u16> {
+        let (head, body) = Request::new(Body::from(body)).into_parts();
+        receive(&head, body, bytes_max, "", pool)
+            .await
+            .map_err(|error| error.status_and_kind().0)
+    }
+
+    #[tokio::test]
+    async fn a_body_keeps_to_its_limit_and_holds_its_memory_until_it_is_dropped() {
+        let pool = Box::leak(Box::new(Pool::new(5)));
+        assert_eq!(received("12345", 4, pool).await.err(), Some(413));
+        assert!(received("", 0, pool).await.is_ok());
+        let first = received("123", 3, pool).await.unwrap();
+        assert_eq!(first.0, b"123");
+        assert_eq!(received("123", 3, pool).await.err(), Some(503));
+        drop(first);
+        assert!(
+            received("1234567", 7, pool).await.is_ok(),
+            "a large body is received alone"
+        );
+    }
+}

@@ -1,0 +1,245 @@
+//! Appends messages to a stream, or closes it.
+
+use std::fmt;
+
+use axum::{
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error as _, SeqAccess, Visitor},
+};
+use serde_json::value::RawValue;
+
+use super::{
+    CLOSED, PRODUCER_EPOCH, PRODUCER_ID, PRODUCER_SEQ, SEQ, add_next, parse_cursor,
+    request::{is_true, text},
+};
+use crate::{
+    Outcome, ServerError,
+    http::{
+        LINES,
+        call::{Call, RECORDS_MAX},
+        query::Query,
+    },
+    served::Append,
+    streams::{Effect, ProducerSeq, media_type},
+};
+
+/// A stream keeps the ids of many producers in memory.
+const PRODUCER_ID_BYTES_MAX: usize = 255;
+/// JavaScript's highest safe integer.
+const SEQ_MAX: u64 = (1 << 53) - 1;
+
+pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
+    // Read the body first. Otherwise a refusal would end the connection.
+    let body = call.records_body().await?;
+    let (stream, headers, has_messages) = (call.stream()?, &call.head.headers, !body.0.is_empty());
+    let mut request = Append::default();
+    request.options.durability =
+        Query::parse_only(call.head.uri.query().unwrap_or_default(), &["durability"])?
+            .durability()?;
+    request.expected_end = text(headers, &header::IF_MATCH)?
+        .map(|tag| parse_cursor(tag.trim_matches('"')))
+        .transpose()?;
+    let effect = Effect {
+        producer: producer(headers)?,
+        stream_seq: text(headers, &SEQ)?
+            .filter(|_| has_messages)
+            .map(str::to_owned),
+        closes: is_true(headers, &CLOSED),
+        ..Effect::default()
+    };
+    let (content_type, is_json) = (
+        text(headers, &header::CONTENT_TYPE)?.map(media_type),
+        stream.is_json,
+    );
+    let are_lines = is_json && content_type.as_deref() == Some(LINES);
+    match content_type {
+        _ if !has_messages && effect.closes => {}
+        _ if !has_messages => {
+            return Err(ServerError::invalid(
+                "the body is empty; send a message, or Stream-Closed: true to close the stream",
+            ));
+        }
+        None => {
+            return Err(ServerError::invalid(
+                "the request has no Content-Type; give that of the stream",
+            ));
+        }
+        Some(given) if are_lines || given == media_type(&stream.config.content_type) => {}
+        // The protocol reports a closed stream first.
+        Some(_) => {
+            let bounds = stream.log.bounds().await?;
+            let closed = bounds.closed_at.map(|end| ServerError::Closed {
+                next: bounds.lives.cursor(end),
+            });
+            return Err(closed
+                .unwrap_or_else(|| ServerError::ContentType(stream.config.content_type.clone())));
+        }
+    }
+    let parse = move |body: &[u8]| {
+        if are_lines {
+            lines(body)
+        } else {
+            messages(body, is_json)
+        }
+    };
+    let (messages, memory) = call.parse(body, is_json, parse).await?;
+    if has_messages && messages.is_empty() {
+        return Err(ServerError::invalid(
+            "the array is empty; send at least one value",
+        ));
+    }
+    let epoch = effect.producer.as_ref().map(|producer| producer.epoch);
+    request.records = effect.into_records(messages);
+    let appended = stream.log.append(request, memory).await?;
+    // For a producer, the status shows whether its messages were new.
+    let is_new = epoch.is_some() && has_messages && !appended.is_retry;
+    let mut response = if is_new {
+        StatusCode::OK
+    } else {
+        StatusCode::NO_CONTENT
+    }
+    .into_response();
+    let headers = response.headers_mut();
+    add_next(headers, appended.next, appended.is_closed);
+    headers.extend(epoch.map(|epoch| (PRODUCER_EPOCH, epoch.into())));
+    headers.extend(appended.producer_seq.map(|seq| (PRODUCER_SEQ, seq.into())));
+    Ok(response)
+}
+
+/// Returns the messages in a body.
+pub(super) fn messages(body: &[u8], is_json: bool) -> Outcome<Vec<Vec<u8>>> {
+    match body {
+        [] => Ok(Vec::new()),
+        body if is_json => values(body),
+        body => Ok(vec![body.to_vec()]),
+    }
+}
+
+/// Splits an array into its values. Any other value is one message. Each keeps its bytes.
+fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
+    let invalid = |error: serde_json::Error| {
+        ServerError::invalid(format!("the body is not valid JSON: {error}"))
+    };
+    let value: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
+    if !value.get().starts_with('[') {
+        return Ok(vec![value.get().as_bytes().to_vec()]);
+    }
+    let values: Values = serde_json::from_str(value.get()).map_err(invalid)?;
+    Ok(values.0)
+}
+
+/// Returns the value in each line.
+fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
+    let lines = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>();
+    let mut values = Vec::new();
+    for value in lines {
+        let value = value.map_err(|error| {
+            ServerError::invalid(format!("the body is not valid JSON in each line: {error}"))
+        })?;
+        if values.len() == RECORDS_MAX {
+            return Err(ServerError::invalid(format!(
+                "the body has more than {RECORDS_MAX} lines; send them in several requests"
+            )));
+        }
+        values.push(value.get().as_bytes().to_vec());
+    }
+    Ok(values)
+}
+
+/// The values of an array, up to [`RECORDS_MAX`]. The limit bounds their memory, which far exceeds their text.
+struct Values(Vec<Vec<u8>>);
+
+impl<'de> Deserialize<'de> for Values {
+    fn deserialize<D: Deserializer<'de>>(array: D) -> Result<Self, D::Error> {
+        struct OfArray;
+        impl<'de> Visitor<'de> for OfArray {
+            type Value = Values;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("an array")
+            }
+
+            fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Values, A::Error> {
+                let mut values = Vec::new();
+                while let Some(value) = array.next_element::<&RawValue>()? {
+                    if values.len() == RECORDS_MAX {
+                        return Err(A::Error::custom(format_args!(
+                            "the array has more than {RECORDS_MAX} values; send them in several requests"
+                        )));
+                    }
+                    values.push(value.get().as_bytes().to_vec());
+                }
+                Ok(Values(values))
+            }
+        }
+        array.deserialize_seq(OfArray)
+    }
+}
+
+fn producer(headers: &HeaderMap) -> Outcome<Option<ProducerSeq>> {
+    let id = text(headers, &PRODUCER_ID)?;
+    match (
+        id,
+        text(headers, &PRODUCER_EPOCH)?,
+        text(headers, &PRODUCER_SEQ)?,
+    ) {
+        (None, None, None) => Ok(None),
+        (Some(id), ..) if id.len() > PRODUCER_ID_BYTES_MAX => Err(ServerError::invalid(format!(
+            "Producer-Id has more than {PRODUCER_ID_BYTES_MAX} bytes; give the producer a shorter name"
+        ))),
+        (Some(""), ..) => Err(ServerError::invalid(
+            "Producer-Id is empty; give the producer a name",
+        )),
+        (Some(id), Some(epoch), Some(seq)) => {
+            let number = |name: &str, text: &str| -> Outcome<u64> {
+                let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+                let number = text.parse().ok().filter(|&n| is_number && n <= SEQ_MAX);
+                number.ok_or_else(|| {
+                    ServerError::invalid(format!(
+                        "{name} is invalid; give a whole number from 0 to {SEQ_MAX}"
+                    ))
+                })
+            };
+            Ok(Some(ProducerSeq {
+                id: id.to_owned(),
+                epoch: number("Producer-Epoch", epoch)?,
+                seq: number("Producer-Seq", seq)?,
+            }))
+        }
+        _ => Err(ServerError::invalid(
+            "Producer-Id, Producer-Epoch and Producer-Seq belong together; send all of them or none",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RECORDS_MAX, values};
+
+    #[test]
+    fn an_array_is_taken_apart_once_and_values_keep_their_bytes() {
+        let split = |body: &str| {
+            let values = values(body.as_bytes()).ok()?;
+            Some(
+                values
+                    .into_iter()
+                    .map(|v| String::from_utf8(v).unwrap())
+                    .collect::<Vec<_>>(),
+            )
+        };
+        assert_eq!(split(" 1.0 "), Some(vec!["1.0".to_owned()]));
+        let expected = vec!["[1, 2]".to_owned(), "{\"a\" : 1e2}".to_owned()];
+        assert_eq!(split("[[1, 2], {\"a\" : 1e2}]"), Some(expected));
+        assert_eq!(split("[]"), Some(vec![]));
+        let array = |values: usize| format!("[{}0]", "0,".repeat(values - 1));
+        assert_eq!(split(&array(RECORDS_MAX)).unwrap().len(), RECORDS_MAX);
+        assert_eq!(split(&array(RECORDS_MAX + 1)), None);
+        for wrong in ["", "[1,]", "1 2", "{", "\u{feff}1"] {
+            assert_eq!(split(wrong), None, "{wrong}");
+        }
+    }
+}

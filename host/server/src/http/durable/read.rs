@@ -1,0 +1,164 @@
+//! Reads the messages of a stream: those that it has, or those that a long poll waits for.
+
+use std::time::{Duration, SystemTime};
+
+use axum::{
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+
+use super::{CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped, etag, events::events, parse_cursor};
+use crate::{
+    Outcome, ServerError,
+    http::{LINES, call::Call, query::Query},
+    served::{Chunk, Read, Scope, Start},
+};
+
+/// How long a request waits for new messages. Proxies often end a request after a minute.
+const LONG_POLL: Duration = Duration::from_secs(20);
+/// The protocol's cache cursors count intervals of this length, since 9 October 2024.
+const CURSOR_SECONDS: u64 = 20;
+const CURSORS_SINCE: u64 = 1_728_432_000;
+
+/// How the messages of an answer are joined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Joined {
+    /// With nothing between them.
+    Bytes,
+    /// As an array of JSON.
+    Array,
+    /// With a newline after each.
+    Lines,
+}
+
+pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
+    let stream = call.stream()?;
+    let names = ["offset", "since", "last", "reader", "live", "cursor"];
+    let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
+    let offset = query.take("offset").map(|text| match &*text {
+        "-1" => Ok(Start::Beginning),
+        "now" => Ok(Start::End),
+        text => parse_cursor(text).map(Start::At),
+    });
+    let (start, live) = (query.start(offset.transpose()?)?, query.take("live"));
+    let client_cursor = query.take("cursor").and_then(|it| it.parse().ok());
+    if start.is_none() && live.is_some() {
+        return Err(ServerError::invalid(
+            "a live read needs a start; give offset=-1 for the beginning, or offset=now for the end",
+        ));
+    }
+    let is_now = start == Some(Start::End);
+    let mut read = Read {
+        start: start.unwrap_or(Start::Beginning),
+        scope: Scope::Messages,
+        bytes_max: Read::BYTES_MAX,
+        wait: Duration::ZERO,
+    };
+    match live.as_deref() {
+        None => {}
+        Some("long-poll") => read.wait = LONG_POLL,
+        Some("sse") => return events(call.server, stream, read, client_cursor).await,
+        Some(_) => {
+            return Err(ServerError::invalid(
+                "live is invalid; give long-poll or sse",
+            ));
+        }
+    }
+    let join = match stream.is_json {
+        true if call.accepts(LINES) => Joined::Lines,
+        true => Joined::Array,
+        false => Joined::Bytes,
+    };
+    let (chunk, body) = stream
+        .log
+        .read(read, &call.server.stopping, move |chunk| {
+            Ok(joined(chunk, join))
+        })
+        .await?;
+    let mut headers = HeaderMap::new();
+    add_next(&mut headers, chunk.next, chunk.is_last());
+    add_skipped(&mut headers, &chunk);
+    headers.extend(chunk.is_at_end().then_some((UP_TO_DATE, TRUE)));
+    if live.is_some() {
+        headers.insert(CURSOR, cache_cursor(client_cursor).into());
+        if chunk.is_empty {
+            return Ok((StatusCode::NO_CONTENT, headers).into_response());
+        }
+    }
+    // Lines of JSON get no tag, so that a cache cannot take them for the array.
+    let etag = (join != Joined::Lines)
+        .then(|| etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset));
+    if let Some(etag) = etag
+        .clone()
+        .filter(|it| call.head.headers.get(header::IF_NONE_MATCH) == Some(it))
+    {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+    }
+    let content_type = if join == Joined::Lines {
+        LINES
+    } else {
+        &stream.config.content_type
+    };
+    headers.extend(
+        content_type
+            .parse()
+            .map(|value| (header::CONTENT_TYPE, value)),
+    );
+    headers.extend(
+        stream
+            .is_json
+            .then_some((header::VARY, HeaderValue::from_static("accept"))),
+    );
+    if !is_now {
+        // A cache must revalidate each time: the stream may have grown, or another may have its name.
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.extend(etag.map(|etag| (header::ETAG, etag)));
+    }
+    Ok((headers, body).into_response())
+}
+
+pub(super) fn joined(chunk: &Chunk, join: Joined) -> Vec<u8> {
+    // A record that deletes its key has no value, and is no message.
+    let values = || {
+        chunk
+            .records()
+            .map(|it| it.value())
+            .filter(|it| !it.is_empty())
+    };
+    let separator = usize::from(join != Joined::Bytes);
+    let mut joined =
+        Vec::with_capacity(values().map(|it| it.len() + separator).sum::<usize>() + separator);
+    joined.extend((join == Joined::Array).then_some(b'['));
+    for value in values() {
+        joined.extend((join == Joined::Array && joined.len() > 1).then_some(b','));
+        if join == Joined::Lines {
+            // Within JSON, a line break is white space between two tokens.
+            joined.extend(value.iter().map(|&byte| {
+                if matches!(byte, b'\n' | b'\r') {
+                    b' '
+                } else {
+                    byte
+                }
+            }));
+            joined.push(b'\n');
+        } else {
+            joined.extend_from_slice(value);
+        }
+    }
+    joined.extend((join == Joined::Array).then_some(b']'));
+    joined
+}
+
+/// Returns the number of the current interval, or a higher one than the client's. A cache then never gives a client the
+/// same answer twice.
+pub(super) fn cache_cursor(of_client: Option<u64>) -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let current = now.as_secs().saturating_sub(CURSORS_SINCE) / CURSOR_SECONDS;
+    match of_client {
+        // Clients that share an answer must not ask for the same one again, so the step is random.
+        Some(cursor) if cursor >= current => {
+            cursor.saturating_add(1 + u64::from(now.subsec_micros()) % 180)
+        }
+        _ => current,
+    }
+}

@@ -1,0 +1,181 @@
+//! Parses the offsets and headers of requests to streams.
+
+use axum::http::{HeaderMap, HeaderName, header};
+use percent_encoding::percent_decode_str;
+use proglog::Offset;
+use proglog_engine::wire::time_of;
+
+use super::{
+    CLOSED, EXPIRES_AT, FORK_OFFSET, FORK_SUB_OFFSET, FORKED_FROM, RETAIN_BYTES, RETAIN_SECONDS,
+    TTL,
+};
+use crate::{
+    Outcome, ServerError,
+    served::Cursor,
+    streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
+};
+
+/// The path of streams, which `Stream-Forked-From` may have in front of the name.
+const PATH: &str = "/v1/stream/";
+/// An offset is written as two groups of this many digits, so that offsets compare as text.
+const DIGITS: usize = 16;
+const GROUP: u64 = 10_000_000_000_000_000;
+/// The first group is the life times this, plus the digits of the offset that the second group cannot hold.
+const LIFE_FACTOR: u64 = 10_000;
+
+pub(super) fn cursor_text(Cursor { life, offset }: Cursor) -> String {
+    let high = life
+        .saturating_mul(LIFE_FACTOR)
+        .saturating_add(offset.0 / GROUP);
+    format!("{high:0DIGITS$}_{:0DIGITS$}", offset.0 % GROUP)
+}
+
+pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
+    let number = |digits: &str| {
+        digits
+            .parse::<u64>()
+            .ok()
+            .filter(|&it| it < GROUP && !digits.starts_with('+'))
+    };
+    let cursor = text.split_once('_').and_then(|(high, low)| {
+        let (high, low) = (number(high)?, number(low)?);
+        let offset = Offset((high % LIFE_FACTOR).checked_mul(GROUP)?.checked_add(low)?);
+        Some(Cursor {
+            life: high / LIFE_FACTOR,
+            offset,
+        })
+    });
+    cursor.ok_or_else(|| {
+        ServerError::invalid("the offset is invalid; give -1 for the beginning, now for the end, or the Stream-Next-Offset of an earlier answer")
+    })
+}
+
+/// Parses a request to create a stream, except for its messages.
+pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
+    let fork = match text(headers, &FORKED_FROM)? {
+        None if headers.contains_key(FORK_SUB_OFFSET) => {
+            return Err(ServerError::invalid(
+                "Stream-Fork-Sub-Offset needs Stream-Forked-From; send both or neither",
+            ));
+        }
+        None => None,
+        Some(from) => Some(ForkFrom {
+            name: match from.strip_prefix(PATH) {
+                // A path is encoded as in the request to create the source.
+                Some(name) => percent_decode_str(name).decode_utf8_lossy().into_owned(),
+                None => from.to_owned(),
+            },
+            cursor: text(headers, &FORK_OFFSET)?.map(parse_cursor).transpose()?,
+            sub_offset: number(headers, &FORK_SUB_OFFSET)?.unwrap_or(0),
+        }),
+    };
+    let content_type = text(headers, &header::CONTENT_TYPE)?
+        .filter(|given| media_type(given).contains('/'))
+        .map(str::to_owned);
+    let expiry = Expiry {
+        ttl_seconds: number(headers, &TTL)?,
+        expires_at: text(headers, &EXPIRES_AT)?.map(str::to_owned),
+    };
+    if expiry.ttl_seconds.is_some() && expiry.expires_at.is_some() {
+        return Err(ServerError::invalid(
+            "give Stream-TTL or Stream-Expires-At, not both",
+        ));
+    }
+    if expiry
+        .expires_at
+        .as_deref()
+        .is_some_and(|at| time_of(at).is_none())
+    {
+        return Err(ServerError::invalid(
+            "Stream-Expires-At is invalid; give a time such as 2026-12-31T23:59:59Z",
+        ));
+    }
+    Ok(Create {
+        messages: Vec::new(),
+        content_type,
+        expiry,
+        retention: StreamRetention {
+            retain_bytes: limit(headers, &RETAIN_BYTES)?,
+            retain_seconds: limit(headers, &RETAIN_SECONDS)?,
+        },
+        fork,
+        is_closed: is_true(headers, &CLOSED),
+    })
+}
+
+pub(super) fn is_true(headers: &HeaderMap, name: &HeaderName) -> bool {
+    headers
+        .get(name)
+        .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+}
+
+/// Returns a header with a limit of retention.
+fn limit(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
+    match number(headers, name)? {
+        Some(0) => Err(ServerError::invalid(format!(
+            "{name} is 0; leave it out to keep everything"
+        ))),
+        limit => Ok(limit),
+    }
+}
+
+/// Returns a header that holds a whole number in its shortest form.
+fn number(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
+    let Some(text) = text(headers, name)? else {
+        return Ok(None);
+    };
+    match text.parse::<u64>() {
+        Ok(number) if number.to_string() == text => Ok(Some(number)),
+        _ => Err(ServerError::invalid(format!(
+            "{name} is invalid; give a whole number without leading zeros"
+        ))),
+    }
+}
+
+pub(super) fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Outcome<Option<&'a str>> {
+    let text = headers
+        .get(name)
+        .map(|value| std::str::from_utf8(value.as_bytes()));
+    text.transpose()
+        .map_err(|_| ServerError::invalid(format!("{name} is not valid UTF-8")))
+}
+
+#[cfg(test)]
+mod tests {
+    use proglog::Offset;
+
+    use super::{Cursor, cursor_text, parse_cursor};
+
+    #[test]
+    fn offsets_come_back_and_compare_as_text() {
+        let offsets = [0, 1, 9, 10, 10_u64.pow(16) - 1, 10_u64.pow(16), u64::MAX];
+        let texts: Vec<_> = offsets
+            .iter()
+            .map(|&offset| cursor_text(Offset(offset).into()))
+            .collect();
+        assert!(texts.is_sorted());
+        assert_eq!(texts[0], "0000000000000000_0000000000000000");
+        for (text, offset) in texts.iter().zip(offsets) {
+            assert_eq!(parse_cursor(text).ok(), Some(Offset(offset).into()));
+        }
+        let latest = Cursor {
+            life: 999_999_999_999,
+            offset: Offset(u64::MAX),
+        };
+        assert_eq!(parse_cursor(&cursor_text(latest)).ok(), Some(latest));
+        for wrong in [
+            "",
+            "_",
+            "1",
+            "1_",
+            "_1",
+            "+1_1",
+            "1_1_1",
+            "9999999999999999_0",
+            "1 _1",
+            "-1_0",
+        ] {
+            assert!(parse_cursor(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! The routes for load balancers and monitoring.
+
+use std::sync::Arc;
+
+use axum::{
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use proglog::Offset;
+use serde::Serialize;
+
+use super::{call::Call, json_line, json_response};
+use crate::{Outcome, ServerError, metrics::METRICS, served::ServedLog};
+
+#[derive(Serialize)]
+pub(super) struct Health {
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
+    lowest_offset: Offset,
+    next_offset: Offset,
+    durable_offset: Offset,
+}
+
+pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
+    log.call(|log| {
+        // Some engines cannot check, so their last append counts.
+        let failure = log
+            .inspect(|engine, _| Ok(engine.check()))?
+            .map_or_else(|| log.last_failure(), Result::err);
+        log.inspect(|engine, bounds| {
+            Ok(Health {
+                status: if failure.is_none() { "ok" } else { "failed" },
+                error: failure.map(|it| it.to_string()),
+                lowest_offset: bounds.lowest,
+                next_offset: bounds.next,
+                durable_offset: engine.durable_offset()?,
+            })
+        })
+    })
+    .await
+}
+
+pub(super) async fn health(call: Call) -> Outcome<Response> {
+    let health = health_of(&call.server.root).await?;
+    let status = if health.error.is_none() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    Ok(json_response(status, json_line(&health)?.into()))
+}
+
+/// Answers like [`health`], but also fails while the server stops, so that no new requests come.
+pub(super) async fn readiness(call: Call) -> Outcome<Response> {
+    if *call.server.stopping.borrow() {
+        return Err(ServerError::Stopping);
+    }
+    health(call).await
+}
+
+pub(super) async fn metrics(call: Call) -> Outcome<Response> {
+    let offsets = |log: &ServedLog| {
+        log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))
+    };
+    let (next, durable) = call.server.root.call(offsets).await?;
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    Ok((
+        [(header::CONTENT_TYPE, content_type)],
+        METRICS.text(next.0, durable.0),
+    )
+        .into_response())
+}

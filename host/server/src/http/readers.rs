@@ -1,0 +1,154 @@
+//! Describes a log, and stores the positions of its named readers.
+
+use std::time::Duration;
+
+use axum::{
+    http::StatusCode,
+    response::{IntoResponse, Response},
+};
+use proglog::{Location, Offset, ProducerLast, Retention, SegmentSummary};
+use serde::{Deserialize, Serialize};
+
+use super::{book::parse_producer_id, call::Call, durable::parse_cursor, json};
+use crate::{
+    ErrorKind, Outcome, ServerError,
+    posted::{Fields, Object, WholeNumber},
+    served::{Bounds, Position, ServedLog},
+};
+
+#[derive(Serialize)]
+struct InfoJson {
+    lowest_offset: Offset,
+    next_offset: Offset,
+    durable_offset: Offset,
+    segments: Vec<SegmentSummary>,
+    readers: Vec<ReaderJson>,
+    /// Why `readers` is empty, if their file is damaged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    readers_error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer: Option<ProducerLast>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retained_from: Option<Offset>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    location: Option<Location>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    first_since: Option<Offset>,
+}
+
+#[derive(Serialize)]
+struct ReaderJson {
+    reader: String,
+    #[serde(flatten)]
+    position: Position,
+    /// The number of offsets from the position to the end.
+    lag: u64,
+}
+
+impl ReaderJson {
+    fn new(reader: String, mut position: Position, bounds: &Bounds) -> Self {
+        position.offset = position.offset.min(bounds.next);
+        let lag = bounds.end().0.saturating_sub(position.offset.0);
+        Self {
+            reader,
+            position,
+            lag,
+        }
+    }
+}
+
+pub(super) async fn info(call: Call) -> Outcome<Response> {
+    let ((log, _), mut query) = (call.log()?, call.query()?);
+    let locate = query.number("locate")?.map(Offset);
+    let producer = query
+        .take("producer")
+        .map(|id| parse_producer_id(&id))
+        .transpose()?;
+    let since_ms = query.since_ms()?;
+    let mut retention = Retention::new();
+    retention.bytes_max = query.number("retain_bytes")?;
+    retention.age_max = query.number("retain_seconds")?.map(Duration::from_secs);
+    query.end()?;
+    let describe = move |log: &ServedLog| {
+        let (readers, readers_error) = match log.readers.all() {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                (Default::default(), Some(error.to_string()))
+            }
+            readers => (readers?, None),
+        };
+        log.inspect(|engine, bounds| {
+            Ok(InfoJson {
+                lowest_offset: engine.lowest_offset()?,
+                next_offset: bounds.next,
+                durable_offset: engine.durable_offset()?,
+                segments: engine.segments()?,
+                readers: readers
+                    .into_iter()
+                    .map(|(name, position)| ReaderJson::new(name, position, &bounds))
+                    .collect(),
+                readers_error,
+                producer: producer
+                    .map(|id| engine.producer_last(&id))
+                    .transpose()?
+                    .flatten(),
+                location: locate
+                    .map(|it| engine.locate(it))
+                    .transpose()
+                    .map_err(|error| log.with_bounds(error, engine))?,
+                first_since: since_ms.map(|ms| engine.first_since(ms)).transpose()?,
+                retained_from: (retention != Retention::new())
+                    .then(|| engine.retained_from(&retention, None))
+                    .transpose()?,
+            })
+        })
+    };
+    json(&log.call(describe).await?)
+}
+
+pub(super) async fn position(call: Call) -> Outcome<Response> {
+    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    let find = move |log: &ServedLog| {
+        let position = log.readers.get(&name)?.ok_or(ServerError::NoSuchReader)?;
+        log.inspect(|_, bounds| Ok(ReaderJson::new(name, position, &bounds)))
+    };
+    json(&log.call(find).await?)
+}
+
+pub(super) async fn store(mut call: Call) -> Outcome<Response> {
+    /// An offset as a number, or as text in the form that streams return.
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Given {
+        Number(WholeNumber),
+        Text(String),
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct PositionRequest {
+        offset: Given,
+    }
+    impl Fields for PositionRequest {
+        const EXPECTED: &'static str = "an object with `offset`";
+    }
+    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    let Object::<PositionRequest>(request) = serde_json::from_slice(&call.small_body().await?.0)
+        .map_err(|_| {
+            ServerError::invalid(
+                "send the offset after the last record that was handled, as {\"offset\":42}",
+            )
+        })?;
+    let cursor = match request.offset {
+        Given::Number(offset) => Offset(offset.0).into(),
+        Given::Text(text) => parse_cursor(&text)?,
+    };
+    let now_ms = call.server.streams()?.wall_ms();
+    log.call(move |log| log.store_position(name, cursor, now_ms))
+        .await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+pub(super) async fn forget(call: Call) -> Outcome<Response> {
+    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    log.call(move |log| log.readers.forget(&name)).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

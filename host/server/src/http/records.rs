@@ -1,0 +1,285 @@
+//! Reads, appends and removes whole records of any log.
+
+use std::time::Duration;
+
+use axum::{
+    http::{HeaderName, header},
+    response::{IntoResponse, Response},
+};
+use proglog::{AppendOptions, Compaction, Frame, GapCause, Offset};
+use serde::Serialize;
+
+use super::{
+    LINES, RecordJson,
+    call::{Call, RECORDS_MAX},
+    durable, json,
+    query::Query,
+};
+use crate::{
+    Copies, Engine, Outcome, ServerError,
+    access::Right,
+    posted::PostedRecord,
+    served::{Append, Change, Chunk, Read, Scope, ServedLog, Start},
+    streams::{is_reserved, without_state},
+};
+
+/// The offset at which the next read begins.
+pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
+/// The longest wait. It is shorter than the time that running requests have when the server stops.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Answers `GET /records`, which has frames of the log at `/` only.
+pub(super) async fn frames(call: Call) -> Outcome<Response> {
+    let mut query = call.query()?;
+    let start = from(&mut query)?;
+    let read = read_request(
+        query,
+        start,
+        "the query has no `from`; send GET /records?from=0",
+    )?;
+    answer(call, read, false).await
+}
+
+pub(super) async fn read(call: Call) -> Outcome<Response> {
+    let mut query = call.query()?;
+    let given = from(&mut query)?;
+    let start = query.start(given)?;
+    let read = read_request(
+        query,
+        start,
+        "the query has no start; give from=OFFSET, since=TIME, last=N or reader=NAME",
+    )?;
+    let as_lines = call.accepts(LINES);
+    answer(call, read, as_lines).await
+}
+
+fn from(query: &mut Query) -> Outcome<Option<Start>> {
+    Ok(query
+        .number("from")?
+        .map(|from| Start::At(Offset(from).into())))
+}
+
+fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> Outcome<Read> {
+    let bytes_max = query
+        .number("bytes_max")?
+        .and_then(|it| usize::try_from(it).ok());
+    let wait = Duration::from_millis(query.number("wait_ms")?.unwrap_or_default()).min(WAIT_MAX);
+    query.end()?;
+    let start = start.ok_or_else(|| ServerError::invalid(without_start))?;
+    let bytes_max = bytes_max.map_or(Read::BYTES_MAX, |it| it.min(Read::BYTES_MAX));
+    Ok(Read {
+        start,
+        scope: Scope::Records,
+        bytes_max,
+        wait,
+    })
+}
+
+async fn answer(call: Call, read: Read, as_lines: bool) -> Outcome<Response> {
+    let (log, _) = call.log()?;
+    let (chunk, body) = log
+        .read(read, &call.server.stopping, move |chunk| {
+            render(chunk, as_lines)
+        })
+        .await?;
+    let content_type = if as_lines {
+        LINES
+    } else {
+        "application/octet-stream"
+    };
+    let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
+    response
+        .headers_mut()
+        .insert(NEXT_OFFSET, chunk.next.offset.0.into());
+    durable::add_skipped(response.headers_mut(), &chunk);
+    Ok(response)
+}
+
+/// Renders a chunk as lines of JSON, or as frames.
+pub(super) fn render(chunk: &Chunk, as_lines: bool) -> Outcome<Vec<u8>> {
+    let mut body = Vec::new();
+    for frame in &chunk.frames {
+        let plain = match frame {
+            Frame::Record(record) if record.offset() < chunk.bounds.inherited_below => {
+                without_state(record)?.map(Frame::Record)
+            }
+            _ => None,
+        };
+        match (plain.as_ref().unwrap_or(frame), as_lines) {
+            (frame, false) => body.extend_from_slice(&frame.bytes()),
+            (Frame::Gap(_), true) => {}
+            (Frame::Record(record), true) => {
+                serde_json::to_writer(&mut body, &RecordJson::from(record))
+                    .map_err(|_| ServerError::Bug)?;
+                body.push(b'\n');
+            }
+        }
+    }
+    Ok(body)
+}
+
+pub(super) async fn append(mut call: Call) -> Outcome<Response> {
+    #[derive(Serialize)]
+    struct AppendedJson {
+        offset: Offset,
+        next_offset: Offset,
+    }
+    let (log, stream) = call.log()?;
+    let (mut query, mut options) = (call.query()?, AppendOptions::new());
+    options.expected_next_offset = query.number("expected_next_offset")?.map(Offset);
+    options.durability = query.durability()?;
+    options.copied = query.flag("copied")?;
+    let skip_to = query.number("skip_to")?.map(Offset);
+    let cause = query.number("cause")?.map_or(GapCause::Skipped, |it| {
+        GapCause::of(u32::try_from(it).unwrap_or(u32::MAX))
+    });
+    query.end()?;
+    if options.copied || skip_to.is_some() {
+        call.require(Right::Admin, call.log_name())?;
+    }
+    let (body, is_json) = (
+        call.records_body().await?,
+        stream.is_some_and(|it| it.is_json),
+    );
+    let (records, memory) = call
+        .parse(body, true, move |body| {
+            parse_lines(body, options.copied, is_json)
+        })
+        .await?;
+    if let Some(next) = skip_to {
+        log.call(move |log| log.mutate(Change::Skip, |engine| engine.skip_to_because(next, cause)))
+            .await?;
+    }
+    let offsets = if records.is_empty() {
+        // The client wants to know that all earlier records are durable.
+        let sync = |engine: &dyn Engine, _| {
+            Ok(engine
+                .next_offset()
+                .and_then(|next| engine.sync().map(|()| next..next))?)
+        };
+        log.call(move |log| log.inspect(sync)).await?
+    } else {
+        let appended = log
+            .append(
+                Append {
+                    records,
+                    options,
+                    expected_end: None,
+                },
+                memory,
+            )
+            .await?;
+        appended.first..appended.next.offset
+    };
+    json(&AppendedJson {
+        offset: offsets.start,
+        next_offset: offsets.end,
+    })
+}
+
+/// Parses a record from each line. Only copies keep their time of arrival, and may have reserved headers.
+fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<PostedRecord>> {
+    let mut records = Vec::new();
+    for (line, number) in body
+        .split(|&byte| byte == b'\n')
+        .zip(1..)
+        .filter(|(line, _)| !line.trim_ascii().is_empty())
+    {
+        if records.len() == RECORDS_MAX {
+            return Err(ServerError::invalid(format!(
+                "the body has more than {RECORDS_MAX} records; send them in several requests"
+            )));
+        }
+        let mut record: PostedRecord = serde_json::from_slice(line).map_err(|error| {
+            ServerError::invalid(format!(
+                "line {number}: {error}; send lines of JSON like {{\"value\":\"<base64>\"}}"
+            ))
+        })?;
+        record.appended_ms.take_if(|_| !are_copies);
+        if let Some(header) = record
+            .headers
+            .iter()
+            .find(|it| !are_copies && is_reserved(&it.name))
+        {
+            return Err(ServerError::invalid(format!(
+                "the header {:?} is reserved for the server; choose a name that does not begin with a colon",
+                header.name
+            )));
+        }
+        // An empty value deletes its key, and is no message.
+        if is_json && !record.value.is_empty() {
+            let text = str::from_utf8(&record.value)
+                .map_err(|error| ServerError::NotJson(error.to_string()))?;
+            serde_json::from_str::<serde::de::IgnoredAny>(text)
+                .map_err(|error| ServerError::NotJson(error.to_string()))?;
+        }
+        records.push(record);
+    }
+    Ok(records)
+}
+
+pub(super) async fn remove(call: Call) -> Outcome<Response> {
+    #[derive(Serialize)]
+    struct RemovedJson {
+        lowest_offset: Offset,
+        next_offset: Offset,
+        #[serde(flatten)]
+        copies: Option<Copies>,
+    }
+    let ((log, stream), mut query) = (call.log()?, call.query()?);
+    let mut offset = |name| query.number(name).map(|it| it.map(Offset));
+    let offsets = (offset("before")?, offset("after")?, offset("offset")?);
+    query.end()?;
+    let (streams, visible) = (call.server.streams()?.clone(), call.visibility());
+    let remove = move |log: &ServedLog| {
+        let copies = match (offsets, stream) {
+            ((Some(offset), None, None), _) => {
+                streams.with_space(|| {
+                    log.mutate(Change::RemoveBefore(offset), |engine| {
+                        engine.truncate_before(offset)
+                    })
+                })?;
+                None
+            }
+            ((None, Some(offset), None), _) => {
+                log.mutate(Change::CutAfter(offset), |engine| {
+                    engine.truncate_after(offset)
+                })?;
+                None
+            }
+            ((None, None, Some(offset)), Some(stream)) => {
+                Some(streams.redact(&stream, offset, visible)?)
+            }
+            ((None, None, Some(offset)), None) => log.mutate(Change::Redact(offset), |engine| {
+                engine.redact_and_list(offset)
+            })?,
+            _ => {
+                return Err(ServerError::invalid(
+                    "give exactly one of before=OFFSET, after=OFFSET, or offset=OFFSET for one record",
+                ));
+            }
+        };
+        log.inspect(|_, bounds| {
+            Ok(RemovedJson {
+                lowest_offset: bounds.lowest,
+                next_offset: bounds.next,
+                copies,
+            })
+        })
+    };
+    json(&log.call(remove).await?)
+}
+
+pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
+    let (log, _) = call.log()?;
+    let compaction = match &*call.small_body().await?.0 {
+        [] => Compaction::new(),
+        bytes => serde_json::from_slice(bytes).map_err(|error| {
+            ServerError::invalid(format!("the body is not a compaction's settings: {error}"))
+        })?,
+    };
+    json(
+        &log.call(move |log| log.mutate(Change::Compact, |engine| engine.compact(&compaction)))
+            .await?,
+    )
+}

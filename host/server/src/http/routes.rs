@@ -1,0 +1,159 @@
+//! The table of all routes: each one's path, the rights that it needs, its handler and its description.
+
+use std::{pin::Pin, sync::Arc};
+
+use axum::{
+    Router,
+    extract::{RawPathParams, Request, rejection::RawPathParamsRejection},
+    http::{HeaderValue, Method, header},
+    response::{IntoResponse, Response},
+    routing::{MethodFilter, on},
+};
+
+#[cfg(feature = "grpc")]
+use super::grpc;
+use super::{Server, access, book, call::Call, durable, health, openapi, readers, records};
+use crate::{Outcome, ServerError, access::Right};
+
+pub(super) struct Route {
+    pub(super) method: Method,
+    /// A path that ends with `[/{*name}]` is two routes: for the log at `/`, and for the stream of that name.
+    path: &'static str,
+    /// A token needs one of these rights to the log, or none if there are none. `None` needs no token.
+    rights: Option<&'static [Right]>,
+    handler: fn(Call) -> Answer,
+    pub(super) description: &'static str,
+}
+
+type Answer = Pin<Box<dyn Future<Output = Outcome<Response>> + Send>>;
+
+const PUBLIC: Option<&[Right]> = None;
+const ANY_TOKEN: Option<&[Right]> = Some(&[]);
+const READ: Option<&[Right]> = Some(&[Right::Read]);
+const APPEND: Option<&[Right]> = Some(&[Right::Append]);
+/// Programs that append also need to know where they stopped.
+const APPEND_OR_READ: Option<&[Right]> = Some(&[Right::Append, Right::Read]);
+const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
+
+macro_rules! routes {
+    ($($method:ident $path:literal $rights:ident $handler:path, $description:literal;)*) => {
+        &[$(Route {
+            method: Method::$method,
+            path: $path,
+            rights: $rights,
+            handler: |call| Box::pin($handler(call)),
+            description: $description,
+        }),*]
+    };
+}
+
+/// The routes below `/v1/` exist only on a server with streams.
+pub(super) const REST: &[Route] = routes! {
+    GET    "/"                             READ           book::read,        "Read a record";
+    POST   "/"                             APPEND         book::append,      "Append a record";
+    GET    "/records"                      READ           records::frames,   "Read records as they are stored";
+    GET    "/producers/{id}"               APPEND_OR_READ book::producer,    "Find the last record of a producer";
+    POST   "/producers/{id}/records"       APPEND         book::ship,        "Append the records of another log";
+    GET    "/healthz"                      PUBLIC         health::health,    "Check whether the log takes appends";
+    GET    "/readyz"                       PUBLIC         health::readiness, "Check whether to send requests here";
+    GET    "/metrics"                      ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
+    GET    "/openapi.json"                 PUBLIC         openapi::document, "Get this document";
+    GET    "/v1/streams"                   ANY_TOKEN      durable::list,     "List the streams that the token may use";
+    PUT    "/v1/stream/{*name}"            ADMIN          durable::create,   "Create a stream";
+    POST   "/v1/stream/{*name}"            APPEND         durable::append,   "Append messages";
+    GET    "/v1/stream/{*name}"            READ           durable::read,     "Read messages";
+    HEAD   "/v1/stream/{*name}"            APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
+    DELETE "/v1/stream/{*name}"            ADMIN          durable::delete,   "Delete a stream";
+    GET    "/v1/records[/{*name}]"         READ           records::read,     "Read records";
+    POST   "/v1/records[/{*name}]"         APPEND         records::append,   "Append records, all or none";
+    DELETE "/v1/records[/{*name}]"         ADMIN          records::remove,   "Remove the records before, after or at an offset";
+    POST   "/v1/compact[/{*name}]"         ADMIN          records::compact,  "Keep only the latest record of each key";
+    GET    "/v1/info[/{*name}]"            APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
+    GET    "/v1/readers/{reader}[/{*name}]" READ          readers::position, "Get a reader's position";
+    PUT    "/v1/readers/{reader}[/{*name}]" READ          readers::store,    "Store a reader's position";
+    DELETE "/v1/readers/{reader}[/{*name}]" READ          readers::forget,   "Forget a reader";
+};
+
+#[cfg(feature = "grpc")]
+const GRPC: &[Route] = routes! {
+    POST "/log.v1.Log/Produce"       APPEND    grpc::produce,        "Append a record";
+    POST "/log.v1.Log/ProduceStream" APPEND    grpc::produce_stream, "Append a stream of records";
+    POST "/log.v1.Log/Consume"       READ      grpc::consume,        "Read a record";
+    POST "/log.v1.Log/ConsumeStream" READ      grpc::consume_stream, "Follow the log";
+    POST "/log.v1.Log/GetServers"    ANY_TOKEN grpc::get_servers,    "List the servers";
+    POST "/grpc.health.v1.Health/{method}"                    PUBLIC    grpc::health,     "Check whether the log takes appends";
+    POST "/grpc.reflection.v1.ServerReflection/{method}"      ANY_TOKEN grpc::reflection, "Describe the services";
+    POST "/grpc.reflection.v1alpha.ServerReflection/{method}" ANY_TOKEN grpc::reflection, "Describe the services";
+};
+#[cfg(not(feature = "grpc"))]
+const GRPC: &[Route] = &[];
+
+pub(super) fn router(server: &Arc<Server>) -> Router {
+    let mut router = Router::new();
+    for route in REST
+        .iter()
+        .chain(GRPC)
+        .filter(|it| server.streams.is_some() || !it.path.starts_with("/v1/"))
+    {
+        for (path, method) in route.paths().zip(
+            MethodFilter::try_from(route.method.clone())
+                .into_iter()
+                .cycle(),
+        ) {
+            let server = Arc::clone(server);
+            router = router.route(
+                &path,
+                on(method, move |params, request| {
+                    route.answer(server, params, request)
+                }),
+            );
+        }
+    }
+    router
+}
+
+impl Route {
+    pub(super) fn paths(&self) -> impl Iterator<Item = String> {
+        let (plain, named) = self
+            .path
+            .split_once('[')
+            .map_or((self.path, None), |(plain, name)| {
+                (plain, name.strip_suffix(']'))
+            });
+        [
+            Some(plain.to_owned()),
+            named.map(|name| format!("{plain}{name}")),
+        ]
+        .into_iter()
+        .flatten()
+    }
+
+    async fn answer(
+        &self,
+        server: Arc<Server>,
+        params: Result<RawPathParams, RawPathParamsRejection>,
+        request: Request,
+    ) -> Response {
+        let is_guarded = server.tokens.is_some();
+        let answered = async {
+            let params = params.map_err(|error| ServerError::invalid(error.body_text()))?;
+            let mut call = Call::new(server, params, request);
+            access::authorize(&mut call, self.rights)?;
+            (self.handler)(call).await
+        };
+        let mut response = answered.await.into_response();
+        let headers = response.headers_mut();
+        if self.path.starts_with("/v1/stream") {
+            durable::add_security_headers(headers);
+        }
+        // Shared caches must not store answers that needed a token.
+        if is_guarded
+            && let Some(control) = headers
+                .get_mut(header::CACHE_CONTROL)
+                .filter(|it| *it == "no-cache")
+        {
+            *control = HeaderValue::from_static("private, no-cache");
+        }
+        response
+    }
+}

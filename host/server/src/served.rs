@@ -1,0 +1,241 @@
+//! A log as a server offers it: its queue of appends, its shared sync, its visible end and its waiting readers. The log at
+//! `/` and every stream are a [`ServedLog`]. This layer knows no protocol and no streams.
+//!
+//! Take locks in this order: `maintenance`, `writer`, then those of the readers and the view.
+
+mod blocking_permit;
+mod lives;
+mod open_logs;
+mod policy;
+mod queue;
+mod read;
+mod readers;
+mod writer;
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, Weak,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use proglog::Offset;
+use tokio::{
+    sync::{Semaphore, watch},
+    time::Instant,
+};
+
+pub(crate) use self::{
+    lives::{Cursor, Lives},
+    open_logs::descriptor_for_connection,
+    policy::{Change, Policy},
+    read::{Chunk, Read, Scope, Start, sound_records},
+    readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, Readers},
+    writer::{Append, Appended, flush},
+};
+use self::{open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
+use crate::{Engine, Error, Home, Outcome, blocking, lock, random};
+
+/// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
+const STREAM_CALLS_MAX: usize = 16;
+/// The same limit for the log at `/`. It exceeds the number of processors, because most calls wait for the disk.
+const SHARED_CALLS_MAX: usize = 64;
+
+pub(crate) struct ServedLog {
+    this: Weak<Self>,
+    /// How the server's log names it.
+    label: String,
+    /// Whether the program around the server owns the engine, and may change the log behind the server's back.
+    is_shared: bool,
+    queue: Queue<writer::Job>,
+    /// Held during a commit, and while the log is opened, recovered or closed.
+    writer: Mutex<Writer>,
+    /// Held during a removal or a fork. Appends continue meanwhile.
+    maintenance: Mutex<()>,
+    view: watch::Sender<View>,
+    /// The first record whose sender waits for a shared sync, or `u64::MAX`. Readers must not get such records, because
+    /// a crash would give their offsets to others.
+    hidden_from: AtomicU64,
+    pub(crate) readers: Readers,
+    calls: Arc<Semaphore>,
+    /// Whether a task polls a shared engine for new records.
+    is_polled: AtomicBool,
+    /// The offset of the damaged record that was last reported.
+    reported_damage: AtomicU64,
+    created: Instant,
+    /// The time of the last use, since `created`.
+    used_ms: AtomicU64,
+    users: AtomicUsize,
+}
+
+/// What readers see of the log. Each commit publishes it, so reading it waits for no sync.
+#[derive(Default)]
+struct View {
+    bounds: Bounds,
+    /// `false` before the log was first opened, and during a cut.
+    is_current: bool,
+    /// `None` while the log is closed, and during a cut.
+    open: Option<Arc<OpenLog>>,
+    /// The error of the last append, if the log itself failed.
+    failure: Option<Error>,
+}
+
+/// The offsets that readers may get.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Bounds {
+    pub(crate) lowest: Offset,
+    /// The offset after the last visible record.
+    pub(crate) next: Offset,
+    /// The offset after the last message of a closed stream. The record that closes a stream may be no message.
+    pub(crate) closed_at: Option<Offset>,
+    /// The records below this offset came from the source of a fork.
+    pub(crate) inherited_below: Offset,
+    pub(crate) lives: Arc<Lives>,
+    /// Changes whenever records that were served may have been removed.
+    pub(crate) revision: u64,
+    /// Changes before offsets are given to other records.
+    cuts: u64,
+    is_deleted: bool,
+}
+
+impl Bounds {
+    /// Returns the offset after the last message.
+    pub(crate) fn end(&self) -> Offset {
+        self.closed_at.unwrap_or(self.next)
+    }
+}
+
+/// A request that is using a log. The log does not expire meanwhile.
+pub(crate) struct InUse(Arc<ServedLog>);
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.0.touch();
+        self.0.users.fetch_sub(1, Relaxed);
+    }
+}
+
+impl ServedLog {
+    /// Serves the log at `/`, which has no policy and stays open. `home` stores the positions of its readers.
+    pub(crate) fn shared(engine: Arc<Box<dyn Engine>>, home: Option<Home>) -> Arc<Self> {
+        let writer = Writer::new(Box::new(NoPolicy), Some(OpenLog::shared(engine)), false);
+        Self::with("the log at /".to_owned(), writer, home, true)
+    }
+
+    /// Serves a log that `policy` opens when it is needed. `is_new` says that no client has seen its offsets yet.
+    pub(crate) fn new(
+        label: String,
+        policy: Box<dyn Policy>,
+        home: Home,
+        is_new: bool,
+    ) -> Arc<Self> {
+        Self::with(label, Writer::new(policy, None, is_new), Some(home), false)
+    }
+
+    fn with(label: String, writer: Writer, home: Option<Home>, is_shared: bool) -> Arc<Self> {
+        let mut view = View::default();
+        view.bounds.revision = random();
+        view.open.clone_from(&writer.open);
+        let calls_max = if is_shared {
+            SHARED_CALLS_MAX
+        } else {
+            STREAM_CALLS_MAX
+        };
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            label,
+            is_shared,
+            queue: Queue::default(),
+            writer: Mutex::new(writer),
+            maintenance: Mutex::default(),
+            view: watch::Sender::new(view),
+            hidden_from: AtomicU64::new(u64::MAX),
+            readers: Readers::new(home),
+            calls: Arc::new(Semaphore::new(calls_max)),
+            is_polled: AtomicBool::new(false),
+            reported_damage: AtomicU64::new(u64::MAX),
+            created: Instant::now(),
+            used_ms: AtomicU64::new(0),
+            users: AtomicUsize::new(0),
+        })
+    }
+
+    /// Runs `work`, which may block, on another thread. The methods that are not `async` must be called in this way.
+    pub(crate) async fn call<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let log = Arc::clone(self);
+        blocking::run(&self.calls, move || {
+            let done = work(&log);
+            log.limit_engine_memory();
+            done
+        })
+        .await
+    }
+
+    /// Returns the bounds if they are known without asking the engine.
+    pub(crate) fn known_bounds(&self) -> Option<Bounds> {
+        let view = self.view.borrow();
+        (view.is_current && !self.is_shared).then(|| view.bounds.clone())
+    }
+
+    pub(crate) async fn bounds(self: &Arc<Self>) -> Outcome<Bounds> {
+        match self.known_bounds() {
+            Some(bounds) => Ok(bounds),
+            None => self.call(|log| log.inspect(|_, bounds| Ok(bounds))).await,
+        }
+    }
+
+    /// Calls the engine to read. Opens the log if necessary, but waits for no commit of an open one.
+    pub(crate) fn inspect<T>(
+        &self,
+        call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let published = |view: &View| Some((view.open.clone()?, view.bounds.clone()));
+        let found = published(&self.view.borrow());
+        let (open, mut bounds) = match found {
+            Some(found) => found,
+            None => {
+                let mut writer = lock(&self.writer);
+                (self.ready(&mut writer)?, self.view.borrow().bounds.clone())
+            }
+        };
+        if self.is_shared {
+            (bounds.lowest, bounds.next) = self.visible(open.engine())?;
+        }
+        call(open.engine(), bounds)
+    }
+
+    /// Keeps records from being cut, redacted or compacted until the result is dropped.
+    pub(crate) fn pause_maintenance(&self) -> MutexGuard<'_, ()> {
+        lock(&self.maintenance)
+    }
+
+    pub(crate) fn in_use(self: &Arc<Self>) -> InUse {
+        self.users.fetch_add(1, Relaxed);
+        self.touch();
+        InUse(Arc::clone(self))
+    }
+
+    pub(crate) fn touch(&self) {
+        let now_ms = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.used_ms.store(now_ms, Relaxed);
+    }
+
+    /// Returns the time since a request last began or ended.
+    pub(crate) fn idle(&self) -> Duration {
+        let used = Duration::from_millis(self.used_ms.load(Relaxed));
+        self.created.elapsed().saturating_sub(used)
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.users.load(Relaxed) > 0
+    }
+
+    /// Returns how many requests wait for new records.
+    pub(crate) fn waiting(&self) -> usize {
+        self.view.receiver_count()
+    }
+}

@@ -1,0 +1,208 @@
+//! Opens and closes served logs, so that the open ones stay within the budgets of descriptors and memory.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{ServedLog, policy::NoPolicy, writer::Writer};
+use crate::{
+    Engine, Outcome, Result, ServerError,
+    blocking::{self, WAIT_MAX},
+    budget::{BUDGET, Share},
+    lock,
+    metrics::METRICS,
+};
+
+/// The descriptors of an open log, including two for a new segment or a metadata file.
+const DESCRIPTORS: usize = 10;
+/// How many sealed segments an engine keeps open for readers, with two descriptors each.
+const SEALED_OPEN_MAX: usize = 32;
+const RETRY_AFTER: Duration = Duration::from_millis(5);
+
+/// The logs that can be closed, by their address.
+static OPEN: Mutex<BTreeMap<usize, Weak<ServedLog>>> = Mutex::new(BTreeMap::new());
+/// The memory that their engines keep between calls.
+static ENGINE_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// An engine, with its share of the budgets.
+pub(super) struct OpenLog {
+    engine: Arc<Box<dyn Engine>>,
+    /// `None` for the log at `/`, which is never closed.
+    descriptors: Option<Share>,
+    /// Its part of [`ENGINE_BYTES`].
+    bytes: AtomicU64,
+}
+
+impl OpenLog {
+    pub(super) fn shared(engine: Arc<Box<dyn Engine>>) -> Arc<Self> {
+        Arc::new(Self {
+            engine,
+            descriptors: None,
+            bytes: AtomicU64::new(0),
+        })
+    }
+
+    pub(super) fn open(
+        log: &Weak<ServedLog>,
+        open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
+    ) -> Outcome<Arc<Self>> {
+        let mut descriptors = take_descriptors(DESCRIPTORS)?;
+        let engine = Arc::new(open()?);
+        let sealed = engine
+            .segments()?
+            .len()
+            .saturating_sub(1)
+            .min(SEALED_OPEN_MAX);
+        descriptors.merge(take_descriptors(
+            (2 * sealed).min(BUDGET.descriptors.size / 8),
+        )?);
+        lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
+        METRICS.streams_open.inc();
+        Ok(Arc::new(Self {
+            engine,
+            descriptors: Some(descriptors),
+            bytes: AtomicU64::new(0),
+        }))
+    }
+
+    pub(super) fn engine(&self) -> &dyn Engine {
+        &**self.engine
+    }
+}
+
+impl Drop for OpenLog {
+    fn drop(&mut self) {
+        if self.descriptors.is_some() {
+            METRICS.streams_open.dec();
+            ENGINE_BYTES.fetch_sub(*self.bytes.get_mut(), Relaxed);
+        }
+    }
+}
+
+impl ServedLog {
+    /// Closes the log unless a call is using it. The next request opens it again.
+    pub(crate) fn close_if_unused(&self) {
+        let Ok(mut writer) = self.writer.try_lock() else {
+            return;
+        };
+        let mut is_unused = false;
+        self.view.send_if_modified(|view| {
+            let owners = 1 + usize::from(view.open.is_some());
+            is_unused = writer
+                .open
+                .as_ref()
+                .is_some_and(|it| Arc::strong_count(it) == owners);
+            view.open.take_if(|_| is_unused);
+            false
+        });
+        if is_unused && let Err(error) = self.close_engine(&mut writer) {
+            tracing::warn!("{}: {error}", self.label);
+        }
+    }
+
+    /// Closes the log for good. Running calls finish first.
+    pub(crate) fn close(&self) -> Result<()> {
+        let writer = &mut *lock(&self.writer);
+        let closed = self.close_engine(writer);
+        writer.policy = Box::new(NoPolicy);
+        closed
+    }
+
+    /// Ends the requests that wait, and refuses all later appends and reads. Records can still be redacted.
+    pub(crate) fn mark_deleted(&self) {
+        lock(&self.writer).is_deleted = true;
+        self.view.send_modify(|view| view.bounds.is_deleted = true);
+    }
+
+    fn close_engine(&self, writer: &mut Writer) -> Result<()> {
+        let Some(open) = writer.open.take() else {
+            return Ok(());
+        };
+        lock(&OPEN).remove(&self.this.as_ptr().addr());
+        let is_recovered = writer.generation.take() == Some(open.engine.generation());
+        if is_recovered && !writer.is_deleted {
+            // Ignore errors: without a checkpoint, the next opening only takes longer.
+            let _ = writer.policy.close(open.engine());
+        }
+        let closed = open.engine.close_anyway();
+        self.view.send_if_modified(|view| {
+            view.open = None;
+            view.is_current &= is_recovered && closed.is_ok();
+            false
+        });
+        closed
+    }
+
+    /// Counts the memory that the engine keeps, and closes the logs that were used longest ago while all keep too much.
+    pub(super) fn limit_engine_memory(&self) {
+        if let Some(open) = self.view.borrow().open.as_ref().filter(|_| !self.is_shared) {
+            let bytes = open.engine.memory_bytes();
+            ENGINE_BYTES.fetch_add(bytes.wrapping_sub(open.bytes.swap(bytes, Relaxed)), Relaxed);
+        }
+        let is_over = || ENGINE_BYTES.load(Relaxed) > BUDGET.engine_bytes_max;
+        if is_over() {
+            let keeps_memory = |log: &&Arc<Self>| {
+                log.view
+                    .borrow()
+                    .open
+                    .as_ref()
+                    .is_some_and(|it| it.bytes.load(Relaxed) > 0)
+            };
+            let logs = idle_first();
+            logs.iter()
+                .filter(keeps_memory)
+                .take_while(|_| is_over())
+                .for_each(|log| log.close_if_unused());
+        }
+    }
+}
+
+/// Waits for the descriptor of a new connection. Closes idle streams if they have all.
+pub(crate) async fn descriptor_for_connection() -> Share {
+    loop {
+        if let Some(share) = BUDGET.descriptors.try_take(1) {
+            return share;
+        }
+        if let Ok(Ok(share)) = blocking::spawn(|| take_descriptors(1)).await {
+            return share;
+        }
+    }
+}
+
+/// Takes descriptors from the budget. If too few are free, closes the logs that were used longest ago, or waits.
+fn take_descriptors(count: usize) -> Outcome<Share> {
+    let began = Instant::now();
+    let mut logs = Vec::new().into_iter();
+    loop {
+        if let Some(share) = BUDGET.descriptors.try_take(count) {
+            return Ok(share);
+        }
+        if began.elapsed() > WAIT_MAX {
+            return Err(ServerError::Busy);
+        }
+        if logs.len() == 0 {
+            logs = idle_first().into_iter();
+        }
+        logs.next()
+            .inspect(|log: &Arc<ServedLog>| log.close_if_unused());
+        if logs.len() == 0 {
+            thread::sleep(RETRY_AFTER);
+        }
+    }
+}
+
+fn idle_first() -> Vec<Arc<ServedLog>> {
+    let mut open = lock(&OPEN);
+    open.retain(|_, log| log.strong_count() > 0);
+    let mut logs: Vec<_> = open.values().filter_map(Weak::upgrade).collect();
+    drop(open);
+    logs.sort_by_cached_key(|log| Reverse(log.idle()));
+    logs
+}

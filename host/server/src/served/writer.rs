@@ -1,0 +1,468 @@
+//! Changes a served log: commits appends with a shared sync, removes records, and publishes the result to readers.
+
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Instant,
+};
+
+use proglog::{AppendOptions, Durability, Offset};
+use tokio::sync::oneshot;
+
+use super::{
+    Change, Cursor, Policy, ServedLog,
+    open_logs::OpenLog,
+    queue::{Queue, Worker, submit},
+};
+use crate::{
+    Engine, Error, ErrorKind, Outcome, Result, ServerError, budget::Share, lock, metrics::METRICS,
+    posted::PostedRecord,
+};
+
+/// Records to append, all or none.
+#[derive(Debug, Default)]
+pub(crate) struct Append {
+    pub(crate) records: Vec<PostedRecord>,
+    pub(crate) options: AppendOptions,
+    /// Where a stream must end.
+    pub(crate) expected_end: Option<Cursor>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Appended {
+    pub(crate) first: Offset,
+    /// The place after the request's last message, or the stream's end for a retry.
+    pub(crate) next: Cursor,
+    pub(crate) is_retry: bool,
+    pub(crate) is_closed: bool,
+    /// The last sequence of the request's producer.
+    pub(crate) producer_seq: Option<u64>,
+}
+
+impl Appended {
+    pub(crate) fn at(offsets: Range<Offset>) -> Self {
+        Self {
+            first: offsets.start,
+            next: offsets.end.into(),
+            ..Self::default()
+        }
+    }
+}
+
+pub(crate) struct Job {
+    request: Append,
+    answer: oneshot::Sender<Outcome<Appended>>,
+    _memory: Share,
+}
+
+pub(super) struct Writer {
+    pub(super) policy: Box<dyn Policy>,
+    pub(super) open: Option<Arc<OpenLog>>,
+    /// The engine's generation from which the policy's state was derived. `None` if it must be derived again.
+    pub(super) generation: Option<u64>,
+    /// Whether no client has seen an offset beyond the end. If one may have, a life begins before the next append.
+    is_settled: bool,
+    pub(super) is_deleted: bool,
+    /// The error of the last append, if the log itself failed.
+    failure: Option<Error>,
+}
+
+impl Writer {
+    pub(super) fn new(
+        policy: Box<dyn Policy>,
+        open: Option<Arc<OpenLog>>,
+        is_settled: bool,
+    ) -> Self {
+        Self {
+            policy,
+            open,
+            generation: None,
+            is_settled,
+            is_deleted: false,
+            failure: None,
+        }
+    }
+
+    /// Notes an error after which it is unknown what the log holds.
+    fn note<T>(&mut self, outcome: &Outcome<T>) {
+        if let Err(ServerError::Log(error)) = outcome
+            && error.kind().leaves_outcome_unknown()
+        {
+            (self.generation, self.failure) = (None, Some(error.clone()));
+        }
+    }
+}
+
+/// Appends that share a sync. None may be answered before the commit has finished.
+pub(crate) struct Commit<'a> {
+    log: &'a ServedLog,
+    writer: &'a mut Writer,
+    is_shared: bool,
+    /// The durability that answers still wait for, and the engine's generation when the first of them was decided.
+    owed: Option<(Durability, u64)>,
+    has_appended: bool,
+}
+
+impl Commit<'_> {
+    pub(crate) fn append(&mut self, request: &Append) -> Outcome<Appended> {
+        let appended = self.try_append(request);
+        self.writer.note(&appended);
+        appended
+    }
+
+    fn try_append(&mut self, request: &Append) -> Outcome<Appended> {
+        let (log, open) = (self.log, self.log.ready(self.writer)?);
+        let engine = open.engine();
+        let mut options = request.options;
+        let wanted = *options
+            .durability
+            .get_or_insert_with(|| self.writer.policy.durability(engine));
+        if let Some(answer) = self.writer.policy.check(engine, request)? {
+            // The first attempt may have asked for less.
+            self.owe(wanted, engine);
+            return Ok(answer);
+        }
+        log.settle(self.writer, engine)?;
+        let defers_sync = self.is_shared && wanted == Durability::Synced;
+        if defers_sync {
+            if log.hidden_from.load(SeqCst) == u64::MAX {
+                log.hidden_from.store(engine.next_offset()?.0, SeqCst);
+            }
+            options.durability = Some(Durability::Buffered);
+        }
+        let records: Vec<_> = request
+            .records
+            .iter()
+            .map(PostedRecord::as_new_record)
+            .collect();
+        let offsets = engine.append_batch_with(&records, options)?;
+        if !log.is_shared && self.writer.generation != Some(engine.generation()) {
+            // The request was checked against records that may be lost.
+            return Err(reopened().into());
+        }
+        if defers_sync {
+            self.owe(wanted, engine);
+        }
+        (self.writer.failure, self.has_appended) = (None, true);
+        METRICS.appended(&request.records);
+        Ok(self.writer.policy.apply(request, offsets))
+    }
+
+    /// Makes the commit end with everything in the log at least this durable.
+    pub(crate) fn owe(&mut self, durability: Durability, engine: &dyn Engine) {
+        let (owed, _) = self.owed.get_or_insert((durability, engine.generation()));
+        if durability == Durability::Synced {
+            *owed = durability;
+        }
+    }
+
+    fn finish(self) -> Outcome<()> {
+        let Some(open) = self.writer.open.clone() else {
+            return Ok(());
+        };
+        let engine = open.engine();
+        if let Some((owed, generation)) = self.owed {
+            match owed {
+                Durability::Synced => engine.sync()?,
+                _ => flush(engine)?,
+            }
+            if engine.generation() != generation {
+                return Err(reopened().into());
+            }
+        }
+        // After a failure, records stay hidden until they are durable or an append succeeds.
+        if self.writer.failure.is_none() || self.owed.is_some() {
+            self.log.hidden_from.store(u64::MAX, SeqCst);
+        }
+        if self.has_appended || self.owed.is_some() {
+            // If one append has failed, the state must be recovered before the others can be published.
+            let published = self
+                .log
+                .ready(self.writer)
+                .and_then(|_| Ok(self.log.publish(self.writer)?));
+            if published.is_err() {
+                self.log.unpublish(self.writer);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ServedLog {
+    /// Appends a request, which holds `memory` until it is answered. Requests that arrive during a sync share the next.
+    pub(crate) async fn append(
+        self: &Arc<Self>,
+        request: Append,
+        memory: Share,
+    ) -> Outcome<Appended> {
+        let _in_use = self.in_use();
+        self.enqueue(request, memory, true).await
+    }
+
+    /// Queues a request at once, and returns its future answer. With `may_block`, this thread may commit it right away.
+    pub(crate) fn enqueue(
+        self: &Arc<Self>,
+        request: Append,
+        memory: Share,
+        may_block: bool,
+    ) -> impl Future<Output = Outcome<Appended>> + use<> {
+        let (answer, answered) = oneshot::channel();
+        submit(
+            self,
+            Job {
+                request,
+                answer,
+                _memory: memory,
+            },
+            may_block,
+        );
+        async { answered.await.unwrap_or(Err(ServerError::Bug)) }
+    }
+
+    /// Runs the appends of `requests` requests, and makes them durable together. After an error, any may be missing.
+    pub(crate) fn commit<T>(
+        &self,
+        requests: usize,
+        appends: impl FnOnce(&mut Commit<'_>) -> T,
+    ) -> Outcome<T> {
+        let (writer, began) = (&mut *lock(&self.writer), Instant::now());
+        let had_failed = writer.failure.is_some();
+        if writer.is_deleted {
+            return Err(ServerError::NoSuchStream);
+        }
+        // One failed attempt to open the log is enough for all requests.
+        self.ready(writer)?;
+        let mut commit = Commit {
+            log: self,
+            writer,
+            is_shared: requests != 1,
+            owed: None,
+            has_appended: false,
+        };
+        let answers = appends(&mut commit);
+        let finished = commit.finish();
+        writer.note(&finished);
+        if had_failed || writer.failure.is_some() {
+            self.view
+                .send_modify(|view| view.failure.clone_from(&writer.failure));
+        }
+        METRICS.committed(began.elapsed(), requests.max(1));
+        finished.map(|()| answers)
+    }
+
+    /// Makes a change, which `apply` carries out on the engine. Returns `None` if the policy leaves it out.
+    pub(crate) fn mutate<T>(
+        &self,
+        change: Change,
+        apply: impl FnOnce(&dyn Engine) -> Result<T>,
+    ) -> Outcome<Option<T>> {
+        let _alone = self.pause_maintenance();
+        let mut writer = lock(&self.writer);
+        let open = self.ready(&mut writer)?;
+        let engine = open.engine();
+        let is_cut = matches!(change, Change::CutAfter(_));
+        match change {
+            Change::Skip => self.settle(&mut writer, engine)?,
+            // Even a cut that fails may have left its intent behind, which the next life clears.
+            _ => writer.is_settled &= !is_cut,
+        }
+        let prepared = writer.policy.prepare(engine, change);
+        writer.note(&prepared);
+        if is_cut && prepared.is_err() {
+            // Clear an intent that was stored in spite of the error, or else leave that to the next append.
+            let settled = self
+                .ready(&mut writer)
+                .and_then(|_| self.settle(&mut writer, engine));
+            self.report(&mut writer, &settled);
+        }
+        if !prepared? {
+            return Ok(None);
+        }
+        let applied = if let Change::Redact(_) | Change::Compact = change {
+            drop(writer);
+            let applied = apply(engine);
+            writer = lock(&self.writer);
+            applied
+        } else {
+            if is_cut {
+                self.unpublish(&mut writer);
+            }
+            apply(engine)
+        };
+        let applied = applied.map_err(|error| self.with_bounds(error, engine));
+        writer.note(&applied);
+        self.view
+            .send_modify(|view| view.bounds.revision = view.bounds.revision.wrapping_add(1));
+        // The outcome is decided. If one of the following steps fails, the next request repeats it.
+        let followed = self.ready(&mut writer).and_then(|_| {
+            self.publish(&writer)?;
+            writer.policy.changed(engine)?;
+            if is_cut {
+                self.settle(&mut writer, engine)
+            } else {
+                Ok(())
+            }
+        });
+        self.report(&mut writer, &followed);
+        applied.map(Some)
+    }
+
+    /// Lets the policy enforce retention and write checkpoints. Unless `is_due`, only if it asks for that.
+    pub(crate) fn maintain(&self, is_due: bool) {
+        let writer = &mut *lock(&self.writer);
+        if is_due || writer.policy.needs_maintenance() {
+            let done = self.ready(writer).and_then(|open| {
+                let done = writer.policy.maintain(open.engine());
+                self.publish(writer)?;
+                done
+            });
+            self.report(writer, &done);
+        }
+    }
+
+    /// Returns the error of the last append, if the log itself failed.
+    pub(crate) fn last_failure(&self) -> Option<Error> {
+        self.view.borrow().failure.clone()
+    }
+
+    /// Logs the failure of work that no client waits for.
+    fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
+        writer.note(outcome);
+        if let Err(ServerError::Log(error)) = outcome {
+            tracing::warn!("{}: {error}", self.label);
+        }
+    }
+
+    /// Returns the open log, with the policy's state matching its records.
+    pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
+        let open = match &writer.open {
+            Some(open) if writer.generation == Some(open.engine().generation()) => {
+                return Ok(Arc::clone(open));
+            }
+            Some(open) => Arc::clone(open),
+            None => {
+                let open = OpenLog::open(&self.this, || writer.policy.open())?;
+                // Another program may have redacted a record while the log was closed.
+                self.view
+                    .send_modify(|view| view.bounds.revision = crate::random());
+                self.hidden_from.store(u64::MAX, SeqCst);
+                Arc::clone(writer.open.insert(open))
+            }
+        };
+        let engine = open.engine();
+        writer.generation = None;
+        // This opens a failed log again. Its test write fails on a full disk, where records must still be removable.
+        if !self.is_shared
+            && let Some(Err(error)) = engine.check()
+            && error.kind() != ErrorKind::Io
+        {
+            return Err(error.into());
+        }
+        let generation = engine.generation();
+        writer.policy.recover(engine)?;
+        writer.is_settled &= engine.next_offset()? >= self.view.borrow().bounds.next;
+        writer.generation = Some(generation);
+        self.publish(writer)
+            .inspect_err(|_| writer.generation = None)?;
+        Ok(open)
+    }
+
+    /// Makes sure that no reader can take the next records for others that had their offsets.
+    fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
+        if !writer.is_settled {
+            let end = engine.next_offset()?;
+            self.readers.move_back_to(end)?;
+            writer.policy.begin_life(engine, end)?;
+            writer.is_settled = true;
+            self.publish(writer)?;
+        }
+        Ok(())
+    }
+
+    /// Shows readers the log as it is now, and wakes those that wait.
+    pub(super) fn publish(&self, writer: &Writer) -> Result<()> {
+        let Some(open) = writer
+            .open
+            .as_ref()
+            .filter(|_| self.is_shared || writer.generation.is_some())
+        else {
+            return Ok(());
+        };
+        let (lowest, next) = self.visible(open.engine())?;
+        self.view.send_if_modified(|view| {
+            let has_changed = next != view.bounds.next || !view.is_current;
+            view.bounds.cuts += u64::from(next < view.bounds.next);
+            (view.bounds.lowest, view.bounds.next) = (lowest, next);
+            writer.policy.describe(&mut view.bounds);
+            view.is_current = true;
+            view.open.get_or_insert_with(|| Arc::clone(open));
+            has_changed
+        });
+        Ok(())
+    }
+
+    /// Makes readers wait for the writer and recover the log, and makes running reads begin again.
+    fn unpublish(&self, writer: &mut Writer) {
+        writer.generation = None;
+        self.view.send_modify(|view| {
+            (view.open, view.is_current) = (None, false);
+            view.bounds.cuts += 1;
+        });
+    }
+
+    /// Returns the lowest offset, and the one after the last record that readers may get.
+    pub(super) fn visible(&self, engine: &dyn Engine) -> Result<(Offset, Offset)> {
+        let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
+        // Load this after the end: records are hidden before they are appended.
+        match Offset(self.hidden_from.load(SeqCst)) {
+            hidden if hidden >= next => Ok((lowest, next)),
+            hidden => Ok((lowest, hidden.max(engine.durable_offset()?).min(next))),
+        }
+    }
+}
+
+impl Worker for ServedLog {
+    type Job = Job;
+
+    fn queue(&self) -> &Queue<Job> {
+        &self.queue
+    }
+
+    fn carry_out(&self, jobs: Vec<Job>) {
+        let mut answers = Vec::with_capacity(jobs.len());
+        let committed = self.commit(jobs.len(), |commit| {
+            answers.extend(jobs.iter().map(|job| commit.append(&job.request)));
+            commit.writer.policy.needs_maintenance()
+        });
+        let mut answers = answers.into_iter();
+        for job in jobs {
+            let answer = match (&committed, answers.next()) {
+                (Ok(_), Some(answer)) | (_, Some(answer @ Err(ServerError::Log(_)))) => answer,
+                // A refusal may rest on an append that was lost.
+                (Err(error), _) => Err(error.clone()),
+                (Ok(_), None) => Err(ServerError::Bug),
+            };
+            // Ignore errors: the client has left.
+            let _ = job.answer.send(answer);
+        }
+        if let Ok(true) = committed {
+            self.maintain(false);
+        }
+        self.limit_engine_memory();
+    }
+}
+
+/// Makes all records as durable as the engine can: a NATS cluster may be unable to sync.
+pub(crate) fn flush(engine: &dyn Engine) -> Result<()> {
+    match engine.sync() {
+        Err(error) if error.kind() == ErrorKind::Unsupported => engine
+            .append_batch_with(&[], Durability::Written.into())
+            .map(drop),
+        synced => synced,
+    }
+}
+
+fn reopened() -> Error {
+    let message = "the log failed and was opened again during this request, so its records may be missing; send them again";
+    Error::new(ErrorKind::Poisoned, message)
+}

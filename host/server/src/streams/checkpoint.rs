@@ -1,0 +1,154 @@
+//! `state.json`: a checkpoint of a stream's state, and the effects of the records that were removed.
+//!
+//! The state is the replay of all effects in the order of their offsets, whether their records still exist or not. The
+//! checkpoint only saves reading the records before it.
+
+use std::ops::Range;
+
+use proglog::{Offset, Record};
+use serde::{Deserialize, Serialize};
+
+use super::state::{Effect, State, drop_overridden};
+use crate::{
+    Engine, ErrorKind, Home, Result,
+    access::sha256,
+    metrics::METRICS,
+    served::{flush, sound_records},
+};
+
+pub(super) const FILE: &str = "state.json";
+const VERSION: u32 = 1;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Checkpoint {
+    version: u32,
+    /// In the file, the state covers the records below this offset.
+    end: Offset,
+    /// The fingerprint of the last of them. It shows whether the log still has the same records.
+    last: Option<String>,
+    /// In ascending order. Missing in files of the first release.
+    removed: Option<Vec<Effect>>,
+    #[serde(rename = "memory")]
+    pub(super) state: State,
+    /// Whether the file describes records that the log no longer has. It must be replaced before others get their offsets.
+    #[serde(skip)]
+    pub(super) is_stale: bool,
+    /// The size of the file when it was last written.
+    #[serde(skip)]
+    pub(super) file_bytes: u64,
+}
+
+impl Checkpoint {
+    /// Reads the file, and replays the records after it. Records below `own` belong to a fork's source and do not count.
+    pub(super) fn load(engine: &dyn Engine, home: &Home, own: Offset) -> Result<Self> {
+        let next = engine.next_offset()?;
+        let mut this = match home.read_json::<Self>(FILE) {
+            Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
+            // The damage was reported. The records have all but the effects of removed ones.
+            Err(error) if error.kind() == ErrorKind::Corrupt => Self {
+                is_stale: true,
+                ..Self::default()
+            },
+            Err(error) => return Err(error),
+        };
+        let removed = this
+            .removed
+            .get_or_insert_with(|| this.state.effects(this.end));
+        let was_cut = this.end > next;
+        let was_replaced = !was_cut
+            && fingerprint_before(engine, this.end)?
+                .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
+        let mut earlier = Vec::new();
+        if was_cut || was_replaced {
+            // If the log has other records than before, only the effects of those that it lacks can still be true.
+            let stays = |offset| offset < next && (was_cut || engine.read(offset).is_err());
+            this.state.rewind(stays);
+            removed.retain(|it| stays(it.offset));
+            earlier.clone_from(removed);
+            (this.end, this.is_stale) = (Offset(0), true);
+        }
+        let mut earlier = earlier.into_iter().peekable();
+        let damage = sound_records(engine, this.end.max(own)..next, |record| {
+            while let Some(effect) = earlier.next_if(|it| it.offset < record.offset()) {
+                this.state.apply(effect);
+            }
+            this.state.apply(Effect::of(record));
+        })?;
+        earlier.for_each(|effect| this.state.apply(effect));
+        damage.inspect(|error| METRICS.report_damage(&home.to_string(), error));
+        Ok(this)
+    }
+
+    /// Notes the effects of the records in a range that are about to be removed. With `whole`, all of them go in one
+    /// step, so that only the last effect for each producer is needed. Returns whether the file must be written.
+    pub(super) fn note_removal(
+        &mut self,
+        engine: &dyn Engine,
+        offsets: Range<Offset>,
+        whole: bool,
+        goes: impl Fn(&Record) -> bool,
+    ) -> Result<bool> {
+        let mut effects = Vec::new();
+        if !self.state.is_empty() {
+            sound_records(engine, offsets, |record| {
+                effects.extend(Some(Effect::of(record)).filter(|it| !it.is_none() && goes(record)));
+            })?;
+        }
+        if whole {
+            drop_overridden(&mut effects);
+        }
+        let has_effects = !effects.is_empty();
+        self.removed.get_or_insert_default().append(&mut effects);
+        Ok(has_effects)
+    }
+
+    /// Writes the file durably, after the records that it covers.
+    pub(super) fn store(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
+        let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
+        if engine.durable_offset()? < end {
+            flush(engine)?;
+        }
+        self.state.limit_producers();
+        let removed = self.removed.get_or_insert_default();
+        removed.sort_by_key(|it| it.offset);
+        removed.dedup();
+        // No cut can reach below the lowest offset.
+        let mut above = removed.split_off(removed.partition_point(|it| it.offset < lowest));
+        drop_overridden(removed);
+        removed.retain(|it| {
+            it.closes
+                || it.stream_seq.is_some()
+                || it
+                    .producer
+                    .as_ref()
+                    .is_some_and(|it| self.state.last_seq(&it.id).is_some())
+        });
+        removed.append(&mut above);
+        (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
+        self.file_bytes = home.write_json(FILE, self)?;
+        self.is_stale = false;
+        Ok(())
+    }
+}
+
+/// Returns the hash of a record, or `None` if it is missing, removed or damaged.
+pub(super) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<String>> {
+    match engine.read(offset) {
+        Ok(record) => Ok(Some(sha256(record.frame()))),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::Gap | ErrorKind::OffsetOutOfRange | ErrorKind::Corrupt
+            ) =>
+        {
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Option<String>> {
+    end.0
+        .checked_sub(1)
+        .map_or(Ok(None), |last| fingerprint(engine, Offset(last)))
+}

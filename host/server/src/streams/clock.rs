@@ -1,0 +1,107 @@
+//! The one clock by which a server's streams age and expire.
+
+use std::sync::Mutex;
+
+use proglog::{AgeClock, Offset};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::{Home, Result, lock};
+
+pub(super) const FILE: &str = "clock.json";
+const HOUR_MS: u64 = 60 * 60 * 1000;
+/// Lives count hundredths of a second since 2020, so that they also increase from one start of the server to the next.
+const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
+/// Leaves room below 10¹², the most that an offset can carry.
+const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
+
+/// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` carries the trusted time over a
+/// restart.
+pub(super) struct ServerClock {
+    wall: proglog::Clock,
+    started: Instant,
+    readings: Mutex<Readings>,
+}
+
+struct Readings {
+    guard: AgeClock,
+    stored: Option<Stored>,
+    last_life: u64,
+}
+
+/// The content of `clock.json`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Stored {
+    trusted_ms: u64,
+    wall_ms: u64,
+}
+
+impl ServerClock {
+    pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
+        // Without the file, the first reading is trusted.
+        let stored: Option<Stored> = server.read_json(FILE).ok().flatten();
+        let wall_ms = wall.now_ms().unwrap_or_default();
+        // A doubted time that has continued for an hour is trusted, even if the server was stopped meanwhile.
+        let trusted_ms = stored.map(|it| {
+            if wall_ms > it.wall_ms.saturating_add(HOUR_MS) {
+                it.wall_ms
+            } else {
+                it.trusted_ms
+            }
+        });
+        let guard = AgeClock::of_log(
+            Offset(0)..Offset(1),
+            |_| trusted_ms.or(Some(wall_ms)),
+            Default::default(),
+        );
+        let readings = Mutex::new(Readings {
+            guard,
+            stored,
+            last_life: 0,
+        });
+        Self {
+            wall,
+            started: Instant::now(),
+            readings,
+        }
+    }
+
+    pub(super) fn wall_ms(&self) -> u64 {
+        self.wall.now_ms().unwrap_or_default()
+    }
+
+    /// Returns the trusted time in milliseconds since 1970.
+    pub(super) fn now_ms(&self) -> u64 {
+        lock(&self.readings)
+            .guard
+            .now_ms(self.wall_ms(), self.started.elapsed())
+    }
+
+    /// Writes `clock.json` if it is missing, or if the wall clock has moved by an hour since.
+    pub(super) fn store(&self, server: &Home) -> Result<()> {
+        let now = Stored {
+            trusted_ms: self.now_ms(),
+            wall_ms: self.wall_ms(),
+        };
+        let stored = lock(&self.readings).stored;
+        if stored.is_none_or(|it| it.wall_ms.abs_diff(now.wall_ms) > HOUR_MS) {
+            server.write_json(FILE, &now)?;
+            lock(&self.readings).stored = Some(now);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of a new life, which is higher than `after` and than all that this clock has returned.
+    pub(super) fn next_life(&self, after: u64) -> u64 {
+        let by_time = (self.now_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
+        let last = &mut lock(&self.readings).last_life;
+        *last = by_time.max(after.max(*last) + 1);
+        *last
+    }
+
+    /// Notes a life that an earlier run of the server has begun.
+    pub(super) fn note_life(&self, life: u64) {
+        let last = &mut lock(&self.readings).last_life;
+        *last = life.max(*last);
+    }
+}

@@ -1,0 +1,321 @@
+//! Creates streams and forks.
+
+use std::{iter, sync::Arc, time::Duration};
+
+use proglog::{
+    AppendOptions, Clock, Durability, Frame, Header, NewRecord, Offset, Options, Record, Sequencer,
+};
+
+use super::{
+    Config, Effect, Expiry, Stream, StreamRetention, Streams,
+    config::{Fork, home_of, media_type},
+    policy::bytes_of,
+};
+use crate::{
+    Engine, Home, Outcome, Result, ServerError,
+    copy::copy_portion,
+    metrics::METRICS,
+    posted::PostedRecord,
+    served::{Append, Bounds, Cursor, Read, Scope, Start, flush},
+};
+
+const ANY_BYTES: &str = "application/octet-stream";
+
+/// A request to create a stream.
+pub(crate) struct Create {
+    /// `None` for the type of the fork's source, or for arbitrary bytes.
+    pub(crate) content_type: Option<String>,
+    pub(crate) expiry: Expiry,
+    pub(crate) retention: StreamRetention,
+    pub(crate) fork: Option<ForkFrom>,
+    pub(crate) messages: Vec<Vec<u8>>,
+    pub(crate) is_closed: bool,
+}
+
+pub(crate) struct ForkFrom {
+    pub(crate) name: String,
+    /// `None` for the end of the source.
+    pub(crate) cursor: Option<Cursor>,
+    pub(crate) sub_offset: u64,
+}
+
+impl Streams {
+    /// Creates a stream, or finds one that was created in the same way. Also returns its bounds, and whether it is new.
+    pub(crate) fn create(
+        &self,
+        name: &str,
+        create: Create,
+    ) -> Outcome<(Arc<Stream>, Bounds, bool)> {
+        let home = home_of(&self.settings.home, name)
+            .map_err(|error| ServerError::invalid(error.to_string()))?;
+        let bounds_of = |stream: &Stream| stream.log.inspect(|_, bounds| Ok(bounds));
+        let (stream, is_new) = self.change(|| {
+            if let Some(stream) = self.existing(name, &home)? {
+                let is_same = is_like(&stream.config, &create)
+                    && create.is_closed == bounds_of(&stream)?.closed_at.is_some();
+                return if is_same {
+                    Ok((stream, false))
+                } else {
+                    Err(ServerError::Exists)
+                };
+            }
+            let stream = self.build(name, home, create)?;
+            self.named().insert(name.to_owned(), Arc::clone(&stream));
+            Ok((stream, true))
+        })?;
+        // Opening the log must not use up a new stream's time to live.
+        let _in_use = is_new.then(|| stream.log.in_use());
+        let bounds = bounds_of(&stream)?;
+        Ok((stream, bounds, is_new))
+    }
+
+    /// Returns the stream that has this name, unless it is expired or deleted and can be removed now.
+    fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
+        if !self.named().contains_key(name)
+            && let Some(config) = self.adopt(home)?
+        {
+            // An earlier request has created the stream, but failed before its name was durable.
+            home.backend
+                .finish(config.id)
+                .inspect_err(|_| drop(self.named().remove(name)))?;
+        }
+        let Some(stream) = self.named().get(name).cloned() else {
+            return Ok(None);
+        };
+        if !stream.is_expired() && !stream.is_leaving() {
+            return Ok(Some(stream));
+        }
+        self.remove(&stream)?;
+        match self.named().contains_key(name) {
+            true => Err(ServerError::NameInUse),
+            false => Ok(None),
+        }
+    }
+
+    /// Builds a stream in an unfinished home, which gets the stream's name when it is complete.
+    fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
+        let source = create
+            .fork
+            .as_ref()
+            .map(|from| self.get(&from.name))
+            .transpose();
+        let source = source.map_err(|error| match error {
+            ServerError::Deleted => ServerError::NameInUse,
+            other => other,
+        })?;
+        let _no_cut = source.as_ref().map(|it| it.log.pause_maintenance());
+        let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
+        let mut inherited_part = Vec::new();
+        if let Some((source, from)) = source.as_ref().zip(create.fork) {
+            if create
+                .content_type
+                .as_ref()
+                .is_some_and(|it| media_type(it) != media_type(&source.config.content_type))
+            {
+                return Err(ServerError::ContentType(source.config.content_type.clone()));
+            }
+            inherited_part = inherit(&mut config, source, from)?;
+        }
+        config.content_type = create.content_type.unwrap_or(config.content_type);
+        config.lives.begin(
+            self.settings.clock.next_life(config.lives.latest()),
+            config.own_start(),
+        );
+        let closing = Effect {
+            closes: create.is_closed,
+            ..Effect::default()
+        };
+        let requests = [
+            Effect::default().into_records(inherited_part),
+            closing.into_records(create.messages),
+        ];
+        let requests = requests.map(|records| Append {
+            records,
+            ..Append::default()
+        });
+        if self.settings.is_disk_full() {
+            return Err(ServerError::DiskFull);
+        }
+        if let Some(bytes_max) = self
+            .settings
+            .limits
+            .bytes_max
+            .filter(|&max| bytes_of(&requests[1]) > max)
+        {
+            return Err(ServerError::StreamFull { bytes_max });
+        }
+        let unfinished = Home::of(home.backend.begin(config.id)?);
+        if let Err(error) = self.fill(&unfinished, &config, source.as_deref(), &requests) {
+            // If this fails too, the next start finds the remains.
+            let _ = unfinished.backend.delete();
+            return Err(error);
+        }
+        home.backend.finish(config.id)?;
+        self.store_precautions();
+        Ok(Stream::new(config, home, &self.settings, true))
+    }
+
+    fn fill(
+        &self,
+        home: &Home,
+        config: &Config,
+        source: Option<&Stream>,
+        requests: &[Append],
+    ) -> Outcome<()> {
+        if let Some(source) = source {
+            source
+                .log
+                .inspect(|engine, _| Ok(self.copy(source, engine, home, config)?))?;
+        }
+        let engine = self.settings.open(home, config, Offset(0))?;
+        for Append { records, .. } in requests.iter().filter(|it| !it.records.is_empty()) {
+            let new: Vec<_> = records.iter().map(PostedRecord::as_new_record).collect();
+            engine.append_batch_with(&new, Durability::Synced.into())?;
+            METRICS.appended(records);
+        }
+        engine.close()?;
+        Ok(config.write(home)?)
+    }
+
+    /// Copies the records below a fork's offset into its home. Directories share the stores of sealed segments.
+    fn copy(
+        &self,
+        source: &Stream,
+        engine: &dyn Engine,
+        home: &Home,
+        config: &Config,
+    ) -> Result<()> {
+        let (lowest, end) = (engine.lowest_offset()?, config.own_start());
+        // Readers get buffered records, which are in no file yet.
+        if engine.durable_offset()? < end {
+            flush(engine)?;
+        }
+        if lowest < end {
+            source
+                .file
+                .home
+                .backend
+                .snapshot_to(&*home.backend)
+                .transpose()?;
+        }
+        let copy = self.settings.open(home, config, lowest.min(end))?;
+        if copy.next_offset()? > end {
+            copy.truncate_after(Offset(end.0 - 1))?;
+        }
+        while copy.next_offset()? < end {
+            copy_portion(engine, &*copy, end)?;
+        }
+        copy.close()
+    }
+}
+
+/// Returns whether this request could have created the stream.
+fn is_like(config: &Config, create: &Create) -> bool {
+    let is_same_fork = match (&config.fork, &create.fork) {
+        (Some(own), Some(wanted)) => {
+            own.from == wanted.name
+                && own.sub_offset == wanted.sub_offset
+                && wanted.cursor.is_none_or(|it| it.offset == own.offset)
+        }
+        (own, wanted) => own.is_none() && wanted.is_none(),
+    };
+    let is_fork = config.fork.is_some();
+    let default_type = if is_fork {
+        &config.content_type
+    } else {
+        ANY_BYTES
+    };
+    is_same_fork
+        && (create.expiry == config.expiry || is_fork && create.expiry == Expiry::default())
+        && create.retention == config.retention
+        && media_type(create.content_type.as_deref().unwrap_or(default_type))
+            == media_type(&config.content_type)
+}
+
+/// Makes `config` that of a fork. Returns the messages that it has beyond its offset: the beginning of the next one, or
+/// the first values of the next request to a JSON stream.
+fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<Vec<u8>>> {
+    let bounds = source.log.inspect(|_, bounds| Ok(bounds))?;
+    let ForkFrom {
+        name,
+        cursor,
+        sub_offset,
+    } = from;
+    let cursor = cursor.unwrap_or(bounds.end().into());
+    if cursor.offset > bounds.end() || !bounds.lives.has(cursor) {
+        return Err(ServerError::invalid(format!(
+            "Stream-Fork-Offset is not an offset of {name:?}; give one that a read has returned"
+        )));
+    }
+    config.fork = Some(Fork {
+        from: name,
+        id: source.config.id,
+        offset: cursor.offset,
+        sub_offset,
+    });
+    config.content_type.clone_from(&source.config.content_type);
+    config.lives.clone_from(&bounds.lives);
+    if config.expiry == Expiry::default() {
+        config.expiry = source.config.expiry.clone();
+    }
+    let too_high = || {
+        ServerError::invalid(
+            "Stream-Fork-Sub-Offset is beyond the end of the message at the fork offset; give a lower one",
+        )
+    };
+    let wanted = usize::try_from(sub_offset).map_err(|_| too_high())?;
+    let mut messages = Vec::new();
+    while messages.len() < wanted {
+        let offset = cursor.offset.plus(messages.len() as u64);
+        let read = Read {
+            start: Start::At(offset.into()),
+            scope: Scope::Messages,
+            bytes_max: 1,
+            wait: Duration::ZERO,
+        };
+        let chunk = source.log.read_chunk(&read)?;
+        let record = chunk
+            .records()
+            .find(|it| it.offset() == offset)
+            .ok_or_else(too_high)?;
+        if !source.is_json {
+            return Ok(vec![
+                record.value().get(..wanted).ok_or_else(too_high)?.to_vec(),
+            ]);
+        }
+        if wanted - messages.len() - 1 > record.batch_remaining() as usize {
+            return Err(too_high());
+        }
+        messages.push(record.value().to_vec());
+    }
+    Ok(messages)
+}
+
+/// Removes the state headers from a record that a fork has inherited. They describe the source, so a copy of the fork
+/// must not get them.
+pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
+    if Effect::of(record).is_none() {
+        return Ok(None);
+    }
+    let headers: Vec<_> = record
+        .headers()
+        .filter(|(name, _)| !Streams::is_state_header(name))
+        .map(Header::from)
+        .collect();
+    let mut plain = NewRecord::new(record.value())
+        .key(record.key().unwrap_or_default())
+        .headers(&headers);
+    plain.timestamp_ms = Some(record.timestamp_ms().unwrap_or_default());
+    (plain.appended_ms, plain.producer) = (record.appended_ms(), record.producer());
+    // Encode the rest of the batch too, so that the frame counts it as the original does.
+    let batch = iter::once(plain).chain((0..record.batch_remaining()).map(|_| NewRecord::new("")));
+    let mut options = AppendOptions::new();
+    options.copied = true;
+    let sequencer = Sequencer::new(Options::new().clock(Clock::NONE).record_bytes_max(1 << 30));
+    let (_, mut frames) =
+        sequencer.encode(&batch.collect::<Vec<_>>(), options, record.offset(), 0)?;
+    Ok(match frames.next_frame() {
+        Some(Ok(Frame::Record(record))) => Some(record),
+        _ => None,
+    })
+}

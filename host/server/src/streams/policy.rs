@@ -1,0 +1,371 @@
+//! A stream as a policy on a served log: its producers and closure, its limits, and its retention.
+
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use proglog::{Durability, GapCause, Offset, Retention};
+
+use super::{
+    Settings,
+    checkpoint::{Checkpoint, fingerprint},
+    config::{Config, ConfigFile, Intent},
+    state::Effect,
+};
+use crate::{
+    Engine, Outcome, Result, ServerError,
+    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy},
+};
+
+/// The bytes after which a checkpoint is written, so that opening a stream after a crash is fast.
+const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
+/// The approximate size of a record without its value, key and headers.
+const RECORD_BYTES: u64 = 40;
+/// The approximate size of a producer in `state.json`.
+const PRODUCER_BYTES: u64 = 200;
+
+pub(super) struct StreamPolicy {
+    settings: Arc<Settings>,
+    file: Arc<ConfigFile>,
+    /// A copy of the file's content, as of the last recovery or life.
+    config: Config,
+    lives: Arc<Lives>,
+    checkpoint: Checkpoint,
+    /// The offset after the last record that the state includes.
+    next: Offset,
+    /// The approximate size of the stores.
+    store_bytes: u64,
+    bytes_since_checkpoint: u64,
+    bytes_since_retention: u64,
+}
+
+impl StreamPolicy {
+    pub(super) fn new(settings: Arc<Settings>, file: Arc<ConfigFile>) -> Self {
+        Self {
+            settings,
+            config: file.get(),
+            file,
+            lives: Arc::default(),
+            checkpoint: Checkpoint::default(),
+            next: Offset(0),
+            store_bytes: 0,
+            bytes_since_checkpoint: 0,
+            bytes_since_retention: 0,
+        }
+    }
+
+    fn end(&self) -> Cursor {
+        self.lives
+            .cursor(self.checkpoint.state.closed_at().unwrap_or(self.next))
+    }
+
+    fn answer(&self, offsets: Range<Offset>, effect: &Effect) -> Appended {
+        let state = &self.checkpoint.state;
+        Appended {
+            first: offsets.start,
+            next: self.lives.cursor(offsets.end),
+            is_retry: false,
+            is_closed: state.closed_at().is_some(),
+            producer_seq: effect
+                .producer
+                .as_ref()
+                .and_then(|it| state.last_seq(&it.id)),
+        }
+    }
+
+    /// Refuses an append if the stream or the disk is full. Removes old segments first.
+    fn make_space(&mut self, engine: &dyn Engine, bytes: u64) -> Outcome<()> {
+        if self.settings.is_disk_full() {
+            return Err(ServerError::DiskFull);
+        }
+        let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
+        if self.store_bytes.saturating_add(bytes) > bytes_max {
+            let mut retention = self.config.retention.of_log();
+            // A stream that drops old messages drops some more for this append, unless that may never fit.
+            if bytes <= bytes_max / 2 {
+                retention.bytes_max = retention.bytes_max.map(|it| it.min(bytes_max - bytes));
+            }
+            self.retain(engine, &retention)?;
+        }
+        match self.store_bytes.saturating_add(bytes) > bytes_max {
+            true => Err(ServerError::StreamFull { bytes_max }),
+            false => Ok(()),
+        }
+    }
+
+    fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
+        self.bytes_since_retention = 0;
+        if *retention != Retention::new() {
+            let now_ms = Some(self.settings.clock.now_ms());
+            self.prepare(
+                engine,
+                Change::RemoveBefore(engine.retained_from(retention, now_ms)?),
+            )?;
+            // This also begins a new segment if the active one is old, so that a busy stream's messages can age.
+            engine.enforce_retention_with(retention, now_ms)?;
+        }
+        self.changed(engine)
+    }
+
+    fn note_state_size(&self) {
+        let bytes = self.checkpoint.state.producers() as u64 * PRODUCER_BYTES;
+        self.settings
+            .state_bytes_max
+            .fetch_max(bytes.max(self.checkpoint.file_bytes), Relaxed);
+    }
+
+    fn store_checkpoint(&mut self, engine: &dyn Engine) -> Result<()> {
+        self.checkpoint.store(engine, &self.file.home)?;
+        self.bytes_since_checkpoint = 0;
+        Ok(())
+    }
+
+    /// Stores the intent to cut, so that a cut that a crash interrupts is finished by the next recovery.
+    fn begin_cut(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        // The engine copies the segment in which the log will end. Without space for that, the cut could not be finished.
+        let segments = engine.segments()?;
+        let copied = segments
+            .iter()
+            .rfind(|it| it.base < end)
+            .map_or(0, |it| it.store_bytes);
+        if self
+            .file
+            .home
+            .backend
+            .free_bytes()
+            .is_some_and(|free| free < copied)
+        {
+            return Err(ServerError::DiskFull);
+        }
+        self.store_checkpoint(engine)?;
+        let intent = Intent {
+            offset: end,
+            record: fingerprint(engine, end)?,
+        };
+        Ok(self.file.update(|config| config.cutting = Some(intent))?)
+    }
+}
+
+impl Policy for StreamPolicy {
+    fn open(&mut self) -> Outcome<Box<dyn Engine>> {
+        self.file.check_in_place()?;
+        Ok(self
+            .settings
+            .open(&self.file.home, &self.config, Offset(0))?)
+    }
+
+    fn durability(&self, _: &dyn Engine) -> Durability {
+        Durability::Synced
+    }
+
+    fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.config = self.file.get();
+        if let Some(Intent {
+            offset: end,
+            record,
+        }) = &self.config.cutting
+        {
+            if engine.next_offset()? > *end
+                && fingerprint(engine, *end)?.is_none_or(|now| Some(now) == *record)
+            {
+                engine.truncate_after(Offset(end.0.saturating_sub(1)))?;
+            } else if engine.next_offset()? < *end {
+                // The cut was interrupted within a gap.
+                engine.skip_to_because(*end, GapCause::Skipped)?;
+            }
+        }
+        self.lives = Arc::new(self.config.lives.clone());
+        self.checkpoint = Checkpoint::load(engine, &self.file.home, self.config.own_start())?;
+        self.changed(engine)?;
+        self.note_state_size();
+        // Enforce retention at the next append, however little was appended each time the log was open.
+        self.bytes_since_retention = self.store_bytes;
+        Ok(())
+    }
+
+    fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        if self.checkpoint.is_stale {
+            self.store_checkpoint(engine)?;
+        }
+        self.file.update(|config| {
+            config
+                .lives
+                .begin(self.settings.clock.next_life(config.lives.latest()), end);
+            config.cutting = None;
+            if end < config.own_start() {
+                config.own_start = Some(end);
+            }
+        })?;
+        self.config = self.file.get();
+        self.lives = Arc::new(self.config.lives.clone());
+        Ok(())
+    }
+
+    fn check(&mut self, engine: &dyn Engine, request: &Append) -> Outcome<Option<Appended>> {
+        // A copy takes over the effects of its source's records, whatever they are.
+        let last = request.records.last().filter(|_| !request.options.copied);
+        let effect = last
+            .map(|it| Effect::of_posted(self.next, it))
+            .unwrap_or_default();
+        if self
+            .checkpoint
+            .state
+            .check(&effect, || ServerError::Closed { next: self.end() })?
+        {
+            let end = self.end().offset;
+            return Ok(Some(Appended {
+                is_retry: true,
+                ..self.answer(end..end, &effect)
+            }));
+        }
+        if request
+            .expected_end
+            .is_some_and(|it| it.offset != self.next || !self.lives.has(it))
+        {
+            return Err(ServerError::NotAtEnd { next: self.end() });
+        }
+        // A full stream can still be closed. Remove no messages for an append that the engine will refuse.
+        if !effect.is_marker
+            && request
+                .options
+                .expected_next_offset
+                .is_none_or(|it| it == self.next)
+        {
+            self.make_space(engine, bytes_of(request))?;
+        }
+        Ok(None)
+    }
+
+    fn apply(&mut self, request: &Append, offsets: Range<Offset>) -> Appended {
+        let mut last = Effect::default();
+        // The engine returns earlier offsets for a retry of its own producers.
+        if offsets.end > self.next {
+            let without_effect = if request.options.copied {
+                0
+            } else {
+                request.records.len().saturating_sub(1)
+            };
+            for (record, offset) in request
+                .records
+                .iter()
+                .zip(offsets.start.0..offsets.end.0)
+                .skip(without_effect)
+            {
+                last = Effect::of_posted(Offset(offset), record);
+                self.checkpoint.state.apply(last.clone());
+            }
+            if last.producer.is_some() {
+                self.note_state_size();
+            }
+            let bytes = bytes_of(request);
+            self.next = offsets.end;
+            self.store_bytes += bytes;
+            self.bytes_since_checkpoint += bytes;
+            self.bytes_since_retention += bytes;
+        }
+        let is_marker = last.is_marker && !request.options.copied;
+        self.answer(
+            offsets.start..if is_marker { last.offset } else { offsets.end },
+            &last,
+        )
+    }
+
+    fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
+        let (own, checkpoint) = (self.config.own_start(), &mut self.checkpoint);
+        let mut has_effects = false;
+        match change {
+            Change::RemoveBefore(offset) => {
+                // A crash may leave any of the segments.
+                for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
+                    has_effects |= checkpoint.note_removal(
+                        engine,
+                        segment.base.max(own)..segment.next,
+                        true,
+                        |_| true,
+                    )?;
+                }
+            }
+            Change::Redact(offset) => {
+                has_effects = checkpoint.note_removal(
+                    engine,
+                    offset.max(own)..offset.next(),
+                    false,
+                    |_| true,
+                )?
+            }
+            Change::Compact => {
+                has_effects = checkpoint
+                    .note_removal(engine, own..self.next, false, |it| it.key().is_some())?
+            }
+            // The record that closes a stream is no message, so a cut of that alone is left out.
+            Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
+            Change::CutAfter(offset) if offset.next() >= engine.lowest_offset()? => {
+                self.begin_cut(engine, offset.next())?
+            }
+            Change::CutAfter(_) | Change::Skip => {}
+        }
+        if has_effects {
+            self.store_checkpoint(engine)?;
+        }
+        Ok(true)
+    }
+
+    fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.next = engine.next_offset()?;
+        self.store_bytes = engine.segments()?.iter().map(|it| it.store_bytes).sum();
+        Ok(())
+    }
+
+    fn needs_maintenance(&self) -> bool {
+        let segment_bytes = self.settings.options.segment_bytes_max;
+        let step_bytes = segment_bytes.min(self.config.retention.retain_bytes.unwrap_or(u64::MAX));
+        // Retention may write the checkpoint, which must not cost more than the appends since the last time.
+        self.bytes_since_retention >= step_bytes.max(self.checkpoint.file_bytes)
+            || self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES
+    }
+
+    fn maintain(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.retain(engine, &self.config.retention.of_log())?;
+        if self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES {
+            self.store_checkpoint(engine)?;
+        }
+        Ok(())
+    }
+
+    fn describe(&self, bounds: &mut Bounds) {
+        // The record that closes the stream may still wait for its sync.
+        bounds.closed_at = self
+            .checkpoint
+            .state
+            .closed_at()
+            .filter(|_| bounds.next >= self.next);
+        bounds.inherited_below = self.config.own_start();
+        if !Arc::ptr_eq(&bounds.lives, &self.lives) {
+            bounds.lives = Arc::clone(&self.lives);
+        }
+    }
+
+    fn close(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        let is_due = self.bytes_since_checkpoint > 0 || self.checkpoint.is_stale;
+        let stored = if is_due {
+            self.store_checkpoint(engine)
+        } else {
+            Ok(())
+        };
+        self.checkpoint = Checkpoint::default();
+        Ok(stored?)
+    }
+}
+
+/// Returns the approximate size of a request's records in the log.
+pub(super) fn bytes_of(request: &Append) -> u64 {
+    let bytes = request.records.iter().map(|record| {
+        let headers = record
+            .headers
+            .iter()
+            .map(|it| it.name.len() + it.value.len());
+        record.value.len() + record.key.len() + headers.sum::<usize>()
+    });
+    bytes.map(|bytes| bytes as u64 + RECORD_BYTES).sum()
+}

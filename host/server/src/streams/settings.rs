@@ -1,0 +1,70 @@
+//! The settings that all streams of a server share: how their logs are opened, their limits, and their clock.
+
+use std::sync::atomic::AtomicU64;
+
+use proglog::{Offset, Options};
+
+use super::{clock::ServerClock, config::Config};
+use crate::{Engine, Home, Mode, Result};
+
+/// The smallest segment of a stream with a size limit. Retention removes whole segments.
+const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+
+/// Limits on the space that the streams of a server take, so that no stream can fill the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamLimits {
+    /// Maximum size of each stream in bytes. `None` for no limit.
+    pub bytes_max: Option<u64>,
+    /// Streams refuse appends while the disk has fewer free bytes than this.
+    pub disk_reserve_bytes: u64,
+}
+
+pub(super) struct Settings {
+    /// The server's home.
+    pub(super) home: Home,
+    pub(super) options: Options,
+    pub(super) limits: StreamLimits,
+    pub(super) clock: ServerClock,
+    /// An estimate of the largest `state.json` that a removal may have to write.
+    pub(super) state_bytes_max: AtomicU64,
+}
+
+impl Settings {
+    /// Opens a stream's log. If it is missing, it is created with this first offset.
+    pub(super) fn open(
+        &self,
+        home: &Home,
+        config: &Config,
+        initial_offset: Offset,
+    ) -> Result<Box<dyn Engine>> {
+        let mut options = self.options.clone().initial_offset(initial_offset);
+        if let Some(bytes) = config
+            .retention
+            .retain_bytes
+            .into_iter()
+            .chain(self.limits.bytes_max)
+            .min()
+        {
+            options.segment_bytes_max = options
+                .segment_bytes_max
+                .min((bytes / 8).max(SEGMENT_BYTES_MIN));
+        }
+        let name = config.name.clone();
+        home.open_telling(Mode::Write, options, move |what| {
+            tracing::warn!("stream {name:?}: {what}")
+        })
+    }
+
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.has_less_free_than(self.limits.disk_reserve_bytes)
+    }
+
+    pub(super) fn has_less_free_than(&self, bytes: u64) -> bool {
+        bytes > 0
+            && self
+                .home
+                .backend
+                .free_bytes()
+                .is_some_and(|free| free < bytes)
+    }
+}

@@ -1,0 +1,176 @@
+//! The background work on a server's streams: expiry, retention, closing, and disk space.
+
+use std::{
+    collections::HashSet,
+    iter, mem,
+    sync::{Arc, Mutex, atomic::Ordering::SeqCst},
+    thread,
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{Stream, Streams};
+use crate::{ErrorKind, Outcome, Result, ServerError, blocking, lock};
+
+/// How long the files of a removed stream are kept while the server runs, so that they can be put back by hand.
+const REMAINS_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
+/// A stream's log is closed after this time without use.
+const IDLE: Duration = Duration::from_secs(30);
+/// How often retention by age is enforced.
+const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
+/// How many streams are closed at the same time when the server stops. Their syncs share the disk's flushes.
+const CLOSED_AT_ONCE: usize = 32;
+/// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
+const SPARE_BYTES_MIN: u64 = 1 << 20;
+
+impl Streams {
+    /// Closes streams that are not used, enforces their retention, and removes those that are expired. Deletes the files
+    /// of streams that were removed long ago, or whose space is needed. Call this every few seconds.
+    pub fn tidy(&self) {
+        self.finish_operations();
+        let mut retained = lock(&self.retained);
+        let must_retain = retained.elapsed() > RETAIN_EVERY;
+        if must_retain {
+            *retained = Instant::now();
+        }
+        let streams = self.all();
+        for stream in &streams {
+            if must_retain
+                && stream.config.retention.retain_seconds.is_some()
+                && !stream.is_leaving()
+            {
+                let _ = self.with_space(|| {
+                    stream.log.maintain(true);
+                    Ok(())
+                });
+            }
+            if stream.log.idle() > IDLE {
+                stream.log.close_if_unused();
+            }
+        }
+        let needs_space = self.settings.is_disk_full() || self.lacks_space();
+        // On NATS, a new stream of the same name is built in the same home.
+        let _changing = self.changing();
+        self.delete_remains_older_than(if needs_space {
+            Duration::ZERO
+        } else {
+            REMAINS_KEPT
+        });
+        if !streams.is_empty() {
+            self.store_precautions();
+        }
+    }
+
+    /// Closes all streams. Running calls finish first.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error. The other streams are closed all the same.
+    pub fn close(&self) -> Result<()> {
+        // The next start would begin the time to live of expired streams again.
+        self.finish_operations();
+        let streams: Vec<_> = mem::take(&mut *self.named()).into_values().collect();
+        let threads = if blocking::is_simulated() {
+            1
+        } else {
+            streams.len().min(CLOSED_AT_ONCE)
+        };
+        let (left, outcomes) = (Mutex::new(streams), Mutex::new(Vec::new()));
+        let close_all = || {
+            for stream in iter::from_fn(|| lock(&left).pop()) {
+                let closed = stream.log.close();
+                lock(&outcomes).push(closed);
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..threads {
+                // Ignore errors: the other threads do the work.
+                let _ = thread::Builder::new().spawn_scoped(scope, close_all);
+            }
+            close_all();
+        });
+        lock(&outcomes).drain(..).collect()
+    }
+
+    /// Removes expired streams, and finishes the deletions and redactions that a failure or a crash has interrupted.
+    pub(super) fn finish_operations(&self) {
+        let streams = self.all();
+        let sources: HashSet<_> = streams
+            .iter()
+            .filter_map(|it| Some(it.config.fork.as_ref()?.id))
+            .collect();
+        let is_due = |it: &Stream| {
+            (it.is_leaving() || it.is_expired())
+                && !(it.is_deleted() && sources.contains(&it.config.id))
+        };
+        for stream in &streams {
+            let mut done = self.finish_redaction(stream);
+            if is_due(stream) {
+                let _changing = self.changing();
+                let is_named = self
+                    .named()
+                    .get(&stream.config.name)
+                    .is_some_and(|it| Arc::ptr_eq(it, stream));
+                if is_named && is_due(stream) {
+                    done = self.with_space(|| self.remove(stream));
+                }
+            }
+            if let Err(ServerError::Log(error)) = done {
+                tracing::warn!("stream {:?}: {error}", stream.config.name);
+            }
+        }
+    }
+
+    /// Runs a removal. On a full disk it gets the space that was set aside, because it must first store metadata.
+    pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
+        let release = || {
+            self.spare_bytes.store(0, SeqCst);
+            // Ignore errors: the removal reports its own.
+            let _ = self.home().backend.set_aside(0);
+        };
+        if self.lacks_space() {
+            release();
+        }
+        // A quota does not show in the disk's free space, so a failure prepares the next attempt.
+        remove().inspect_err(|error| {
+            if error.log_kind() == Some(ErrorKind::Io) {
+                release();
+            }
+        })
+    }
+
+    /// Stores the trusted time for the next start, and sets disk space aside. Failures only cost that protection.
+    pub(super) fn store_precautions(&self) {
+        let _ = self.settings.clock.store(self.home());
+        let wanted = self.spare_bytes_wanted();
+        if self.spare_bytes.load(SeqCst) < wanted
+            && !self.settings.has_less_free_than(3 * wanted)
+            && self.home().backend.set_aside(wanted).is_ok()
+        {
+            self.spare_bytes.store(wanted, SeqCst);
+        }
+    }
+
+    fn spare_bytes_wanted(&self) -> u64 {
+        (2 * self.settings.state_bytes_max.load(SeqCst))
+            .next_power_of_two()
+            .max(SPARE_BYTES_MIN)
+    }
+
+    fn lacks_space(&self) -> bool {
+        self.settings.has_less_free_than(self.spare_bytes_wanted())
+    }
+
+    /// Deletes the files of the streams that were removed at least this long ago.
+    fn delete_remains_older_than(&self, age: Duration) {
+        let due: Vec<_> = lock(&self.removed)
+            .extract_if(.., |(since, _)| since.elapsed() >= age)
+            .collect();
+        let failed: Vec<_> = due
+            .into_iter()
+            .filter(|(_, home)| home.backend.delete().is_err())
+            .collect();
+        lock(&self.removed).extend(failed);
+    }
+}
