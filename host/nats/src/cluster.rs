@@ -79,7 +79,7 @@ impl Default for NatsOptions {
     }
 }
 
-/// A connection to a server or cluster of NATS JetStream. Any number of logs share it: see [`crate::Home::nats`].
+/// A connection to a server or cluster of NATS JetStream. Any number of logs share it: see `Home::nats`.
 #[derive(Clone)]
 pub struct NatsCluster {
     pub(super) client: Client,

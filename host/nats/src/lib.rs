@@ -1,4 +1,4 @@
-//! Logs on NATS JetStream. Each is a stream there, whose messages are [blocks](block) of the log's own frames.
+//! Logs on NATS JetStream. Each is a stream there, whose messages are blocks of the log's own frames.
 
 mod block;
 mod claim;
