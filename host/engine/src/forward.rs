@@ -4,7 +4,7 @@
 /// `via(self, |log| log.read(offset))`.
 ///
 /// `reads`, `summaries` and `changes` name the groups of [`Engine`](crate::Engine)'s methods. `lifecycle` is for a
-/// newtype around [`Reopening`](crate::reopening::Reopening).
+/// type whose field `inner` is a [`Reopening`](crate::reopening::Reopening).
 #[doc(hidden)]
 #[macro_export]
 macro_rules! forward {
@@ -45,7 +45,7 @@ macro_rules! forward {
             &self,
             records: &[proglog::NewRecord<'_>],
         ) -> $crate::Result<std::ops::Range<proglog::Offset>> {
-            self.0.append(records, proglog::AppendOptions::new())
+            self.inner.append(records, proglog::AppendOptions::new())
         }
 
         fn append_batch_with(
@@ -53,35 +53,35 @@ macro_rules! forward {
             records: &[proglog::NewRecord<'_>],
             options: proglog::AppendOptions,
         ) -> $crate::Result<std::ops::Range<proglog::Offset>> {
-            self.0.append(records, options)
+            self.inner.append(records, options)
         }
 
         fn skip_to_because(&self, next: proglog::Offset, cause: proglog::GapCause) -> $crate::Result<()> {
-            self.0.change(|log| $crate::reopening::OpenLog::skip_to_because(log, next, cause))
+            self.inner.change(|log| $crate::reopening::OpenLog::skip_to_because(log, next, cause))
         }
 
         fn durability(&self) -> proglog::Durability {
-            self.0.durability()
+            self.inner.durability()
         }
 
         fn sync(&self) -> $crate::Result<()> {
-            self.0.sync()
+            self.inner.sync()
         }
 
         fn sync_from_now_on(&self) -> $crate::Result<()> {
-            self.0.sync_from_now_on()
+            self.inner.sync_from_now_on()
         }
 
         fn check(&self) -> Option<$crate::Result<()>> {
-            Some(self.0.check())
+            Some(self.inner.check())
         }
 
         fn close(self: Box<Self>) -> $crate::Result<()> {
-            self.0.close($crate::reopening::LostOffsets::Reuse)
+            self.inner.close($crate::reopening::LostOffsets::Reuse)
         }
 
         fn close_anyway(&self) -> $crate::Result<()> {
-            self.0.close($crate::reopening::LostOffsets::Skip)
+            self.inner.close($crate::reopening::LostOffsets::Skip)
         }
     };
     (to $via:path { $(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty;)* }) => {

@@ -22,7 +22,9 @@ use crate::{
 };
 
 /// A log that is open for writing, and is reopened after a failure. Another [`Opener`] puts it on another backend.
-pub struct NativeLog<O: Opener = Files>(Reopening<O>);
+pub struct NativeLog<O: Opener = Files> {
+    inner: Reopening<O>,
+}
 
 /// Opens a log in the file system. Its files are not mapped, so a failing disk causes an error instead of a signal.
 pub struct Files(PathBuf);
@@ -59,19 +61,19 @@ impl NativeLog {
 
 impl<O: Opener<Log: Engine>> NativeLog<O> {
     pub fn open_with(opener: O, options: Options) -> Result<Self> {
-        Reopening::open(opener, Mode::Write, options).map(Self)
+        Reopening::open(opener, Mode::Write, options).map(|inner| Self { inner })
     }
 
     pub fn report_to(&self, reporter: OutageReporter) {
-        self.0.report_to(reporter);
+        self.inner.report_to(reporter);
     }
 
     fn query<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
-        call(&*self.0.log()?)
+        call(&*self.inner.log()?)
     }
 
     fn change<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
-        self.0.change(|log| call(log))
+        self.inner.change(|log| call(log))
     }
 }
 
@@ -90,14 +92,18 @@ where
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        match self.0.log().and_then(|log| plain::check_start(&log, from)) {
-            Ok(()) => Box::new(Following::new(&self.0, from)),
+        match self
+            .inner
+            .log()
+            .and_then(|log| plain::check_start(&log, from))
+        {
+            Ok(()) => Box::new(Following::new(&self.inner, from)),
             Err(error) => Box::new(iter::once(Err(error))),
         }
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
-        Box::new(Following::new(&self.0, from))
+        Box::new(Following::new(&self.inner, from))
     }
 
     fn verify_with(
@@ -109,14 +115,14 @@ where
     }
 
     fn clock_ahead(&self) -> Option<Duration> {
-        self.0.log().ok()?.clock_ahead()
+        self.inner.log().ok()?.clock_ahead()
     }
 
     fn limitations(&self) -> Vec<Limitation> {
-        self.0.log().map_or(Vec::new(), |log| log.limitations())
+        self.inner.log().map_or(Vec::new(), |log| log.limitations())
     }
 
     fn generation(&self) -> u64 {
-        self.0.generation()
+        self.inner.generation()
     }
 }

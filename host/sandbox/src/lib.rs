@@ -69,7 +69,9 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// assert_eq!(log.read(Offset(0))?.value(), b"hello");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct WasmLog(Reopening<GuestOpener>);
+pub struct WasmLog {
+    inner: Reopening<GuestOpener>,
+}
 
 /// Limits on the resources of a module.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,20 +143,20 @@ impl WasmLog {
             limits,
             restarts: Arc::default(),
         };
-        Reopening::open(opener, mode, options).map(Self)
+        Reopening::open(opener, mode, options).map(|inner| Self { inner })
     }
 
     #[doc(hidden)]
     pub fn report_to(&self, reporter: OutageReporter) {
-        self.0.report_to(reporter);
+        self.inner.report_to(reporter);
     }
 
     fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.0.log()?.call(call)
+        self.inner.log()?.call(call)
     }
 
     fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.0.change(|log| log.change(call))
+        self.inner.change(|log| log.change(call))
     }
 }
 
@@ -177,28 +179,28 @@ impl Engine for WasmLog {
     }
 
     fn bytes_read(&self) -> Option<u64> {
-        Some(self.0.log().ok()?.runner.directory.bytes_read())
+        Some(self.inner.log().ok()?.runner.directory.bytes_read())
     }
 
     fn memory_bytes(&self) -> u64 {
-        let log = self.0.log();
+        let log = self.inner.log();
         log.map_or(0, |log| log.runner.memory_bytes.load(Relaxed))
     }
 
     fn limitations(&self) -> Vec<Limitation> {
-        let log = self.0.log();
+        let log = self.inner.log();
         log.map_or(Vec::new(), |log| log.runner.directory.limitations())
     }
 
     fn generation(&self) -> u64 {
-        self.0.generation() + self.0.opener().restarts.load(Relaxed)
+        self.inner.generation() + self.inner.opener().restarts.load(Relaxed)
     }
 }
 
 impl Drop for WasmLog {
     fn drop(&mut self) {
         // Never start a new guest here. Callers who need the error use `close`.
-        if let Some(log) = self.0.take().filter(GuestLog::is_healthy) {
+        if let Some(log) = self.inner.take().filter(GuestLog::is_healthy) {
             let _ = log.close();
         }
     }

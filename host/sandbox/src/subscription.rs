@@ -92,7 +92,7 @@ impl<'a> WasmSubscription<'a> {
 
     /// Returns [`Next::NotYet`], or an error if the log was truncated below the next offset.
     fn at_end(&mut self) -> Result<Next> {
-        let end = match self.log.0.writable() {
+        let end = match self.log.inner.writable() {
             // While the log is reopened it may seem shorter: lost offsets become a gap only afterwards.
             Err(e) if e.kind() == ErrorKind::Poisoned => self.end,
             log => log?.call(Guest::next_offset)?,

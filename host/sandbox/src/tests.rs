@@ -49,7 +49,7 @@ fn open_guest(module: GuestModule, directory: &Path) -> WasmLog {
 
 /// Destroys the guest's state, so that its next call traps.
 fn overwrite_memory(log: &WasmLog) {
-    let log = log.0.log().unwrap();
+    let log = log.inner.log().unwrap();
     let mut guest = lock(&log.runner.guest);
     guest.as_mut().unwrap().overwrite_memory(0xa5);
 }
@@ -364,7 +364,7 @@ fn the_timer_syncs_buffered_and_written_records() {
         .unwrap();
     overwrite_memory(&log);
     let began = Instant::now();
-    while lock(&log.0.log().unwrap().runner.unreported).is_none() {
+    while lock(&log.inner.log().unwrap().runner.unreported).is_none() {
         assert!(began.elapsed() < Duration::from_secs(5), "it never broke");
         std::thread::sleep(Duration::from_millis(2));
     }

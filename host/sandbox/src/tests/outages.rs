@@ -95,7 +95,7 @@ impl Failing {
             }
             Log::Wasm(log) => {
                 let error = Error::new(ErrorKind::Io, "could not sync 0.store");
-                log.0.log().unwrap().runner.poison.set(error).unwrap();
+                log.inner.log().unwrap().runner.poison.set(error).unwrap();
             }
         }
         let error = self.append("nor this", Durability::Synced).unwrap_err();
