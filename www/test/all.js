@@ -1,12 +1,15 @@
-// Runs the tests of the page and the package, one file after the other, and then those of the log in browsers once
-// more, in Firefox.
+// Runs the tests of the page and the package, one file after the other. Beside them, those of the log in browsers run
+// once more, in Firefox.
 
+import { spawn } from "node:child_process";
 import { once } from "node:events";
+import { text } from "node:stream/consumers";
 import { run } from "node:test";
 import { spec } from "node:test/reporters";
 import { fileURLToPath } from "node:url";
 
-const ALL = ["page", "node", "tabs", "ship", "pack", "package", "moments", "log", "liars", "wrong", "bench"];
+// The first files wait most of the time, and leave the processor to Firefox.
+const ALL = ["node", "liars", "wrong", "log", "ship", "tabs", "moments", "package", "pack", "page", "bench"];
 const IN_FIREFOX = ["package", "tabs", "ship", "private"];
 
 /** @param {string[]} names */
@@ -19,7 +22,14 @@ async function runFiles(names) {
   await once(report, "end");
 }
 
-await runFiles(ALL);
-process.env["BROWSER"] = "firefox";
-console.log("==> In Firefox");
-await runFiles(IN_FIREFOX);
+if (process.env["BROWSER"] === "firefox") {
+  await runFiles(IN_FIREFOX);
+} else {
+  const firefox = spawn(process.execPath, [fileURLToPath(import.meta.url)], {
+    env: { ...process.env, BROWSER: "firefox" },
+    stdio: ["ignore", "pipe", "inherit"],
+  });
+  const [output, [code]] = await Promise.all([text(firefox.stdout), once(firefox, "exit"), runFiles(ALL)]);
+  process.stdout.write(`==> In Firefox\n${output}`);
+  if (code !== 0) process.exitCode = 1;
+}
