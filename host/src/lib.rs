@@ -30,6 +30,6 @@ pub use proglog_sandbox::{Limits, WasmLog};
 #[doc(inline)]
 pub use proglog_server::{
     EngineKind, Home, Mirror, Mirrored, StreamLimits, Streams, Token, Tokens, http, limit_memory,
-    open, open_telling, snapshot_streams,
+    metadata, open, open_telling, snapshot_streams,
 };
 pub use proglog_wasm::abi::Conflict;

@@ -2,7 +2,7 @@
 
 mod directory;
 pub(crate) mod disk;
-mod metadata;
+mod json;
 mod open;
 
 use std::{fmt, sync::Arc};

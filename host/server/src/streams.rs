@@ -1,7 +1,7 @@
 //! Logs with names, in homes of their own. The server offers them at `/v1/stream/{name}`.
 
-mod checkpoint;
-mod clock;
+pub(crate) mod checkpoint;
+pub(crate) mod clock;
 mod config;
 mod create;
 mod policy;
@@ -26,15 +26,14 @@ use tokio::{sync::watch, time::Instant};
 
 use self::{clock::ServerClock, settings::Settings};
 pub(crate) use self::{
-    config::{Config, Expiry, StreamRetention, home_of, media_type},
+    config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     state::{Effect, ProducerSeq, is_reserved},
     stream::Stream,
 };
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, home::CONFIG_FILE,
-    lock, served::READERS_FILE,
+    EngineKind, Error, ErrorKind, Home, Outcome, Result, ServerError, lock, served::READERS_FILE,
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -135,15 +134,8 @@ impl Streams {
             lock(&self.removed).push((Instant::now(), home.clone()));
             return Ok(None);
         }
-        let Some(config) = Config::read(home)? else {
-            let next = home
-                .backend
-                .path()
-                .map(|_| home.open(Mode::Read, Options::new())?.next_offset());
-            return match next {
-                Some(Ok(next)) if next.0 > 0 => Err(home.damaged(CONFIG_FILE, &"it is missing")),
-                _ => Ok(None),
-            };
+        let Some(config) = Config::of_log(home)? else {
+            return Ok(None);
         };
         self.settings.clock.note_life(config.lives.latest());
         lock(&self.damaged).remove(&home.to_string());

@@ -16,11 +16,11 @@ use crate::{
     served::{flush, sound_records},
 };
 
-pub(super) const FILE: &str = "state.json";
+pub(crate) const FILE: &str = "state.json";
 const VERSION: u32 = 1;
 
 #[derive(Default, Serialize, Deserialize)]
-pub(super) struct Checkpoint {
+pub(crate) struct Checkpoint {
     version: u32,
     /// In the file, the state covers the records below this offset.
     end: Offset,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{Home, Result, lock};
 
-pub(super) const FILE: &str = "clock.json";
+pub(crate) const FILE: &str = "clock.json";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// Lives count hundredths of a second since 2020, so that they also increase from one start of the server to the next.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
@@ -31,7 +31,7 @@ struct Readings {
 
 /// The content of `clock.json`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     trusted_ms: u64,
     wall_ms: u64,
 }

@@ -6,12 +6,12 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use proglog::{Offset, Retention};
+use proglog::{Offset, Options, Retention};
 use proglog_engine::wire::time_of;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Error, ErrorKind, Home, Result,
+    Error, ErrorKind, Home, Mode, Result,
     access::sha256,
     home::CONFIG_FILE,
     lock, random,
@@ -185,6 +185,17 @@ impl Config {
         }
     }
 
+    /// Reads the file like [`Config::read`], but reports it as damaged if it is missing beside a log with records.
+    pub(crate) fn of_log(home: &Home) -> Result<Option<Self>> {
+        let next = || home.open(Mode::Read, Options::new())?.next_offset();
+        match Self::read(home)? {
+            None if home.backend.path().is_some() && next().is_ok_and(|it| it > Offset(0)) => {
+                Err(home.damaged(CONFIG_FILE, &"it is missing"))
+            }
+            config => Ok(config),
+        }
+    }
+
     /// Returns all streams of a server, with their homes.
     pub(crate) fn all(server: &Home) -> Result<Vec<(Self, Home)>> {
         let mut all = Vec::new();
@@ -244,7 +255,7 @@ pub(crate) fn media_type(content_type: &str) -> String {
 /// Returns the name of the directory for a stream. Only lower-case letters, digits and `-_.` are not escaped, so
 /// that names stay different on file systems that ignore case. A hash replaces the end of a name that would be too long.
 /// Returns `None` if the stream's name is empty or too long.
-fn directory_name(name: &str) -> Option<String> {
+pub(crate) fn directory_name(name: &str) -> Option<String> {
     if !(1..=NAME_CHARS_MAX).contains(&name.chars().count()) {
         return None;
     }

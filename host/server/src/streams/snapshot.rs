@@ -21,8 +21,8 @@ pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
 
 pub(crate) fn snapshot_home(from: &Home, to: &Home) -> Result<u64> {
     // The log at `/` has readers too. The server moves back those that are beyond the end of its copy.
-    copy_file(from, to, READERS_FILE)?;
-    copy_file(from, to, clock::FILE)?;
+    from.copy_file(READERS_FILE, to)?;
+    from.copy_file(clock::FILE, to)?;
     let streams = from.streams()?;
     let copied: Vec<_> = streams.iter().map(|it| snapshot_stream(it, to)).collect();
     let failed = copied.iter().filter(|it| it.is_err()).count();
@@ -41,7 +41,7 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         let config = if from.backend.is_discarded()? {
             None
         } else {
-            Config::read(from)?
+            Config::of_log(from)?
         };
         let Some(config) = config else {
             return Ok(false);
@@ -51,7 +51,7 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         // Positions must not be newer than the records. The state must not be older, or it could lack removed ones.
         let readers = from.backend.read(READERS_FILE)?;
         let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
-        let copied = copied.and_then(|_| copy_file(from, &unfinished, checkpoint::FILE));
+        let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
         if Config::read(from)?.as_ref() == Some(&config) {
             copied?;
             readers
@@ -67,10 +67,4 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         ErrorKind::Conflict,
         format!("{from} was cut during each attempt to copy it; try again"),
     ))
-}
-
-fn copy_file(from: &Home, to: &Home, file: &str) -> Result<()> {
-    from.backend
-        .read(file)?
-        .map_or(Ok(()), |content| to.backend.write(file, &content))
 }

@@ -11,7 +11,7 @@ use std::{
 use clap::{ArgGroup, Args};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
 
-use super::serve::raise_file_limit;
+use super::serve::set_file_limit;
 use crate::cli::{
     failure::{Done, Failure},
     open::{
@@ -69,7 +69,7 @@ pub(crate) struct Mirror {
 
 impl Mirror {
     pub(crate) fn run(&self) -> Done {
-        raise_file_limit();
+        set_file_limit(None);
         let mut mirror = self.open()?;
         let stopped = Stopped::listen(|| ())?;
         let mut reported = (Instant::now(), None);

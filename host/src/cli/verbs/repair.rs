@@ -7,6 +7,7 @@ use std::{
 
 use clap::Args;
 use proglog::{Kept, Log, Lost, Options, Repair as Repaired, SetAside, SetAsideReason};
+use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
 use crate::cli::{
@@ -15,7 +16,7 @@ use crate::cli::{
         engine::EngineArgs, files_to_write, open_to_read, require_files, require_log, snapshot,
     },
     output::{print_json, print_report, progress::Progress},
-    text::count,
+    text::{count, visible},
 };
 
 /// Give up damaged records, so that the rest of the log is sound
@@ -25,7 +26,9 @@ use crate::cli::{
 /// exit code 3. All other records keep their exact bytes, and segments without damage are not touched. If the repair is
 /// interrupted, run it again.
 ///
-/// The exit code is 1 if records were lost. No other writer may have the log open. The repair always runs as native
+/// In a server's directory, this also repairs all streams and the metadata files.
+///
+/// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs as native
 /// code; --engine selects the engine that checks the result.
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -58,39 +61,53 @@ pub(crate) struct Repair {
     engine: EngineArgs,
 }
 
+/// The repair of one log.
 #[derive(Serialize)]
-struct Told<'a> {
+struct Outcome {
+    #[serde(skip)]
+    dir: PathBuf,
+    /// The directory of a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<String>,
     offsets_lost: u64,
     #[serde(flatten)]
-    repair: &'a Repaired,
+    repair: Repaired,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    metadata: Vec<DamagedFile>,
+    /// The streams that needed a repair.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    streams: Vec<Outcome>,
 }
 
 impl Repair {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
-        let engine = &self.engine;
-        require_log(engine, &self.dir)?;
+        require_log(&self.engine, &self.dir)?;
         let dir = self.to.as_ref().unwrap_or(&self.dir);
         if let Some(to) = &self.to {
-            snapshot(&self.dir, to)?;
+            copy_with_streams(&self.dir, to)?;
         }
-        let repair = files_to_write(dir).and_then(|files| {
-            Progress::of_work(|| match self.dry_run {
-                true => Log::plan_repair_on(files, Options::new()),
-                false => Log::repair_on(files, Options::new()),
-            })
-        });
-        let repair = repair.map_err(proglog_host::Error::from)?;
-        let told = if self.json {
-            print_json(&Told {
-                offsets_lost: repair.offsets_lost(),
-                repair: &repair,
-            })
-        } else {
-            print_report(&report(&repair, dir, self.dry_run))
+        let mut root = self.repair(dir, false)?;
+        // Report what was done even if a later stream fails.
+        let finished = metadata::stream_directories(dir)?
+            .iter()
+            .try_for_each(|directory| {
+                let stream = self.repair(directory, true)?;
+                root.streams.extend((!stream.is_empty()).then_some(stream));
+                Ok::<(), Failure>(())
+            });
+        let logs = || [&root].into_iter().chain(&root.streams);
+        let printed = match self.json {
+            true => print_json(&root),
+            false => print_report(
+                &logs()
+                    .map(|it| report(it, self.dry_run))
+                    .collect::<String>(),
+            ),
         };
-        if !self.dry_run {
-            let log = open_to_read(engine, dir)?;
+        finished?;
+        for outcome in logs().filter(|_| !self.dry_run) {
+            let log = open_to_read(&self.engine, &outcome.dir)?;
             let report = Progress::of_work(|| log.verify())?;
             log.close()?;
             if !report.is_sound() {
@@ -100,27 +117,81 @@ impl Repair {
                 ));
             }
         }
-        told?;
-        Ok(if repair.lost.is_empty() {
-            ExitCode::SUCCESS
-        } else {
+        printed?;
+        let has_lost = logs().any(|it| !it.repair.lost.is_empty() || !it.metadata.is_empty());
+        Ok(if has_lost {
             ExitCode::from(exit::DAMAGED)
+        } else {
+            ExitCode::SUCCESS
+        })
+    }
+
+    fn repair(&self, dir: &Path, is_stream: bool) -> Result<Outcome, Failure> {
+        let repair = files_to_write(dir).and_then(|files| {
+            Progress::of_work(|| match self.dry_run {
+                true => Log::plan_repair_on(files, Options::new()),
+                false => Log::repair_on(files, Options::new()),
+            })
+        })?;
+        let metadata = metadata::verify(dir, is_stream)?;
+        for damaged in metadata.iter().filter(|_| !self.dry_run) {
+            metadata::repair(dir, damaged)?;
+        }
+        Ok(Outcome {
+            dir: dir.to_owned(),
+            directory: is_stream.then(|| dir.display().to_string()),
+            offsets_lost: repair.offsets_lost(),
+            repair,
+            metadata,
+            streams: Vec::new(),
         })
     }
 }
 
-fn report(repair: &Repaired, dir: &Path, dry: bool) -> String {
+impl Outcome {
+    fn is_empty(&self) -> bool {
+        self.repair.is_empty() && self.metadata.is_empty()
+    }
+}
+
+/// Copies a log with its metadata and its streams, damaged or not.
+fn copy_with_streams(from: &Path, to: &Path) -> Result<(), Failure> {
+    snapshot(from, to)?;
+    metadata::copy(from, to)?;
+    for stream in metadata::stream_directories(from)? {
+        let copy = to.join(stream.strip_prefix(from).unwrap_or(&stream));
+        snapshot(&stream, &copy)?;
+        metadata::copy(&stream, &copy)?;
+    }
+    Ok(())
+}
+
+fn report(outcome: &Outcome, dry: bool) -> String {
+    let Outcome { repair, dir, .. } = outcome;
+    let heading = outcome
+        .directory
+        .iter()
+        .map(|it| format!("stream     {}\n", visible(it.as_bytes())));
+    let files = outcome
+        .metadata
+        .iter()
+        .map(|it| format!("LOST       {}: {}\n", it.file, it.loses));
     let lost = repair.lost.iter();
     let lost = lost.map(|lost| format!("LOST       {}\n", lost_note(lost, dir)));
     let others = repair.set_aside.iter();
     let others = others.map(|other| format!("set aside  {}\n", set_aside_note(other, dir)));
-    let mut report: String = lost.chain(others).collect();
+    let mut report: String = heading.chain(files).chain(lost).chain(others).collect();
     let lost = count(repair.offsets_lost(), "record");
     let segments = count(
         (repair.rewritten.len() + repair.made.len()) as u64,
         "segment",
     );
-    report += &if repair.is_empty() {
+    report += &if outcome.is_empty() && !outcome.streams.is_empty() {
+        format!(
+            "sound      the log at /; {} damaged\n",
+            count(outcome.streams.len() as u64, "stream")
+        )
+    } else if outcome.is_empty() {
         "sound      there is nothing to repair\n".to_owned()
     } else if dry {
         format!("to repair  {lost} would be lost; {segments} would be rewritten\n")

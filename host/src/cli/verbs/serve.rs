@@ -20,6 +20,7 @@ use proglog_host::http::{Tls, TlsFiles, serve_tls};
 use proglog_host::{
     Engine, ErrorKind, StreamLimits, Streams, Tokens,
     http::{GRACE, Guards, HttpOptions, app_with_streams, serve},
+    limit_memory,
 };
 use tokio::{
     net::TcpListener,
@@ -58,8 +59,8 @@ const TIDY_EVERY: Duration = Duration::from_secs(5);
 /// log and exits with 0. The whole log is then on stable storage. This takes less than the 10 seconds that Docker
 /// waits. A second signal ends the server at once; --durability says what acknowledged records survive.
 ///
-/// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. An option on the command line counts
-/// more.
+/// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. The command line takes
+/// precedence.
 ///
 /// After a failed write or sync, the next append opens the log again. The server prints a line on standard error for
 /// the failure and for the recovery.
@@ -99,7 +100,7 @@ pub(crate) struct Serve {
     tokens: Option<PathBuf>,
     /// Answer only requests for this host name; may be repeated
     ///
-    /// This stops web pages whose own host name was made to point to this machine.
+    /// This stops DNS rebinding, by which a foreign web page could use the server.
     #[arg(long = "allow-host", value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     hosts: Vec<String>,
     /// Encrypt connections with this certificate, a PEM file
@@ -116,10 +117,10 @@ pub(crate) struct Serve {
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_client_ca: Option<PathBuf>,
-    /// Format of what is logged on standard error
+    /// Format of the log on standard error
     #[arg(long, value_enum, default_value_t)]
     log_format: LogFormat,
-    /// What is logged
+    /// Least severe level that is logged
     #[arg(long, value_enum, default_value_t)]
     log_level: LogLevel,
     /// Maximum size of each stream
@@ -127,11 +128,21 @@ pub(crate) struct Serve {
     /// An append that would exceed it is refused. Records of the log at / have no such limit.
     #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
     stream_bytes_max: u64,
-    /// Let streams leave this much of the disk free
+    /// Refuse stream appends below this much free disk space
     ///
     /// The log at / can use all of it.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
     disk_reserve: u64,
+    /// Memory for requests, responses and open streams
+    ///
+    /// Past this, clients wait or get status 503, and idle streams are closed.
+    #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_memory, allow_hyphen_values = true)]
+    memory_max: u64,
+    /// File descriptors for connections and open streams [default: the system's hard limit]
+    ///
+    /// Past this, idle streams are closed, and new connections wait.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(128..))]
+    descriptors_max: Option<u64>,
     #[command(flatten)]
     engine: EngineArgs,
     #[command(flatten)]
@@ -154,7 +165,8 @@ impl Serve {
 
     async fn serve(&self) -> Done {
         log_to_stderr(self.log_format, self.log_level);
-        raise_file_limit();
+        set_file_limit(self.descriptors_max);
+        limit_memory(self.memory_max);
         // Listen first, so that the log is not touched if the port is taken.
         let listener = TcpListener::bind(&self.listen).await.map_err(|error| {
             Failure::new(
@@ -198,7 +210,7 @@ impl Serve {
         });
 
         let scheme = if tls.is_some() { "https" } else { "http" };
-        self.tell_listening(&listener, scheme);
+        self.print_address(&listener, scheme);
         if let Ok(address) = listener.local_addr() {
             warning(address, self.is_guarded(), tls.is_some())
                 .into_iter()
@@ -207,13 +219,13 @@ impl Serve {
         if retention != Retention::new() {
             tokio::spawn(retain(Arc::downgrade(&log)));
         }
-        let read_again = ReadAgain {
+        let reloaded = Reloaded {
             tokens: guards.tokens.clone(),
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
-        // Each has its own task, so that tokens are taken back even while streams hang.
-        tokio::spawn(repeat(move || read_again.read()));
+        // Each has its own task, so that tokens are revoked even while streams hang.
+        tokio::spawn(repeat(move || reloaded.read()));
         let to_tidy = Arc::clone(&streams);
         tokio::spawn(repeat(move || tidy(&to_tidy)));
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
@@ -236,7 +248,7 @@ impl Serve {
         close(log, streams, left).await
     }
 
-    /// Returns whether clients have to show who they are.
+    /// Returns whether clients must authenticate.
     fn is_guarded(&self) -> bool {
         #[cfg(feature = "tls")]
         if self.tls_client_ca.is_some() {
@@ -274,7 +286,7 @@ impl Serve {
 
     /// Prints the server's URL, which is not known in advance if the port is 0. A failed write does not stop the
     /// server.
-    fn tell_listening(&self, listener: &TcpListener, scheme: &str) {
+    fn print_address(&self, listener: &TcpListener, scheme: &str) {
         let Ok(address) = listener.local_addr() else {
             return;
         };
@@ -291,7 +303,7 @@ impl Serve {
 #[cfg(not(feature = "tls"))]
 enum Tls {}
 
-/// Returns what to tell the operator if other machines may reach the server.
+/// Returns a warning for the operator if other machines may reach the server.
 fn warning(address: SocketAddr, is_guarded: bool, is_encrypted: bool) -> Option<&'static str> {
     match (address.ip().is_loopback(), is_guarded, is_encrypted) {
         (true, ..) | (false, true, true) => None,
@@ -307,13 +319,13 @@ fn warning(address: SocketAddr, is_guarded: bool, is_encrypted: bool) -> Option<
 
 /// Files that are read again when they change.
 #[derive(Clone)]
-struct ReadAgain {
+struct Reloaded {
     tokens: Option<Arc<Tokens>>,
     #[cfg(feature = "tls")]
     tls: Option<Arc<Tls>>,
 }
 
-impl ReadAgain {
+impl Reloaded {
     fn read(&self) {
         let tokens = self.tokens.as_ref().and_then(|tokens| tokens.reload());
         tokens.into_iter().for_each(|what| note(&what));
@@ -324,14 +336,15 @@ impl ReadAgain {
     }
 }
 
-/// Lets this process have as many open files and connections as the system allows. Many systems start a program with
-/// 1,024, which old programs need.
-pub(super) fn raise_file_limit() {
+/// Sets this process's limit of file descriptors, by default to the most that the system allows. Many systems start a
+/// program with only 1,024.
+#[cfg_attr(not(unix), expect(unused_variables))]
+pub(super) fn set_file_limit(wanted: Option<u64>) {
     #[cfg(unix)]
     {
         use rustix::process::{Resource, getrlimit, setrlimit};
         let mut limit = getrlimit(Resource::Nofile);
-        limit.current = limit.maximum;
+        limit.current = wanted.into_iter().chain(limit.maximum).min();
         // Some systems refuse it. The server then has fewer connections.
         let _ = setrlimit(Resource::Nofile, limit);
     }
@@ -350,13 +363,18 @@ async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
 fn tidy(streams: &Streams) {
     match streams.check_in_charge() {
         Ok(()) => streams.tidy(),
-        // All that was acknowledged as written or synced is in the cluster.
+        // Every record acknowledged as written or synced is in the cluster.
         Err(error) if error.kind() == ErrorKind::Locked => {
             note(&error.to_string());
             std::process::exit(exit::LOCKED.into());
         }
         Err(_) => {}
     }
+}
+
+fn parse_memory(text: &str) -> Result<u64, String> {
+    let bytes = Some(parse_bytes(text)?).filter(|&bytes| bytes >= 16 << 20);
+    bytes.ok_or_else(|| "give 16M or more".to_owned())
 }
 
 /// Checks the form of an address, without looking up its host.
@@ -427,7 +445,7 @@ mod tests {
     use super::warning;
 
     #[test]
-    fn who_listens_to_other_machines_is_warned() {
+    fn a_server_that_other_machines_can_reach_warns() {
         for local in ["127.0.0.1:8080", "[::1]:8080"] {
             assert_eq!(warning(local.parse().unwrap(), false, false), None);
         }

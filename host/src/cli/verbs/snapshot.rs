@@ -61,11 +61,11 @@ impl Snapshot {
         let store_bytes: u64 = segments.iter().map(|segment| segment.store_bytes).sum();
         let mut out = io::stdout();
         if self.json {
-            let told = json!({
+            let summary = json!({
                 "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
                 "store_bytes": store_bytes, "streams": streams,
             });
-            writeln!(out, "{told}")?;
+            writeln!(out, "{summary}")?;
         } else {
             writeln!(
                 out,

@@ -11,20 +11,23 @@ use std::{
 
 use clap::Args;
 use proglog::{Report, TornTail};
+use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
 use crate::cli::{
-    failure::{Done, exit},
+    failure::{Done, Failure, exit},
     open::{engine::EngineArgs, indexes_without_store, open_to_read, require_files},
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
         write_json,
     },
-    text::{bytes, count},
+    text::{bytes, count, visible},
 };
 
 /// Check every byte of a log; exit with 1 if it is damaged
+///
+/// In a server's directory, this also checks all streams and the metadata files.
 ///
 /// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
 /// lost, and the next append repairs it.
@@ -46,7 +49,7 @@ pub(crate) struct Verify {
     /// Print the report as JSON
     ///
     /// The report says whether the log is sound. For each segment, it has the number of records, the state of the index
-    /// and the damage.
+    /// and the damage. `metadata` lists damaged metadata files, and `streams` has a report for each stream.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -54,7 +57,10 @@ pub(crate) struct Verify {
 }
 
 #[derive(Serialize)]
-struct Verdict<'a> {
+struct Verdict {
+    /// The directory of a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    directory: Option<String>,
     sound: bool,
     records: u64,
     damaged_records: u64,
@@ -62,18 +68,50 @@ struct Verdict<'a> {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     left_out: Vec<TornTail>,
     #[serde(flatten)]
-    report: &'a Report,
+    report: Report,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    metadata: Vec<DamagedFile>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    streams: Vec<Verdict>,
 }
 
 impl Verify {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
-        let log = open_to_read(&self.engine, &self.dir)?;
+        let mut verdict = self.verify(&self.dir, false)?;
+        for directory in metadata::stream_directories(&self.dir)? {
+            let stream = self.verify(&directory, true)?;
+            verdict.sound &= stream.sound;
+            verdict.streams.push(stream);
+        }
+        let mut out = io::stdout().lock();
+        if self.json {
+            write_json(&mut out, &verdict)?;
+        } else {
+            for base in indexes_without_store(&self.dir) {
+                let missing = "if that file got lost, its records are missing";
+                writeln!(
+                    out,
+                    "note       {base}.index has no {base}.store; {missing}"
+                )?;
+            }
+            print(&mut out, &verdict)?;
+            print_streams(&mut out, &verdict.streams)?;
+        }
+        Ok(if verdict.sound {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::from(exit::DAMAGED)
+        })
+    }
+
+    fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {
+        let log = open_to_read(&self.engine, dir)?;
         let threads = self
             .threads
             .or_else(|| thread::available_parallelism().ok())
             .unwrap_or(NonZero::<usize>::MIN);
-        let mut progress = Progress::of_log(false, || store_bytes(&self.dir));
+        let mut progress = Progress::of_log(false, || store_bytes(dir));
         let report = match log.bytes_read() {
             // This engine reports all segments at the end, so watch how much it reads instead.
             Some(before) => {
@@ -92,33 +130,19 @@ impl Verify {
         let left_out = opened
             .torn_tails()
             .filter(|tail| !is_verified(tail.segment) && tail.bytes > 0);
-        let verdict = Verdict {
-            sound: report.is_sound(),
+        let metadata = metadata::verify(dir, is_stream)?;
+        Ok(Verdict {
+            directory: is_stream.then(|| dir.display().to_string()),
+            sound: report.is_sound() && metadata.is_empty(),
             records: report.records(),
             damaged_records: report
                 .damage()
                 .map(proglog::Damage::offsets)
                 .fold(0, u64::saturating_add),
             left_out: left_out.cloned().collect(),
-            report: &report,
-        };
-        let mut out = io::stdout().lock();
-        if self.json {
-            write_json(&mut out, &verdict)?;
-        } else {
-            for base in indexes_without_store(&self.dir) {
-                let missing = "if that file got lost, its records are missing";
-                writeln!(
-                    out,
-                    "note       {base}.index has no {base}.store; {missing}"
-                )?;
-            }
-            print(&mut out, &verdict)?;
-        }
-        Ok(if verdict.sound {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(exit::DAMAGED)
+            report,
+            metadata,
+            streams: Vec::new(),
         })
     }
 }
@@ -141,9 +165,34 @@ fn parse_threads(text: &str) -> Result<NonZero<usize>, String> {
     number.map_err(|_| "give a whole number, 1 or more".to_owned())
 }
 
-fn print(out: &mut impl Write, verdict: &Verdict<'_>) -> io::Result<()> {
+/// Prints the reports of the damaged streams, and a summary of all.
+fn print_streams(out: &mut impl Write, streams: &[Verdict]) -> io::Result<()> {
+    let damaged: Vec<_> = streams.iter().filter(|it| !it.sound).collect();
+    for stream in &damaged {
+        writeln!(
+            out,
+            "stream     {}",
+            visible(stream.directory.as_deref().unwrap_or_default().as_bytes())
+        )?;
+        print(out, stream)?;
+    }
+    let (all, records) = (
+        count(streams.len() as u64, "stream"),
+        streams.iter().map(|it| it.records).sum(),
+    );
+    match damaged.len() {
+        _ if streams.is_empty() => Ok(()),
+        0 => writeln!(out, "sound      {} in {all}", count(records, "record")),
+        damaged => writeln!(out, "damaged    {damaged} of {all}"),
+    }
+}
+
+fn print(out: &mut impl Write, verdict: &Verdict) -> io::Result<()> {
     let segments = &verdict.report.segments;
-    print_findings(out, verdict.report)?;
+    print_findings(out, &verdict.report)?;
+    for damaged in &verdict.metadata {
+        writeln!(out, "DAMAGED    {}", visible(damaged.reason.as_bytes()))?;
+    }
     for tail in &verdict.left_out {
         writeln!(out, "note       {}", tail_note(tail))?;
     }
@@ -164,7 +213,7 @@ fn print(out: &mut impl Write, verdict: &Verdict<'_>) -> io::Result<()> {
         count(segments.len() as u64, "segment"),
         bytes(stores)
     );
-    if verdict.sound {
+    if verdict.report.is_sound() && verdict.metadata.is_empty() {
         let records = count(verdict.records, "record");
         writeln!(out, "sound      {records} {place}")
     } else {

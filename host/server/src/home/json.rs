@@ -47,6 +47,13 @@ impl Home {
         Ok(sealed.len() as u64)
     }
 
+    /// Copies a metadata file to another home, if it exists.
+    pub(crate) fn copy_file(&self, file: &str, to: &Home) -> Result<()> {
+        self.backend
+            .read(file)?
+            .map_or(Ok(()), |content| to.backend.write(file, &content))
+    }
+
     pub(crate) fn damaged(&self, file: &str, why: &dyn Display) -> Error {
         let message = format!(
             "{file} in {self} is invalid: {why}; restore it from a backup, or run `proglog repair`"

@@ -1,0 +1,188 @@
+//! Checks and repairs the metadata files that a server keeps beside its logs: `stream.json`, `state.json`,
+//! `readers.json` and `clock.json`. `proglog verify` and `proglog repair` use this.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+
+use percent_encoding::percent_decode_str;
+use proglog::{Offset, Options};
+use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
+
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Mode, Result,
+    home::CONFIG_FILE,
+    served::{Position, READERS_FILE, sound_records},
+    streams::{Config, checkpoint, clock, directory_name},
+};
+
+/// A metadata file that cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DamagedFile {
+    /// The name of the file in the log's directory.
+    pub file: &'static str,
+    /// A description of the damage.
+    pub reason: String,
+    /// A description of what a repair loses.
+    pub loses: &'static str,
+}
+
+type Check = fn(&Home, &str) -> Result<()>;
+
+const FILES: [(&str, Check, &str); 4] = [
+    (
+        CONFIG_FILE,
+        |home, _| Config::of_log(home).map(drop),
+        "the stream's expiry and retention; its readers must begin again at offset=-1",
+    ),
+    (
+        checkpoint::FILE,
+        parses::<checkpoint::Checkpoint>,
+        "the producers whose last records were removed; their retries are appended again",
+    ),
+    (
+        READERS_FILE,
+        parses::<BTreeMap<String, Position>>,
+        "the positions of named readers; they begin again at the lowest offset",
+    ),
+    (
+        clock::FILE,
+        parses::<clock::Stored>,
+        "the last trusted time; the next start trusts the machine's clock",
+    ),
+];
+
+/// Returns the directories of a server's streams, sorted, including those whose `stream.json` is damaged.
+///
+/// # Errors
+///
+/// [`ErrorKind::Io`] if they cannot be listed.
+pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
+    let mut directories = Vec::new();
+    if server.join(proglog_engine::home::STREAMS).is_dir() {
+        for home in home_at(server).streams()? {
+            if !home.backend.is_discarded()? && !matches!(Config::of_log(&home), Ok(None)) {
+                directories.extend(home.backend.path().map(Path::to_owned));
+            }
+        }
+    }
+    directories.sort();
+    Ok(directories)
+}
+
+/// Returns the damaged metadata files in a log's directory. `is_stream` says that `stream.json` must exist.
+///
+/// # Errors
+///
+/// [`ErrorKind::Io`] if a file cannot be read, or has a newer version.
+pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
+    let mut damaged = Vec::new();
+    for (file, check, loses) in FILES
+        .into_iter()
+        .filter(|(file, ..)| is_stream || directory.join(file).exists())
+    {
+        match check(&home_at(directory), file) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => damaged.push(DamagedFile {
+                file,
+                reason: error.to_string(),
+                loses,
+            }),
+            checked => checked?,
+        }
+    }
+    Ok(damaged)
+}
+
+/// Copies a damaged file to `FILE.damaged-N`, and then removes it or, for `stream.json`, writes a new one from what is
+/// left. No server may be using the directory.
+///
+/// # Errors
+///
+/// [`ErrorKind::Io`].
+pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
+    let (home, file) = (home_at(directory), damaged.file);
+    let content = home.backend.read(file)?;
+    if let Some((content, copy)) = content.as_ref().zip(
+        (1..)
+            .map(|n| format!("{file}.damaged-{n}"))
+            .find(|it| !directory.join(it).exists()),
+    ) {
+        home.backend.write(&copy, content)?;
+    }
+    if file == CONFIG_FILE {
+        return salvage(directory, &content.unwrap_or_default())?.write(&home);
+    }
+    let path = directory.join(file);
+    fs::remove_file(&path).map_err(|error| {
+        Error::new(
+            ErrorKind::Io,
+            format!("could not remove {}: {error}", path.display()),
+        )
+    })
+}
+
+/// Copies the metadata files of one log's directory to another's, whether they are damaged or not.
+///
+/// # Errors
+///
+/// [`ErrorKind::Io`].
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    FILES
+        .iter()
+        .try_for_each(|(file, ..)| home_at(from).copy_file(file, &home_at(to)))
+}
+
+fn home_at(directory: &Path) -> Home {
+    Home::directory(EngineKind::Native, directory)
+}
+
+fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
+    home.read_json::<T>(file).map(drop)
+}
+
+/// Returns a configuration with the members of a damaged one that cannot make the server remove messages.
+fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
+    fn member<T: DeserializeOwned>(json: &[u8], name: &str) -> Option<T> {
+        let key = format!("\"{name}\":");
+        let at = json
+            .windows(key.len())
+            .position(|it| it == key.as_bytes())?;
+        serde_json::Deserializer::from_slice(&json[at + key.len()..])
+            .into_iter()
+            .next()?
+            .ok()
+    }
+    let path = directory
+        .canonicalize()
+        .unwrap_or_else(|_| directory.to_owned());
+    let encoded = path.file_name().unwrap_or_default().to_string_lossy();
+    let name = member::<String>(damaged, "name")
+        .filter(|it| directory_name(it).is_some_and(|it| it == encoded));
+    let name = name.unwrap_or_else(|| {
+        percent_decode_str(&encoded)
+            .decode_utf8_lossy()
+            .into_owned()
+    });
+    let content_type = match member::<String>(damaged, "content_type") {
+        Some(content_type) => content_type,
+        None if has_only_json(directory)? => "application/json".to_owned(),
+        None => "application/octet-stream".to_owned(),
+    };
+    let mut config = Config::new(&name, &content_type, Default::default(), Default::default());
+    config.id = member(damaged, "id").unwrap_or(config.id);
+    config.fork = member(damaged, "fork");
+    Ok(config)
+}
+
+fn has_only_json(directory: &Path) -> Result<bool> {
+    let (log, mut is_json) = (home_at(directory).open(Mode::Read, Options::new())?, None);
+    sound_records(&*log, Offset(0)..Offset(u64::MAX), |record| {
+        if !record.value().is_empty() && is_json != Some(false) {
+            is_json = Some(serde_json::from_slice::<IgnoredAny>(record.value()).is_ok());
+        }
+    })?;
+    Ok(is_json == Some(true))
+}
