@@ -59,6 +59,17 @@ pub trait Engine: Send + Sync {
         let (are_left, streams) = (self.redact(offset)?, Vec::new());
         Ok(Copies { are_left, streams })
     }
+    /// Returns, as JSON, how the removed records of a stream on a server have changed its producers and its closure. A
+    /// copy of the stream needs this besides the records. `None` for other logs, and if there is nothing to copy.
+    fn removed_effects(&self) -> Result<Option<String>> {
+        Ok(None)
+    }
+    /// Gives a stream on a server the [removed effects](Engine::removed_effects) of its original, after the records were
+    /// copied. Other logs have no such state, and ignore them.
+    fn adopt_effects(&self, effects: &str) -> Result<()> {
+        let _ = effects;
+        Ok(())
+    }
     /// Returns the default durability of appends.
     fn durability(&self) -> Durability {
         Durability::Synced
@@ -140,38 +151,6 @@ pub trait Engine: Send + Sync {
     fn generation(&self) -> u64 {
         0
     }
-}
-
-/// Reads records like [`Engine::read_batch`], but does not stop at the end of a segment.
-pub fn read_on(engine: &dyn Engine, from: Offset, bytes_max: usize) -> Result<Frames> {
-    let mut frames = engine.read_batch(from, bytes_max)?;
-    // A nearly full batch was ended by the size limit, not by its segment.
-    while frames.as_bytes().len() < bytes_max - bytes_max / 8 {
-        let next = end_of(&frames).filter(|&next| next > from);
-        let Some(next) = next.filter(|&next| engine.next_offset().is_ok_and(|end| next < end))
-        else {
-            break;
-        };
-        let left = bytes_max - frames.as_bytes().len();
-        // Ignore errors: the next read reports them.
-        match engine.read_batch(next, left) {
-            Ok(more) if (1..=left).contains(&more.as_bytes().len()) => {
-                let both: Vec<u8> = [frames.as_bytes(), more.as_bytes()].concat();
-                frames = Frames::new(both);
-            }
-            _ => break,
-        }
-    }
-    Ok(frames)
-}
-
-/// Returns the offset after the last frame. Returns `None` if `frames` is empty or damaged.
-fn end_of(frames: &Frames) -> Option<Offset> {
-    let (mut frames, mut end) = (frames.clone(), None);
-    while let Some(frame) = frames.next_frame() {
-        end = Some(frame.ok()?.offsets().end);
-    }
-    end
 }
 
 /// Returns the error for reading an offset in a gap.

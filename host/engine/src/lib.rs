@@ -26,9 +26,9 @@ use std::{
     time::SystemTime,
 };
 
-pub use engine::{Copies, Engine, Mode, Records, Subscription};
 #[doc(hidden)]
-pub use engine::{gap_error, read_on};
+pub use engine::gap_error;
+pub use engine::{Copies, Engine, Mode, Records, Subscription};
 pub use error::{Error, ErrorKind, Result};
 pub use remote::{RemoteAccess, RemoteLog};
 

@@ -439,6 +439,33 @@ impl Engine for RemoteLog {
         parsed(&self.records(Method::DELETE, &format!("?offset={offset}"), Vec::new())?)
     }
 
+    fn removed_effects(&self) -> Result<Option<String>> {
+        // The log at `/` has no such route, and neither has an older server.
+        match self.ask(
+            Method::GET,
+            &format!("/v1/effects{}", self.name),
+            "",
+            Vec::new(),
+        ) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            answer => Ok(
+                Some(parsed::<serde_json::Value>(&answer?)?.to_string()).filter(|it| it != "[]")
+            ),
+        }
+    }
+
+    fn adopt_effects(&self, effects: &str) -> Result<()> {
+        if !self.name.is_empty() {
+            self.ask(
+                Method::POST,
+                &format!("/v1/effects{}", self.name),
+                "application/json",
+                effects.into(),
+            )?;
+        }
+        Ok(())
+    }
+
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         let found = self.info(&format!("?since={timestamp_ms}"))?.first_since;
         found.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not search for the time"))

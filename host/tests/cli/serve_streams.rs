@@ -3,15 +3,17 @@
 
 use std::{
     fs,
-    path::Path,
     process::{Command, Stdio},
 };
 
 use rustix::process::Signal;
 use tempfile::tempdir;
-use ureq::http::{Method, Response};
+use ureq::http::Method;
 
-use crate::program::{Running, on_both_engines, proglog};
+use crate::{
+    program::on_both_engines,
+    served::{JSON, Served},
+};
 
 on_both_engines!(
     what_was_acknowledged_survives_a_killed_server,
@@ -19,66 +21,6 @@ on_both_engines!(
     a_file_in_the_place_of_the_streams_keeps_no_server_from_starting,
     a_page_that_a_user_appended_runs_no_script,
 );
-
-/// A running server, and its URL.
-struct Served(Running, String);
-
-impl Served {
-    fn start(engine: &str, directory: &Path) -> Self {
-        let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
-            [&"--dir", &directory, &"--listen", &"127.0.0.1:0"];
-        Self::of(proglog(engine, "serve", &args))
-    }
-
-    fn of(command: Command) -> Self {
-        let mut served = Running::start(command);
-        let line = served.line();
-        let url = line
-            .split_whitespace()
-            .find(|word| word.starts_with("http://"));
-        let url = url.expect("the server's URL").to_owned();
-        Self(served, url)
-    }
-
-    /// Kills the server, and starts another on the same directory.
-    fn killed(self, engine: &str, directory: &Path) -> Self {
-        self.0.signal(Signal::KILL);
-        // The directory is locked until the process has ended.
-        assert_eq!(self.0.end().0, None);
-        Self::start(engine, directory)
-    }
-
-    fn ask(&self, method: Method, path: &str, headers: &[(&str, &str)], body: &str) -> Answer {
-        let agent: ureq::Agent = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .build()
-            .into();
-        let mut request = ureq::http::Request::builder()
-            .method(method)
-            .uri(format!("{}/v1/stream/{path}", self.1));
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
-        let mut response = agent.run(request.body(body.to_owned()).unwrap()).unwrap();
-        let body = response.body_mut().read_to_string().unwrap();
-        Answer(response.map(|_| body))
-    }
-}
-
-struct Answer(Response<String>);
-
-impl Answer {
-    fn status(&self) -> u16 {
-        self.0.status().as_u16()
-    }
-
-    fn header(&self, name: &str) -> &str {
-        let value = self.0.headers().get(name);
-        value.map_or("", |value| value.to_str().unwrap())
-    }
-}
-
-const JSON: (&str, &str) = ("content-type", "application/json");
 
 fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
     let directory = tempdir().unwrap();

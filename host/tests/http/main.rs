@@ -9,6 +9,7 @@ mod program;
 #[path = "../shared/server/mod.rs"]
 mod server;
 
+mod clocks;
 mod frames;
 mod log;
 mod page;

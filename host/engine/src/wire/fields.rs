@@ -68,6 +68,7 @@ record_fields! {
     damaged: DamagedFields,
     export_begin: Offset,
     export_end: Offset,
+    removed_effects: Vec<serde_json::Value>,
 }
 
 impl ExportFields {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{
-    http::{HeaderName, header},
+    http::{HeaderName, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use proglog::{AppendOptions, Compaction, Frame, GapCause, Offset};
@@ -282,4 +282,34 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
         &log.call(move |log| log.mutate(Change::Compact, |engine| engine.compact(&compaction)))
             .await?,
     )
+}
+
+pub(super) async fn effects(call: Call) -> Outcome<Response> {
+    let stream = call.stream()?;
+    json(
+        &call
+            .log()?
+            .0
+            .call(move |_| Ok(stream.removed_effects()?))
+            .await?,
+    )
+}
+
+pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
+    let (body, stream) = (call.records_body().await?, call.stream()?);
+    let invalid = |error| {
+        ServerError::invalid(format!(
+            "{error}; send the array that GET /v1/effects returns"
+        ))
+    };
+    let (effects, _memory) = call
+        .parse(body, true, move |body| {
+            serde_json::from_slice(body).map_err(invalid)
+        })
+        .await?;
+    call.log()?
+        .0
+        .call(move |_| stream.adopt_effects(effects))
+        .await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
 }

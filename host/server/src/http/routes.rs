@@ -49,29 +49,31 @@ macro_rules! routes {
 
 /// The routes below `/v1/` exist only on a server with streams.
 pub(super) const REST: &[Route] = routes! {
-    GET    "/"                             READ           book::read,        "Read a record";
-    POST   "/"                             APPEND         book::append,      "Append a record";
-    GET    "/records"                      READ           records::frames,   "Read records as they are stored";
-    GET    "/producers/{id}"               APPEND_OR_READ book::producer,    "Find the last record of a producer";
-    POST   "/producers/{id}/records"       APPEND         book::ship,        "Append the records of another log";
-    GET    "/healthz"                      PUBLIC         health::health,    "Check whether the log takes appends";
-    GET    "/readyz"                       PUBLIC         health::readiness, "Check whether to send requests here";
-    GET    "/metrics"                      ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
-    GET    "/openapi.json"                 PUBLIC         openapi::document, "Get this document";
-    GET    "/v1/streams"                   ANY_TOKEN      durable::list,     "List the streams that the token may use";
-    PUT    "/v1/stream/{*name}"            ADMIN          durable::create,   "Create a stream";
-    POST   "/v1/stream/{*name}"            APPEND         durable::append,   "Append messages";
-    GET    "/v1/stream/{*name}"            READ           durable::read,     "Read messages";
-    HEAD   "/v1/stream/{*name}"            APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
-    DELETE "/v1/stream/{*name}"            ADMIN          durable::delete,   "Delete a stream";
-    GET    "/v1/records[/{*name}]"         READ           records::read,     "Read records";
-    POST   "/v1/records[/{*name}]"         APPEND         records::append,   "Append records, all or none";
-    DELETE "/v1/records[/{*name}]"         ADMIN          records::remove,   "Remove the records before, after or at an offset";
-    POST   "/v1/compact[/{*name}]"         ADMIN          records::compact,  "Keep only the latest record of each key";
-    GET    "/v1/info[/{*name}]"            APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
-    GET    "/v1/readers/{reader}[/{*name}]" READ          readers::position, "Get a reader's position";
-    PUT    "/v1/readers/{reader}[/{*name}]" READ          readers::store,    "Store a reader's position";
-    DELETE "/v1/readers/{reader}[/{*name}]" READ          readers::forget,   "Forget a reader";
+    GET    "/"                               READ           book::read,        "Read a record";
+    POST   "/"                               APPEND         book::append,      "Append a record";
+    GET    "/records"                        READ           records::frames,   "Read records as they are stored";
+    GET    "/producers/{id}"                 APPEND_OR_READ book::producer,    "Find the last record of a producer";
+    POST   "/producers/{id}/records"         APPEND         book::ship,        "Append the records of another log";
+    GET    "/healthz"                        PUBLIC         health::health,    "Check whether the log takes appends";
+    GET    "/readyz"                         PUBLIC         health::readiness, "Check whether to send requests here";
+    GET    "/metrics"                        ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
+    GET    "/openapi.json"                   PUBLIC         openapi::document, "Get this document";
+    GET    "/v1/streams"                     ANY_TOKEN      durable::list,     "List the streams that the token may use";
+    PUT    "/v1/stream/{*name}"              ADMIN          durable::create,   "Create a stream";
+    POST   "/v1/stream/{*name}"              APPEND         durable::append,   "Append messages";
+    GET    "/v1/stream/{*name}"              READ           durable::read,     "Read messages";
+    HEAD   "/v1/stream/{*name}"              APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
+    DELETE "/v1/stream/{*name}"              ADMIN          durable::delete,   "Delete a stream";
+    GET    "/v1/records[/{*name}]"           READ           records::read,     "Read records";
+    POST   "/v1/records[/{*name}]"           APPEND         records::append,   "Append records, all or none";
+    DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
+    POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
+    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the effects of a stream's removed records";
+    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Give a copy the effects of removed records";
+    GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
+    GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";
+    PUT    "/v1/readers/{reader}[/{*name}]"  READ           readers::store,    "Store a reader's position";
+    DELETE "/v1/readers/{reader}[/{*name}]"  READ           readers::forget,   "Forget a reader";
 };
 
 #[cfg(feature = "grpc")]

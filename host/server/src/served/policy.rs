@@ -18,6 +18,8 @@ pub(crate) enum Change {
     Compact,
     /// Moves the end forward, and leaves a gap.
     Skip,
+    /// Replaces the policy's stored state, which is then recovered.
+    ReplaceState,
 }
 
 /// Decides which appends a log takes, and derives state from its records. All methods are called under the writer's lock.

@@ -284,7 +284,7 @@ impl ServedLog {
             writer = lock(&self.writer);
             applied
         } else {
-            if is_cut {
+            if let Change::CutAfter(_) | Change::ReplaceState = change {
                 self.unpublish(&mut writer);
             }
             apply(engine)

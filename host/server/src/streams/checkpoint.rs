@@ -8,12 +8,15 @@ use std::ops::Range;
 use proglog::{Offset, Record};
 use serde::{Deserialize, Serialize};
 
-use super::state::{Effect, State, drop_overridden};
+use super::{
+    Stream,
+    state::{Effect, State, drop_overridden},
+};
 use crate::{
-    Engine, ErrorKind, Home, Result,
+    Engine, ErrorKind, Home, Outcome, Result,
     access::sha256,
     metrics::METRICS,
-    served::{flush, sound_records},
+    served::{Change, flush, sound_records},
 };
 
 pub(crate) const FILE: &str = "state.json";
@@ -39,9 +42,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Reads the file, and replays the records after it. Records below `own` belong to a fork's source and do not count.
-    pub(super) fn load(engine: &dyn Engine, home: &Home, own: Offset) -> Result<Self> {
-        let next = engine.next_offset()?;
+    /// Reads the file alone.
+    fn read(home: &Home) -> Result<Self> {
         let mut this = match home.read_json::<Self>(FILE) {
             Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
             // The damage was reported. The records have all but the effects of removed ones.
@@ -51,19 +53,33 @@ impl Checkpoint {
             },
             Err(error) => return Err(error),
         };
-        let removed = this
-            .removed
+        this.removed
             .get_or_insert_with(|| this.state.effects(this.end));
+        Ok(this)
+    }
+
+    /// Reads the file, and replays the records after it. Records below `own` belong to a fork's source and do not count.
+    /// `adopted` are the effects of more removed records.
+    pub(super) fn load(
+        engine: &dyn Engine,
+        home: &Home,
+        own: Offset,
+        mut adopted: Vec<Effect>,
+    ) -> Result<Self> {
+        let (mut this, next) = (Self::read(home)?, engine.next_offset()?);
+        let removed = this.removed.get_or_insert_default();
         let was_cut = this.end > next;
         let was_replaced = !was_cut
             && fingerprint_before(engine, this.end)?
                 .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
         let mut earlier = Vec::new();
-        if was_cut || was_replaced {
+        if was_cut || was_replaced || !adopted.is_empty() {
             // If the log has other records than before, only the effects of those that it lacks can still be true.
-            let stays = |offset| offset < next && (was_cut || engine.read(offset).is_err());
+            let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
             this.state.rewind(stays);
             removed.retain(|it| stays(it.offset));
+            removed.append(&mut adopted);
+            removed.sort_by_key(|it| it.offset);
             earlier.clone_from(removed);
             (this.end, this.is_stale) = (Offset(0), true);
         }
@@ -128,6 +144,36 @@ impl Checkpoint {
         self.file_bytes = home.write_json(FILE, self)?;
         self.is_stale = false;
         Ok(())
+    }
+}
+
+impl Stream {
+    /// Returns the effects of the records that were removed. An export needs them besides the records.
+    pub(crate) fn removed_effects(&self) -> Result<Vec<Effect>> {
+        Ok(Checkpoint::read(&self.file.home)?
+            .removed
+            .unwrap_or_default())
+    }
+
+    /// Takes over the removed effects of the stream that this one is a copy of, at the offsets where it has no record.
+    pub(crate) fn adopt_effects(&self, mut effects: Vec<Effect>) -> Outcome<()> {
+        let adopt = |engine: &dyn Engine| {
+            let (home, own, next) = (
+                &self.file.home,
+                self.file.get().own_start(),
+                engine.next_offset()?,
+            );
+            let is_absent = |offset| {
+                engine.read(offset).is_err_and(|it| {
+                    matches!(it.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange)
+                })
+            };
+            effects.retain(|it| {
+                (own..next).contains(&it.offset) && !it.is_none() && is_absent(it.offset)
+            });
+            Checkpoint::load(engine, home, own, effects)?.store(engine, home)
+        };
+        self.log.mutate(Change::ReplaceState, adopt).map(drop)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use proglog::{AgeClock, Offset};
+use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -75,6 +75,15 @@ impl ServerClock {
         lock(&self.readings)
             .guard
             .now_ms(self.wall_ms(), self.started.elapsed())
+    }
+
+    /// Returns the retention to enforce, with the time to enforce it at: see [`AgeClock::guard`].
+    pub(super) fn guard(&self, retention: &Retention) -> (Retention, u64) {
+        let (guard, wall_ms) = (&mut lock(&self.readings).guard, self.wall_ms());
+        (
+            guard.guard(retention, wall_ms, self.started.elapsed()),
+            wall_ms,
+        )
     }
 
     /// Writes `clock.json` if it is missing, or if the wall clock has moved by an hour since.

@@ -97,13 +97,13 @@ impl StreamPolicy {
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
         self.bytes_since_retention = 0;
         if *retention != Retention::new() {
-            let now_ms = Some(self.settings.clock.now_ms());
+            let (retention, now_ms) = self.settings.clock.guard(retention);
             self.prepare(
                 engine,
-                Change::RemoveBefore(engine.retained_from(retention, now_ms)?),
+                Change::RemoveBefore(engine.retained_from(&retention, Some(now_ms))?),
             )?;
             // This also begins a new segment if the active one is old, so that a busy stream's messages can age.
-            engine.enforce_retention_with(retention, now_ms)?;
+            engine.enforce_retention_with(&retention, Some(now_ms))?;
         }
         self.changed(engine)
     }
@@ -176,7 +176,8 @@ impl Policy for StreamPolicy {
             }
         }
         self.lives = Arc::new(self.config.lives.clone());
-        self.checkpoint = Checkpoint::load(engine, &self.file.home, self.config.own_start())?;
+        self.checkpoint =
+            Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
         self.changed(engine)?;
         self.note_state_size();
         // Enforce retention at the next append, however little was appended each time the log was open.
@@ -273,12 +274,12 @@ impl Policy for StreamPolicy {
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
         let (own, checkpoint) = (self.config.own_start(), &mut self.checkpoint);
-        let mut has_effects = false;
+        let mut must_store = false;
         match change {
             Change::RemoveBefore(offset) => {
                 // A crash may leave any of the segments.
                 for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
-                    has_effects |= checkpoint.note_removal(
+                    must_store |= checkpoint.note_removal(
                         engine,
                         segment.base.max(own)..segment.next,
                         true,
@@ -287,7 +288,7 @@ impl Policy for StreamPolicy {
                 }
             }
             Change::Redact(offset) => {
-                has_effects = checkpoint.note_removal(
+                must_store = checkpoint.note_removal(
                     engine,
                     offset.max(own)..offset.next(),
                     false,
@@ -295,7 +296,7 @@ impl Policy for StreamPolicy {
                 )?
             }
             Change::Compact => {
-                has_effects = checkpoint
+                must_store = checkpoint
                     .note_removal(engine, own..self.next, false, |it| it.key().is_some())?
             }
             // The record that closes a stream is no message, so a cut of that alone is left out.
@@ -303,9 +304,10 @@ impl Policy for StreamPolicy {
             Change::CutAfter(offset) if offset.next() >= engine.lowest_offset()? => {
                 self.begin_cut(engine, offset.next())?
             }
+            Change::ReplaceState => must_store = true,
             Change::CutAfter(_) | Change::Skip => {}
         }
-        if has_effects {
+        if must_store {
             self.store_checkpoint(engine)?;
         }
         Ok(true)

@@ -1,6 +1,6 @@
 //! Removes one record from a stream, and from the streams that share it through a fork.
 
-use std::{iter, sync::Arc};
+use std::{fs, iter, path::PathBuf, sync::Arc};
 
 use proglog::{Offset, Record};
 
@@ -62,6 +62,7 @@ impl Streams {
             }
         }
         are_left |= !self.delete_remains(&family) || !holders.is_empty();
+        are_left |= family.iter().any(|it| has_set_aside(it, &record));
         // A store that another log shares counts as a copy, so this stream comes last.
         are_left |= redact_in(stream, offset)?;
         if stream.file.get().redacting.is_some() {
@@ -201,6 +202,31 @@ fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
             Ok(None)
         }
         read => Ok(Some(read?)),
+    })
+}
+
+/// Returns whether a store that a repair has set aside may have this record.
+fn has_set_aside(stream: &Stream, record: &Record) -> bool {
+    let is_set_aside = |path: &PathBuf| {
+        path.file_name()
+            .is_some_and(|it| it.to_string_lossy().contains(".store.damaged-"))
+    };
+    let files = stream
+        .file
+        .home
+        .backend
+        .path()
+        .and_then(|it| fs::read_dir(it).ok());
+    let mut stores = files
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path())
+        .filter(is_set_aside);
+    stores.any(|path| {
+        fs::read(path).map_or(true, |bytes| {
+            memchr::memmem::find(&bytes, record.value()).is_some()
+        })
     })
 }
 

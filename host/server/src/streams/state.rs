@@ -184,7 +184,7 @@ impl State {
                 }
                 Some(last) if *epoch > last.epoch => 0,
                 Some(last) if *seq <= last.seq => return Ok(true),
-                Some(last) => last.seq + 1,
+                Some(last) => last.seq.saturating_add(1),
             };
             if *seq != expected {
                 return Err(ServerError::ProducerGap {

@@ -22,6 +22,8 @@ pub(crate) struct Decoder {
     /// The highest `export_end` that was read, or 0.
     end: Offset,
     ended: bool,
+    /// The `removed_effects` that were read.
+    pub(crate) effects: Vec<serde_json::Value>,
 }
 
 /// Why a line or frame is rejected.
@@ -42,6 +44,7 @@ impl Decoder {
             taken: 0,
             end: Offset(0),
             ended: false,
+            effects: Vec::new(),
         }
     }
 
@@ -77,13 +80,15 @@ impl Decoder {
                 if line.trim_ascii().is_empty() {
                     continue;
                 }
-                let (item, end) = match read_line(line) {
+                let mut effects = Vec::new();
+                let (item, end) = match read_line(line, &mut effects) {
                     Ok(read) => read,
                     Err(what) => {
                         let what = other_form(line).map_or(what, str::to_owned);
                         return Some(Err(Rejection::Malformed(what)));
                     }
                 };
+                self.effects.append(&mut effects);
                 // The input may be several exports in a row.
                 self.end = self.end.max(end.unwrap_or(Offset(0)));
                 if let Some(item) = item {
@@ -228,7 +233,7 @@ mod tests {
     }
 
     fn exported(format: Format) -> Vec<u8> {
-        let (mut out, mut encoder) = (Vec::new(), Encoder::new(format, Offset(3)));
+        let (mut out, mut encoder) = (Vec::new(), Encoder::new(format, Offset(3), None));
         for record in log().scan(..) {
             encoder.write_record(&mut out, &record.unwrap()).unwrap();
         }
@@ -326,7 +331,7 @@ mod tests {
             let offset = log.append(NewRecord::new("").headers(&headers)).unwrap();
             let record = log.read(offset).unwrap();
             let mut out = Vec::new();
-            let mut encoder = Encoder::new(Format::Ndjson, Offset(1));
+            let mut encoder = Encoder::new(Format::Ndjson, Offset(1), None);
             encoder.write_record(&mut out, &record).unwrap();
             let mut decoder = Decoder::new(Format::Ndjson, record.frame().len() as u64 - 8);
             decoder.push(&out);

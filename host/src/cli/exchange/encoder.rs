@@ -29,14 +29,17 @@ pub(crate) struct Encoder {
     format: Format,
     /// The value of `export_end`, until the first line is written.
     end: Option<Offset>,
+    /// The value of `removed_effects`, which the first line has for some streams.
+    effects: Option<String>,
 }
 
 impl Encoder {
     /// Returns an encoder for an export that ends before the offset `end`.
-    pub(crate) fn new(format: Format, end: Offset) -> Self {
+    pub(crate) fn new(format: Format, end: Offset, effects: Option<String>) -> Self {
         Self {
             format,
             end: Some(end),
+            effects,
         }
     }
 
@@ -74,6 +77,11 @@ impl Encoder {
         // Remove the closing brace, to add the key before it.
         first.pop();
         let comma = if first == "{" { "" } else { "," };
-        writeln!(out, "{first}{comma}\"export_end\":{end}}}")
+        let effects = self
+            .effects
+            .take()
+            .map(|it| format!(",\"removed_effects\":{it}"))
+            .unwrap_or_default();
+        writeln!(out, "{first}{comma}\"export_end\":{end}{effects}}}")
     }
 }

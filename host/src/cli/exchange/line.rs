@@ -6,9 +6,13 @@ use proglog_engine::wire::fields::{DamagedFields, ExportFields, GapFields};
 use super::item::{CopiedRecord, Item};
 use crate::cli::offsets::Stretch;
 
-/// Reads a line. Returns its item, if it has one, and the value of `export_end`. The error says what is wrong.
-pub(super) fn read_line(line: &[u8]) -> Result<(Option<Item>, Option<Offset>), String> {
-    let line = serde_json::from_slice::<ExportFields>(line).map_err(|error| {
+/// Reads a line. Returns its item, if it has one, and the value of `export_end`. Adds its `removed_effects` to
+/// `effects`. The error says what is wrong.
+pub(super) fn read_line(
+    line: &[u8],
+    effects: &mut Vec<serde_json::Value>,
+) -> Result<(Option<Item>, Option<Offset>), String> {
+    let mut line = serde_json::from_slice::<ExportFields>(line).map_err(|error| {
         let text = error.to_string();
         match text.rsplit_once(" at line ") {
             Some((what, _)) => format!("{what}, at column {}", error.column()),
@@ -16,6 +20,7 @@ pub(super) fn read_line(line: &[u8]) -> Result<(Option<Item>, Option<Offset>), S
         }
     })?;
     let end = line.export_end;
+    effects.extend(line.removed_effects.take().into_iter().flatten());
     let is_end_alone = end.is_some()
         && line.offset().is_none()
         && !line.has_value()
@@ -62,7 +67,11 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
 mod tests {
     use proglog::Offset;
 
-    use super::{Item, read_line};
+    use super::Item;
+
+    fn read_line(line: &[u8]) -> Result<(Option<Item>, Option<Offset>), String> {
+        super::read_line(line, &mut Vec::new())
+    }
 
     #[test]
     fn says_what_is_wrong_with_a_line() {

@@ -108,13 +108,19 @@ impl Export {
             }
         }
         let end = self.to.map_or(next, Offset::next);
+        let effects = log.removed_effects()?;
+        if effects.is_some() && matches!(self.format, Format::Binary) {
+            note(
+                "the binary format cannot carry the producers and the closure of removed records; use JSON for an exact copy",
+            );
+        }
         let out = Output::open(self.file.as_deref())?;
         let mut exporter = Exporter {
             export: self,
             log: &*log,
             progress: Progress::of_log(out.path.is_none(), || frame_bytes(&*log, from, end)),
             out,
-            encoder: Encoder::new(self.format, end),
+            encoder: Encoder::new(self.format, end, effects),
             next: from,
             records: 0,
             absent: 0,

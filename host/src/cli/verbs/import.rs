@@ -403,6 +403,13 @@ impl Importer<'_> {
         self.pass(|overlap, _| overlap.finish())?;
         self.end_gap()?;
         self.sync()?;
+        if let Some(log) = self
+            .log
+            .as_ref()
+            .filter(|_| !self.import.renumber && !self.decoder.effects.is_empty())
+        {
+            log.adopt_effects(&serde_json::json!(self.decoder.effects).to_string())?;
+        }
         self.check_end()
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::{Router, body::Body, middleware::from_fn_with_state};
+use axum::{Router, body::Body};
 use proglog::Options;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Value};
@@ -13,7 +13,7 @@ use tonic_prost::ProstCodec;
 use super::{DESCRIPTORS, messages::*};
 use crate::{
     EngineKind, Mode, Token, Tokens,
-    http::{HttpOptions, app},
+    http::{Guards, HttpOptions, app, router},
 };
 
 /// A client that calls the service without a socket.
@@ -169,8 +169,23 @@ async fn streams_end_when_their_token_is_taken_back() {
     };
     Tokens::add(&file, &token).unwrap();
     let tokens = Arc::new(Tokens::open(file.clone()).unwrap());
-    let guard = from_fn_with_state(Arc::clone(&tokens), crate::http::access::guard);
-    let mut guarded = Grpc::new(client.app.clone().route_layer(guard));
+    let log = crate::open(
+        EngineKind::Native,
+        &client.directory.path().join("guarded"),
+        Mode::Write,
+        Options::new(),
+    );
+    let guards = Guards {
+        tokens: Some(Arc::clone(&tokens)),
+        hosts: Vec::new(),
+    };
+    client.grpc = Grpc::new(router(
+        Arc::new(log.unwrap()),
+        HttpOptions::for_records(1000),
+        None,
+        guards,
+    ));
+    let mut guarded = client.grpc.clone();
     fn with_token<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         let bearer = "Bearer secret".parse().unwrap();

@@ -1,0 +1,184 @@
+//! An answer means durable, and an operation happens wholly or not at all.
+
+use std::{fs, process::Command, thread, time::Duration};
+
+use rustix::process::Signal;
+
+use crate::{
+    program::{Running, on_both_engines, proglog},
+    served::Site,
+};
+
+on_both_engines!(
+    a_synced_retry_makes_a_buffered_append_durable,
+    a_fork_has_the_buffered_messages_of_its_source,
+    a_moved_server_directory_acknowledges_nothing,
+    an_append_fails_if_its_directory_was_replaced,
+    a_name_is_free_after_a_kill_during_the_deletion_of_the_last_fork,
+    a_redaction_that_cannot_read_a_fork_reports_a_copy,
+    a_redaction_reports_the_store_that_a_repair_has_set_aside,
+    messages_can_be_removed_on_a_full_disk,
+    a_stream_does_not_expire_under_its_live_readers,
+);
+
+fn a_synced_retry_makes_a_buffered_append_durable(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "");
+    assert_eq!(site.produce("a?durability=buffered", "p", 0, "7"), 200);
+    assert_eq!(site.produce("a?durability=synced", "p", 0, "7"), 204);
+    site.kill_and_start();
+    assert_eq!(site.read("a"), "[7]");
+}
+
+fn a_fork_has_the_buffered_messages_of_its_source(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "0");
+    site.append("a?durability=buffered", "[1,2]");
+    site.fork("f", "a");
+    assert_eq!(site.produce("f", "p", 0, "9"), 200);
+    site.kill_and_start();
+    assert_eq!(site.produce("f", "p", 0, "9"), 204);
+    assert_eq!(site.read("f"), "[0,1,2,9]");
+}
+
+fn a_moved_server_directory_acknowledges_nothing(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("closed", &[], "1");
+    site.create("open", &[], "1");
+    site.kill_and_start();
+    site.append("open", "2");
+    let (old, moved) = (site.dir.clone(), site.beside("moved"));
+    fs::rename(&old, &moved).unwrap();
+    for (request, body) in [
+        ("GET /v1/stream/closed", ""),
+        ("POST /v1/stream/closed", "3"),
+        ("POST /v1/stream/open", "3"),
+        ("PUT /v1/stream/new", "3"),
+        ("PUT /v1/readers/r/open", r#"{"offset":1}"#),
+    ] {
+        assert!(site.send(request, &[], body).status() >= 500, "{request}");
+    }
+    site.end(Signal::TERM);
+    assert!(!old.exists());
+    site.dir = moved;
+    site.start();
+    assert_eq!(site.read("closed"), "[1]");
+}
+
+fn an_append_fails_if_its_directory_was_replaced(engine: &str) {
+    let site = Site::new(engine, &[]);
+    let (log, backup) = (site.beside("log"), site.beside("backup"));
+    let mut append = Running::start(proglog(
+        engine,
+        "append",
+        &[&log, &"--durability", &"written", &"--acks"],
+    ));
+    append.write(b"one\n");
+    append.line();
+    assert_eq!(site.run("snapshot", &[&log, &backup]).0, 0);
+    fs::rename(&log, site.beside("old")).unwrap();
+    fs::rename(&backup, &log).unwrap();
+    append.write(b"two\n");
+    append.stdin = None;
+    assert_eq!(append.end().0, Some(4));
+}
+
+fn a_name_is_free_after_a_kill_during_the_deletion_of_the_last_fork(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "1");
+    site.fork("f", "a");
+    site.ok("DELETE /v1/stream/a", "");
+    site.end(Signal::KILL);
+    fs::rename(
+        site.file("f", ""),
+        site.file(".removed-0000000000000001", ""),
+    )
+    .unwrap();
+    site.start();
+    site.create("a", &[], "2");
+}
+
+fn a_redaction_that_cannot_read_a_fork_reports_a_copy(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], r#"["private",1]"#);
+    for fork in ["beside", "itself", "sound"] {
+        site.fork(fork, "a");
+        site.append(fork, r#""latest""#);
+    }
+    site.end(Signal::TERM);
+    site.damage("beside", "latest");
+    site.damage("itself", "private");
+    site.start();
+    let answer = site.ok("DELETE /v1/records/a?offset=0", "");
+    assert_eq!(answer["copies_left"], true);
+    assert_eq!(answer["copies_in"], serde_json::json!(["beside", "itself"]));
+    assert_eq!(site.read("sound"), r#"[1,"latest"]"#);
+}
+
+fn a_redaction_reports_the_store_that_a_repair_has_set_aside(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], r#""private""#);
+    site.append("a", r#""broken""#);
+    site.end(Signal::TERM);
+    site.damage("a", "broken");
+    assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    site.start();
+    assert_eq!(
+        site.ok("DELETE /v1/records/a?offset=0", "")["copies_left"],
+        true
+    );
+}
+
+fn messages_can_be_removed_on_a_full_disk(engine: &str) {
+    /// Unmounts a directory when it is dropped.
+    struct Mounted(std::path::PathBuf);
+    impl Drop for Mounted {
+        fn drop(&mut self) {
+            let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+        }
+    }
+    let root = tempfile::tempdir().unwrap();
+    let mounted = Command::new("mount")
+        .args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"])
+        .arg(root.path())
+        .output();
+    if !mounted.is_ok_and(|it| it.status.success()) {
+        return eprintln!(
+            "skipped: this test needs the right to mount; the simulator has a full disk too"
+        );
+    }
+    let _mounted = Mounted(root.path().to_owned());
+    let mut site = Site::of(engine, &["--segment-bytes-max", "1M"], root);
+    site.create("a", &[], "");
+    let message = format!("\"{}\"", "x".repeat(30_000));
+    for producer in 0..100 {
+        assert_eq!(site.produce("a", &producer.to_string(), 0, &message), 200);
+    }
+    fs::write(site.beside("filler"), vec![0; 16 << 20]).unwrap_err();
+    assert_eq!(site.append("a", "1"), 507);
+    assert_eq!(
+        site.send("DELETE /v1/records/a?after=90", &[], "").status(),
+        507
+    );
+    assert!(site.ok("DELETE /v1/records/a?before=80", "")["lowest_offset"].as_u64() > Some(50));
+    site.kill_and_start();
+    assert_eq!(site.produce("a", "0", 0, &message), 204);
+    assert_eq!(site.ok("GET /v1/info/a", "")["next_offset"], 100);
+}
+
+fn a_stream_does_not_expire_under_its_live_readers(engine: &str) {
+    let site = Site::new(engine, &[]);
+    thread::scope(|scope| {
+        for live in ["long-poll", "sse"] {
+            let site = &site;
+            scope.spawn(move || {
+                site.create(live, &[("stream-ttl", "3")], "");
+                let reader =
+                    scope.spawn(move || site.get(&format!("{live}?offset=now&live={live}")));
+                thread::sleep(Duration::from_secs(4));
+                site.close(live, "1");
+                assert!(reader.join().unwrap().0.body().contains("[1]"));
+            });
+        }
+    });
+}

@@ -1,0 +1,112 @@
+//! A stream's producers and closure follow from its requests, whatever happens to their records.
+
+use crate::{program::on_both_engines, served::Site};
+
+on_both_engines!(
+    a_cut_rewinds_a_producer_only_by_the_requests_that_it_removes,
+    the_copy_of_a_fork_has_none_of_its_sources_state,
+    a_copy_knows_the_requests_whose_records_were_removed,
+    an_imported_old_record_does_not_age_the_fresh_ones_before_it,
+);
+
+fn a_cut_rewinds_a_producer_only_by_the_requests_that_it_removes(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "");
+    for (producer, seq, message) in [
+        ("p", 0, "0"),
+        ("p", 1, "1"),
+        ("q", 0, "2"),
+        ("q", 1, "3"),
+        ("q", 2, "4"),
+    ] {
+        assert_eq!(site.produce("a", producer, seq, message), 200);
+    }
+    site.ok("DELETE /v1/records/a?offset=1", "");
+    site.ok("DELETE /v1/records/a?offset=3", "");
+    site.ok("DELETE /v1/records/a?after=3", "");
+    for _ in 0..2 {
+        assert_eq!(
+            [
+                site.produce("a", "p", 1, "1"),
+                site.produce("a", "q", 1, "3")
+            ],
+            [204, 204]
+        );
+        site.kill_and_start();
+    }
+    assert_eq!(
+        [
+            site.produce("a", "p", 2, "5"),
+            site.produce("a", "q", 2, "6")
+        ],
+        [200, 200]
+    );
+    assert_eq!(site.read("a"), "[0,2,5,6]");
+}
+
+/// Exports a stream and imports it as a new one.
+fn copy(site: &Site, from: &str, to: &str, format: &str) {
+    site.create(to, &[], "");
+    let file = site.beside(to);
+    let exported = site.run("export", &[&site.url(from), &file, &"--format", &format]);
+    assert_eq!(exported.0, 0, "{}", exported.1);
+    let imported = site.run(
+        "import",
+        &[&site.url(to), &file, &"--append", &"--format", &format],
+    );
+    assert_eq!(imported.0, 0, "{}", imported.1);
+}
+
+fn the_copy_of_a_fork_has_none_of_its_sources_state(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("a", &[], "");
+    site.produce("a", "p", 0, "[0,1]");
+    site.close("a", "[2,3]");
+    site.fork("f", "a");
+    copy(&site, "f", "bare", "ndjson");
+    assert_eq!(site.produce("bare", "p", 0, "4"), 200);
+    site.produce("f", "q", 0, "4");
+    for format in ["ndjson", "binary"] {
+        copy(&site, "f", format, format);
+        assert_eq!(
+            [
+                site.produce(format, "q", 0, "4"),
+                site.produce(format, "p", 0, "5")
+            ],
+            [204, 200]
+        );
+        assert_eq!(site.read(format), "[0,1,2,3,4,5]");
+    }
+}
+
+fn a_copy_knows_the_requests_whose_records_were_removed(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "0");
+    site.produce("a", "p", 0, r#""private""#);
+    site.ok("DELETE /v1/records/a?offset=1", "");
+    copy(&site, "a", "open", "ndjson");
+    site.close("a", "2");
+    site.ok("DELETE /v1/records/a?offset=2", "");
+    copy(&site, "a", "closed", "ndjson");
+    for _ in 0..2 {
+        assert_eq!(site.produce("open", "p", 0, r#""private""#), 204);
+        assert_eq!(site.append("closed", "3"), 409);
+        site.kill_and_start();
+    }
+    assert_eq!(site.read("open"), "[0]");
+}
+
+fn an_imported_old_record_does_not_age_the_fresh_ones_before_it(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("a", &[], "[0,1]");
+    site.ok(
+        "POST /v1/records/a?copied=true",
+        r#"{"value":"Mg==","timestamp_ms":1700000000000,"appended_ms":1700000000000}"#,
+    );
+    assert_eq!(
+        site.run("truncate", &[&site.url("a"), &"--older-than", &"1h"])
+            .0,
+        0
+    );
+    assert_eq!(site.read("a"), "[0,1,2]");
+}

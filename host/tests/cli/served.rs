@@ -1,0 +1,252 @@
+//! Runs `proglog serve`, and sends it requests.
+
+use std::{
+    ffi::OsStr,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use tempfile::TempDir;
+use ureq::http::{Method, Response};
+
+use crate::program::{Running, flip_a_bit, proglog};
+
+/// A running server, and its URL.
+pub(crate) struct Served(pub(crate) Running, pub(crate) String);
+
+impl Served {
+    pub(crate) fn start(engine: &str, directory: &Path) -> Self {
+        let args: [&dyn AsRef<std::ffi::OsStr>; 4] =
+            [&"--dir", &directory, &"--listen", &"127.0.0.1:0"];
+        Self::of(proglog(engine, "serve", &args))
+    }
+
+    pub(crate) fn of(command: Command) -> Self {
+        let mut served = Running::start(command);
+        let line = served.line();
+        let url = line
+            .split_whitespace()
+            .find(|word| word.starts_with("http://"));
+        let url = url.expect("the server's URL").to_owned();
+        Self(served, url)
+    }
+
+    /// Kills the server, and starts another on the same directory.
+    pub(crate) fn killed(self, engine: &str, directory: &Path) -> Self {
+        self.0.signal(Signal::KILL);
+        // The directory is locked until the process has ended.
+        assert_eq!(self.0.end().0, None);
+        Self::start(engine, directory)
+    }
+
+    /// Sends a request to a stream.
+    pub(crate) fn ask(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Answer {
+        self.request(method, &format!("/v1/stream/{path}"), headers, body)
+    }
+
+    pub(crate) fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Answer {
+        let agent: ureq::Agent = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .build()
+            .into();
+        let mut request = ureq::http::Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", self.1));
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let mut response = agent.run(request.body(body.to_owned()).unwrap()).unwrap();
+        let body = response.body_mut().read_to_string().unwrap();
+        Answer(response.map(|_| body))
+    }
+}
+
+pub(crate) struct Answer(pub(crate) Response<String>);
+
+impl Answer {
+    pub(crate) fn status(&self) -> u16 {
+        self.0.status().as_u16()
+    }
+
+    pub(crate) fn header(&self, name: &str) -> &str {
+        let value = self.0.headers().get(name);
+        value.map_or("", |value| value.to_str().unwrap())
+    }
+}
+
+pub(crate) const JSON: (&str, &str) = ("content-type", "application/json");
+
+/// Returns an offset of any life.
+pub(crate) fn at(offset: u64) -> String {
+    format!("{:016}_{offset:016}", 0)
+}
+
+/// A server with a directory of its own and streams of JSON, which can be stopped and started again.
+pub(crate) struct Site {
+    served: Option<Served>,
+    engine: String,
+    flags: Vec<String>,
+    root: TempDir,
+    pub(crate) dir: PathBuf,
+}
+
+impl Site {
+    pub(crate) fn new(engine: &str, flags: &[&str]) -> Self {
+        Self::of(engine, flags, tempfile::tempdir().unwrap())
+    }
+
+    pub(crate) fn of(engine: &str, flags: &[&str], root: TempDir) -> Self {
+        let flags = ["--listen", "127.0.0.1:0", "--disk-reserve", "1M"]
+            .iter()
+            .chain(flags)
+            .map(|&it| it.to_owned())
+            .collect();
+        let dir = root.path().join("data");
+        let mut site = Self {
+            served: None,
+            engine: engine.to_owned(),
+            flags,
+            root,
+            dir,
+        };
+        site.start();
+        site
+    }
+
+    pub(crate) fn start(&mut self) {
+        let mut command = proglog(&self.engine, "serve", &[&"--dir", &self.dir]);
+        command.args(&self.flags);
+        self.served = Some(Served::of(command));
+    }
+
+    /// Ends the server, and returns its standard error.
+    pub(crate) fn end(&mut self, signal: Signal) -> String {
+        let served = self.served.take().unwrap();
+        served.0.signal(signal);
+        served.0.end().2
+    }
+
+    pub(crate) fn kill_and_start(&mut self) {
+        self.end(Signal::KILL);
+        self.start();
+    }
+
+    pub(crate) fn served(&self) -> &Served {
+        self.served.as_ref().unwrap()
+    }
+
+    pub(crate) fn url(&self, stream: &str) -> String {
+        format!("{}/v1/stream/{stream}", self.served().1)
+    }
+
+    /// Returns a path beside the server's directory.
+    pub(crate) fn beside(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    pub(crate) fn file(&self, stream: &str, file: &str) -> PathBuf {
+        self.dir.join("streams").join(stream).join(file)
+    }
+
+    /// Damages the record that has this text.
+    pub(crate) fn damage(&self, stream: &str, text: &str) {
+        flip_a_bit(&self.file(stream, "0.store"), text.as_bytes());
+    }
+
+    pub(crate) fn cut_short(&self, stream: &str, file: &str) {
+        let file = fs::File::options()
+            .write(true)
+            .open(self.file(stream, file));
+        file.unwrap().set_len(20).unwrap();
+    }
+
+    /// Runs the program, and returns its exit code and its output.
+    pub(crate) fn run(&self, verb: &str, args: &[&dyn AsRef<OsStr>]) -> (i32, String) {
+        let output = proglog(&self.engine, verb, args).output().unwrap();
+        (
+            output.status.code().unwrap(),
+            String::from_utf8([output.stdout, output.stderr].concat()).unwrap(),
+        )
+    }
+
+    /// Sends a request such as `PUT /v1/stream/a` with a body of JSON.
+    pub(crate) fn send(&self, request: &str, headers: &[(&str, &str)], body: &str) -> Answer {
+        let (method, path) = request.split_once(' ').unwrap();
+        self.served().request(
+            method.parse().unwrap(),
+            path,
+            &[&[JSON], headers].concat(),
+            body,
+        )
+    }
+
+    /// Sends a request that must succeed, and returns the answer's JSON.
+    #[track_caller]
+    pub(crate) fn ok(&self, request: &str, body: &str) -> Value {
+        let answer = self.send(request, &[], body);
+        assert!(answer.0.status().is_success(), "{request}: {:?}", answer.0);
+        serde_json::from_str(answer.0.body()).unwrap_or_default()
+    }
+
+    #[track_caller]
+    pub(crate) fn create(&self, stream: &str, headers: &[(&str, &str)], body: &str) {
+        assert_eq!(
+            self.send(&format!("PUT /v1/stream/{stream}"), headers, body)
+                .status(),
+            201
+        );
+    }
+
+    #[track_caller]
+    pub(crate) fn fork(&self, stream: &str, source: &str) {
+        self.create(stream, &[("stream-forked-from", source)], "");
+    }
+
+    pub(crate) fn append(&self, stream: &str, body: &str) -> u16 {
+        self.send(&format!("POST /v1/stream/{stream}"), &[], body)
+            .status()
+    }
+
+    /// Appends as a producer, and returns the status: 200 for a new request, 204 for a retry.
+    pub(crate) fn produce(&self, stream: &str, producer: &str, seq: u64, body: &str) -> u16 {
+        let headers = [
+            ("producer-id", producer),
+            ("producer-epoch", "0"),
+            ("producer-seq", &seq.to_string()),
+        ];
+        self.send(&format!("POST /v1/stream/{stream}"), &headers, body)
+            .status()
+    }
+
+    pub(crate) fn close(&self, stream: &str, body: &str) {
+        let closed = self.send(
+            &format!("POST /v1/stream/{stream}"),
+            &[("stream-closed", "true")],
+            body,
+        );
+        assert_eq!(closed.status(), 204);
+    }
+
+    pub(crate) fn get(&self, stream: &str) -> Answer {
+        self.send(&format!("GET /v1/stream/{stream}"), &[], "")
+    }
+
+    pub(crate) fn read(&self, stream: &str) -> String {
+        self.get(stream).0.into_body()
+    }
+}
