@@ -71,12 +71,14 @@ fn build() -> Result<()> {
     match modules.as_str() {
         "" => {
             watch(workspace);
-            fs::write(wasi, wasi_module(&compile(WASI, "guest")?)?)?;
+            fs::write(wasi, wasi_module(&compile(WASI, "guest")?)?.emit_wasm())?;
             browser_package(&compile(BROWSER, "guest")?, &browser)
         }
         "quick" => {
             watch(workspace);
-            fs::write(wasi, wasi_module(&compile(WASI, "guest-quick")?)?)?;
+            let mut module = wasi_module(&compile(WASI, "guest-quick")?)?;
+            remove_clock(&mut module)?;
+            fs::write(wasi, module.emit_wasm())?;
             no_browser_package(&browser)
         }
         "none" => {
@@ -229,11 +231,25 @@ fn cargo_home() -> Option<PathBuf> {
         .or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")))
 }
 
-fn wasi_module(path: &Path) -> Result<Vec<u8>> {
+fn wasi_module(path: &Path) -> Result<walrus::Module> {
     let mut module = walrus::Module::from_file(path)
         .with_context(|| format!("could not read {}", path.display()))?;
     rename_exports(&mut module);
-    Ok(module.emit_wasm())
+    Ok(module)
+}
+
+/// Replaces the import of the clock, which hosts do not offer, with a trap. Only code that never runs calls it, but a
+/// quick build does not remove that code.
+fn remove_clock(module: &mut walrus::Module) -> Result<()> {
+    if let Ok(clock) = module
+        .imports
+        .get_func("wasi_snapshot_preview1", "clock_time_get")
+    {
+        module.replace_imported_func(clock, |(body, _)| {
+            body.unreachable();
+        })?;
+    }
+    Ok(())
 }
 
 fn rename_exports(module: &mut walrus::Module) {
