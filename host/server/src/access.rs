@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 pub(crate) enum Right {
     Read,
     Append,
-    /// Create and delete, and everything else.
+    /// Includes the other rights, and allows creation and deletion.
     Admin,
 }
 
@@ -98,11 +98,11 @@ fn covers(pattern: &str, log: LogName<'_>) -> bool {
 #[derive(Debug)]
 pub struct Tokens {
     file: PathBuf,
-    known: RwLock<Known>,
+    loaded: RwLock<LoadedTokens>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct LoadedTokens {
     by_hash: HashMap<String, Arc<Token>>,
     /// The text of the file when it was last read, or why it could not be read.
     text: Result<String, String>,
@@ -122,23 +122,23 @@ impl Tokens {
         let tokens = parse(&text).collect::<Result<_, _>>();
         let by_hash = index(tokens.map_err(|error| format!("{}, {error}", file.display()))?);
         let text = Ok(text);
-        let known = RwLock::new(Known { by_hash, text });
-        Ok(Self { file, known })
+        let loaded = RwLock::new(LoadedTokens { by_hash, text });
+        Ok(Self { file, loaded })
     }
 
     /// Reads the file again. Returns a message for the operator if it has changed. Lines that are invalid give no
     /// rights. If the file cannot be read at all, the earlier tokens stay valid, because an editor may be replacing it.
     pub fn reload(&self) -> Option<String> {
         let text = read(&self.file);
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if text == known.text {
+        let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
+        if text == loaded.text {
             return None;
         }
         let message = match &text {
             Ok(text) => {
                 let (tokens, errors): (Vec<_>, Vec<_>) = parse(text).partition(Result::is_ok);
-                known.by_hash = index(tokens.into_iter().flatten().collect());
-                let (name, count) = (self.file.display(), known.by_hash.len());
+                loaded.by_hash = index(tokens.into_iter().flatten().collect());
+                let (name, count) = (self.file.display(), loaded.by_hash.len());
                 match errors.into_iter().find_map(Result::err) {
                     None => format!("read {name} again: {count} tokens are valid"),
                     Some(error) => format!("{name}, {error}; {count} tokens are valid"),
@@ -146,18 +146,18 @@ impl Tokens {
             }
             Err(error) => format!("{error}; until then, the earlier tokens are valid"),
         };
-        known.text = text;
+        loaded.text = text;
         Some(message)
     }
 
     pub(crate) fn find(&self, token: &str) -> Option<Arc<Token>> {
-        // The time of this search depends on the token's hash only. Nobody can derive the token from that.
+        // The lookup's timing depends only on the hash, so it does not reveal the token.
         self.with_hash(&Token::hash(token))
     }
 
     pub(crate) fn with_hash(&self, sha256: &str) -> Option<Arc<Token>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.by_hash.get(sha256).cloned()
+        let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
+        loaded.by_hash.get(sha256).cloned()
     }
 
     /// Adds a line to a tokens file, and creates the file if it is missing.
@@ -239,7 +239,7 @@ fn parse(text: &str) -> impl Iterator<Item = Result<Token, String>> {
                 return Ok(token);
             }
             Ok(_) => "sha256 does not have 64 lower-case hexadecimal digits".to_owned(),
-            // The rest is a position, which counts from this line.
+            // Drop serde's position, whose line number is always 1.
             Err(error) => error
                 .to_string()
                 .split(" at line ")

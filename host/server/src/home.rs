@@ -13,7 +13,7 @@ pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 pub use self::open::{EngineKind, open, open_telling};
 use crate::{Engine, Mode, Result};
 
-/// The place of a log, and of what a server keeps beside it: the positions of readers, and its streams.
+/// The location of a log. For a server, it also has the positions of readers and the streams.
 #[derive(Clone)]
 pub struct Home {
     pub(crate) backend: Arc<dyn HomeBackend>,
@@ -58,8 +58,8 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// Those of [`open`](crate::open). On NATS also [`NotFound`](crate::ErrorKind::NotFound), [`Unavailable`](crate::ErrorKind::Unavailable), and
-    /// [`Unsupported`](crate::ErrorKind::Unsupported) if its settings would break a promise.
+    /// Those of [`open`](crate::open). On NATS also `NotFound`, `Unavailable`, and `Unsupported` if the cluster's
+    /// settings cannot give the requested durability.
     pub fn open(&self, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
         self.open_telling(mode, options, |_| ())
     }

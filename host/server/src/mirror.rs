@@ -12,8 +12,8 @@ use crate::{
     streams::{Config, FILES, home_of},
 };
 
-/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. The copy
-/// itself says how far it is, so a mirror can be stopped or killed at any time.
+/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. The copy's
+/// end is the only record of progress, so a mirror can be stopped or killed at any time.
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -41,7 +41,7 @@ pub struct Mirror {
     progress: Mirrored,
 }
 
-/// How far a [`Mirror`] is.
+/// The progress of a [`Mirror`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Mirrored {
@@ -49,11 +49,11 @@ pub struct Mirrored {
     pub logs: u64,
     /// The number of records that this mirror has copied.
     pub records: u64,
-    /// The number of offsets that the copies lack, as of the last look at the originals.
+    /// The number of offsets that the copies lack, as of the last poll of the originals.
     pub lag: u64,
 }
 
-/// The names and contents of small files.
+/// The names and contents of metadata files.
 type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// A log and its copy.
@@ -63,12 +63,12 @@ struct Pair {
     source: Box<dyn Engine>,
     /// `None` until the copy exists.
     target: Option<Box<dyn Engine>>,
-    /// The small files as they were last copied.
+    /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
 }
 
 impl Mirror {
-    /// Creates a mirror that opens the copies with these options. A directory needs the native engine to take a copy.
+    /// Creates a mirror that opens the copies with these options. A copy in a directory needs the native engine.
     #[must_use]
     pub fn new(from: Home, to: Home, options: Options) -> Self {
         Self {
@@ -81,25 +81,25 @@ impl Mirror {
         }
     }
 
-    /// Returns how far the mirror is.
+    /// Returns the progress so far.
     #[must_use]
     pub fn progress(&self) -> Mirrored {
         self.progress
     }
 
-    /// Copies what the originals have now. Calls `go_on` after each megabyte, and returns early if that says so. The
+    /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. The
     /// copies are on stable storage, and stay open for the next call.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Conflict`] if a copy is not the beginning of its original. The errors of reading and appending; if a
+    /// [`ErrorKind::Conflict`] if a copy is not a prefix of its original. The errors of reading and appending; if a
     /// directory has a record that is damaged or too large for the other home, that is found before anything is copied.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         self.find_logs()?;
         let (mut files, mut lag) = (Vec::new(), 0_u64);
         for (stream, pair) in &self.pairs {
-            let looked = unless_removed(pair.look(), &pair.from, id_of(stream))?;
-            let (changed, behind) = looked.unwrap_or_default();
+            let polled = unless_removed(pair.poll(), &pair.from, id_of(stream))?;
+            let (changed, behind) = polled.unwrap_or_default();
             files.push(changed);
             lag = lag.saturating_add(behind);
         }
@@ -160,7 +160,7 @@ fn id_of(stream: &Option<(String, u64)>) -> Option<u64> {
     stream.as_ref().map(|(_, id)| *id)
 }
 
-/// Turns an error into `None` if its reason is that the stream with this id was removed meanwhile.
+/// Turns an error into `None` if the stream with this id was removed meanwhile.
 fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<Option<T>> {
     let is_removed = || Config::read(home).is_ok_and(|found| found.map(|it| it.id) != id);
     match result {
@@ -196,7 +196,7 @@ impl Pair {
             pair.target = Some(pair.open_copy(&pair.to, options)?);
             pair.check_is_copy()?;
         }
-        // Reading a directory twice costs little.
+        // Check a local original in advance, which costs only a second read.
         if pair.from.backend.path().is_some() {
             pair.check_fits().map_err(|error| {
                 Error::new(
@@ -208,15 +208,15 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Returns the small files that have changed, and how many offsets the copy lacks.
-    fn look(&self) -> Result<(ChangedFiles, u64)> {
+    /// Returns the metadata files that have changed, and how many offsets the copy lacks.
+    fn poll(&self) -> Result<(ChangedFiles, u64)> {
         // The files must not be newer than the copied records.
         let files = self.changed_files()?;
         self.source.refresh()?;
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
-    /// Copies the records that were there at the last [`Pair::look`], and then its files.
+    /// Copies the records that were there at the last [`Pair::poll`], and then its files.
     fn catch_up(
         &mut self,
         id: Option<u64>,
@@ -287,7 +287,7 @@ impl Pair {
         Ok(changed)
     }
 
-    /// Fails if the copy could not take all that it lacks.
+    /// Fails if a record that must be copied is damaged, or too large for the copy.
     fn check_fits(&self) -> Result<()> {
         let (mut next, end) = (self.next()?, self.source.next_offset()?);
         while next < end {

@@ -157,7 +157,9 @@ fn a_read_at_now_has_no_messages_while_others_append(engine: &str) {
     let answers: Vec<_> = thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                while !is_done.load(Relaxed) && site.append("a?durability=written", "1") == 204 {}
+                while !is_done.load(Relaxed) {
+                    assert_eq!(site.append("a?durability=written", "1"), 204);
+                }
             });
         }
         let answers = (0..300).map(|_| site.read("a?offset=now")).collect();

@@ -1,4 +1,4 @@
-//! Measures and logs each request, and keeps answers that can change out of caches.
+//! Measures and logs each request, and sets the default cache policy.
 
 use std::{convert::Infallible, time::Instant};
 

@@ -13,7 +13,7 @@ use rustls::{
     server::WebPkiClientVerifier,
 };
 
-/// The protocols that a client can choose, best first.
+/// The ALPN protocols, in order of preference.
 #[cfg(feature = "grpc")]
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 #[cfg(not(feature = "grpc"))]
@@ -22,7 +22,7 @@ const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 /// The PEM files of a server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The server's certificate, then those of the authorities between it and a root.
+    /// The server's certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
     /// The key of the certificate.
     pub key: PathBuf,
@@ -30,15 +30,15 @@ pub struct TlsFiles {
     pub client_authorities: Option<PathBuf>,
 }
 
-/// The certificate that a server shows, and the clients that it lets connect.
+/// A server's TLS settings: its certificate, and the client certificates that it accepts.
 #[derive(Debug)]
 pub struct Tls {
     files: TlsFiles,
-    known: RwLock<Known>,
+    loaded: RwLock<LoadedFiles>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct LoadedFiles {
     config: Arc<ServerConfig>,
     /// The contents of the files when they were last read, or why they could not be.
     read: Result<Vec<Vec<u8>>, String>,
@@ -53,36 +53,36 @@ impl Tls {
     pub fn open(files: TlsFiles) -> Result<Self, String> {
         let read = files.read()?;
         let config = files.config(&read)?;
-        let known = RwLock::new(Known {
+        let loaded = RwLock::new(LoadedFiles {
             config,
             read: Ok(read),
         });
-        Ok(Self { files, known })
+        Ok(Self { files, loaded })
     }
 
     /// Reads the files again. Returns a message for the operator if they have changed. New connections use the new
     /// certificate. If the files are invalid, the earlier certificate stays.
     pub fn reload(&self) -> Option<String> {
         let read = self.files.read();
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if read == known.read {
+        let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
+        if read == loaded.read {
             return None;
         }
         let config = read.as_ref().map_err(String::clone);
         let message = match config.and_then(|read| self.files.config(read)) {
             Ok(config) => {
-                known.config = config;
+                loaded.config = config;
                 format!("read {} again", self.files.certificate.display())
             }
             Err(error) => format!("{error}; until then, the earlier certificate is used"),
         };
-        known.read = read;
+        loaded.read = read;
         Some(message)
     }
 
     pub(super) fn config(&self) -> Arc<ServerConfig> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(&known.config)
+        let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(&loaded.config)
     }
 }
 

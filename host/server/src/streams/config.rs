@@ -95,7 +95,7 @@ impl ConfigFile {
         home.backend.check_in_charge()?;
         match Config::read(home) {
             Ok(Some(found)) if found.id == self.get().id => Ok(()),
-            // The server still knows the content.
+            // Rewrite the damaged file from the copy in memory.
             Err(error) if error.kind() == ErrorKind::Corrupt => self.update(|_| ()),
             Err(error) => Err(error),
             Ok(_) => {
@@ -145,7 +145,7 @@ pub(crate) struct Fork {
     pub(crate) id: u64,
     /// The records of the source below this offset are in the fork.
     pub(crate) offset: Offset,
-    /// How many bytes (of a JSON stream: values) of the next message are in it too.
+    /// How many more bytes the fork has of the next message, or how many more values for a JSON stream.
     pub(crate) sub_offset: u64,
 }
 

@@ -48,7 +48,7 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         };
         let to = home_of(server, &config.name)?;
         let unfinished = Home::of(to.backend.begin(config.id)?);
-        // Positions must not be newer than the records. The state must not be older, or it could lack removed ones.
+        // Copy the readers before the records, and the state after them: it must cover every removed record.
         let readers = from.backend.read(READERS_FILE)?;
         let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
         let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
@@ -60,7 +60,7 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
             config.write(&unfinished)?;
             return to.backend.finish(config.id).map(|()| true);
         }
-        // There is nothing to delete if the copy failed.
+        // Ignore errors: a failed copy leaves nothing to delete.
         let _ = unfinished.backend.delete();
     }
     Err(Error::new(

@@ -1,4 +1,4 @@
-//! The messages of `log.proto`. A test compares them.
+//! The messages of `log.proto`. A test checks them against that file.
 
 use prost::Message;
 
