@@ -36,7 +36,7 @@ check: clippy types ## before a commit: format, Clippy, types and unit tests
 test: setup ## install missing tools, then run all checks and tests
 	@exec .ci/test
 
-test-long: setup ## run the random tests and the kills for longer, with new seeds (SEED=)
+test-long: setup ## run the simulator, the random tests and the kills for longer, with new seeds (SEED=)
 	@exec .ci/test-long $(SEED)
 
 setup: setup-rust setup-node ## install missing tools: wasm targets, npm packages, Chromium, Firefox, nats-server

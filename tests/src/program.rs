@@ -137,14 +137,15 @@ fn build() -> PathBuf {
         "--profile",
         profile,
     ]);
+    // With an example, cargo chooses the same features as for the tests, and compiles no dependency again.
     cargo
-        .arg("--target-dir")
+        .args(["--example", "npm", "--target-dir"])
         .arg(target)
         .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")));
     // Cargo sets these variables for the tests of this package. They must not reach the build of another one.
-    for (name, _) in
-        env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CARGO_PKG_"))
-    {
+    let is_of_this_test =
+        |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in env::vars_os().filter(|(name, _)| is_of_this_test(&name.to_string_lossy())) {
         cargo.env_remove(name);
     }
     let output = cargo

@@ -1,11 +1,14 @@
-//! `proglog mirror`, there and back.
+//! `proglog mirror`, there and back. PROGLOG_MIRROR_RECORDS is the number of records in the largest log.
 
 use std::{path::Path, process::Command};
 
 use fastrand::Rng;
 use proglog::{Compaction, Durability, Header, Log, NewRecord, Offset, Options};
 use proglog_host::{EngineKind, Home, Mode};
-use proglog_tests::program::{Running, run};
+use proglog_tests::{
+    program::{Running, run},
+    seeds,
+};
 use rustix::process::Signal;
 use tempfile::tempdir;
 
@@ -32,15 +35,17 @@ fn next_offset(home: &Home) -> Offset {
     log.and_then(|log| log.next_offset()).unwrap_or(Offset(0))
 }
 
-/// Writes over a million records, in batches from which some were compacted, redacted or truncated.
+/// Writes many records, in batches from which some were compacted, redacted or truncated.
 fn write_varied(directory: &Path) {
     let options = Options::new()
         .durability(Durability::Buffered)
         .segment_bytes_max(8 << 20);
     let log = Log::open(directory, options.initial_offset(7)).unwrap();
     let (mut rng, headers) = (Rng::with_seed(19), [Header::new("trace", "4bf9")]);
+    let records = seeds::variable("MIRROR", "RECORDS").unwrap_or(250_000);
     let mut written = 0;
-    while written < 1_030_000 {
+    // The compaction removes some of them.
+    while written < records + records / 100 * 3 {
         let count = [1, 1, 2, 30, 8192][rng.usize(..5)];
         let key = |n: u64| {
             if n.is_multiple_of(50) {
@@ -63,12 +68,12 @@ fn write_varied(directory: &Path) {
         written += count;
     }
     log.compact(&Compaction::new()).unwrap();
-    assert!(log.scan(..).count() >= 1_000_000);
+    assert!(log.scan(..).count() as u64 >= records);
     log.close().unwrap();
 }
 
 #[test]
-fn a_million_records_come_back_the_same_though_the_mirror_is_killed() {
+fn many_records_come_back_the_same_though_the_mirror_is_killed() {
     let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
     let [original, copy] = ["original", "copy"].map(|name| root.path().join(name));
     write_varied(&original);
