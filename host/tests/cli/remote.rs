@@ -119,7 +119,7 @@ fn a_url_works_like_a_directory(engine: &str) {
     let missing = format!("{}/v1/stream/none", served.url);
     let (code, told) = failed(proglog("native", "tail", &[&missing]), b"");
     assert!(
-        code == 4 && told.contains("there is no such stream"),
+        code == 4 && told.contains("the stream does not exist"),
         "{told}"
     );
     let (code, told) = failed(

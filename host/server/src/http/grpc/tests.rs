@@ -12,7 +12,7 @@ use tonic_prost::ProstCodec;
 
 use super::{DESCRIPTORS, messages::*};
 use crate::{
-    EngineKind, Mode, Token, Tokens,
+    Engine, EngineKind, Mode, Token, Tokens,
     http::{Guards, HttpOptions, app, router},
 };
 
@@ -20,6 +20,7 @@ use crate::{
 struct Client {
     grpc: Grpc<Router>,
     app: Router,
+    log: Arc<Box<dyn Engine>>,
     directory: tempfile::TempDir,
 }
 
@@ -32,10 +33,12 @@ impl Client {
             Mode::Write,
             Options::new(),
         );
-        let app = app(Arc::new(log.unwrap()), HttpOptions::for_records(1000));
+        let log = Arc::new(log.unwrap());
+        let app = app(Arc::clone(&log), HttpOptions::for_records(1000));
         Self {
             grpc: Grpc::new(app.clone()),
             app,
+            log,
             directory,
         }
     }
@@ -169,23 +172,16 @@ async fn streams_end_when_their_token_is_taken_back() {
     };
     Tokens::add(&file, &token).unwrap();
     let tokens = Arc::new(Tokens::open(file.clone()).unwrap());
-    let log = crate::open(
-        EngineKind::Native,
-        &client.directory.path().join("guarded"),
-        Mode::Write,
-        Options::new(),
-    );
     let guards = Guards {
         tokens: Some(Arc::clone(&tokens)),
         hosts: Vec::new(),
     };
-    client.grpc = Grpc::new(router(
-        Arc::new(log.unwrap()),
+    let mut guarded = Grpc::new(router(
+        Arc::clone(&client.log),
         HttpOptions::for_records(1000),
         None,
         guards,
     ));
-    let mut guarded = client.grpc.clone();
     fn with_token<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         let bearer = "Bearer secret".parse().unwrap();
