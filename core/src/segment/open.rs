@@ -8,7 +8,7 @@ use super::{
         Ending, at_rest, closed_cleanly, confirmed_by_index, examine, frame_before,
         is_prepared_from, takes_appends,
     },
-    files::{cut_file, index_name, open_file, store_name, sync_directory},
+    files::{cut_file, index_name, open_file, remove_store, store_name, sync_directory},
     rewrite::copy_store,
 };
 use crate::{
@@ -50,7 +50,14 @@ impl<B: Backend> Segment<B> {
         store.expect_bytes(options.segment_bytes_max);
         store.is_ours();
         let name = index_name(base);
-        let index = open_file(backend, &name, Access::Create)?;
+        let index = match open_file(backend, &name, Access::Create) {
+            Err(e) if !e.is_not_yet() => {
+                // A smaller record may still fit into the segment before, where this empty store would hide it.
+                drop(store);
+                return remove_store(backend, base).and(Err(e));
+            }
+            opened => opened?,
+        };
         let index = Index::of(index, name, options.index_bytes_max)?;
         Ok(Self::of(base, base, store, index, options, true))
     }
@@ -251,9 +258,14 @@ impl<B: Backend> Segment<B> {
         // Do not copy the store in a browser, because the page would have to wait.
         if !cfg!(target_os = "unknown") {
             let read_all = |file: &B::File, buffer: &mut [u8], at| file.read_at(buffer, at);
-            if copy_store(backend, base, &store_name(base), read_all).is_ok() {
-                drop(store);
-                return Self::open_store_again(backend, base, options);
+            match copy_store(backend, base, &store_name(base), read_all) {
+                Ok(()) => {
+                    drop(store);
+                    return Self::open_store_again(backend, base, options);
+                }
+                // The copy has taken the store's name, so later records would go to a file without one.
+                Err(e) if e.is_of("sync directory") => return Err(e),
+                Err(_) => {}
             }
         }
         match store.write_again(last.unwrap_or(0)) {

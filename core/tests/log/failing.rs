@@ -199,3 +199,41 @@ fn a_backup_that_is_put_back_under_an_open_log_is_noticed_before_an_append_retur
     assert_eq!(log.append("goes on after the backup")?, Offset(1));
     Ok(())
 }
+
+#[test]
+fn a_segment_that_could_not_be_begun_hides_no_later_record() -> Result<()> {
+    let mut acknowledged = 0;
+    for operation in 0..4 {
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options())?;
+        log.append(&[1; 20_000])?;
+        disk.fail(disk.operations() + operation, Fault::Error);
+        assert!(log.append(&[2; 20_000]).is_err());
+        if let Ok(offset) = log.append("fits into the old segment") {
+            let log = Log::open_on(disk.killed(), options())?;
+            assert_eq!(log.read(offset)?.value(), b"fits into the old segment");
+            acknowledged += 1;
+        }
+    }
+    assert_eq!(acknowledged, 2, "the store and the index each fail once");
+    Ok(())
+}
+
+#[test]
+fn a_recovery_that_meets_a_fault_appends_to_no_replaced_store() -> Result<()> {
+    let disk = FaultBackend::new();
+    let log = Log::open_on(disk.clone(), options().durability(Durability::Written))?;
+    log.append("written again by the recovery")?;
+    for operation in 0..20 {
+        let disk = disk.killed();
+        disk.fail(disk.operations() + operation, Fault::Error);
+        let Ok(log) = Log::open_on(disk.clone(), options()) else {
+            continue;
+        };
+        disk.heal();
+        let offset = log.append("synced")?;
+        let log = Log::open_on(disk.killed(), options())?;
+        assert_eq!(log.read(offset)?.value(), b"synced", "{operation}");
+    }
+    Ok(())
+}
