@@ -14,6 +14,7 @@ mod tidy;
 
 use std::{
     collections::BTreeMap,
+    hash::{BuildHasher, RandomState},
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -46,6 +47,7 @@ pub struct Streams {
     named: Mutex<BTreeMap<String, Arc<Stream>>>,
     /// The homes whose stream could not be read, by their description, with the reason.
     damaged: Mutex<BTreeMap<String, Error>>,
+    hasher: RandomState,
     /// Held while a stream is created, removed or redacted. Has the last outage that such a change met, and its time.
     changing: Mutex<Option<(Instant, Error)>>,
     /// The files of removed streams, and the time of their removal, or of the server's start.
@@ -95,6 +97,7 @@ impl Streams {
             }),
             named: Mutex::default(),
             damaged: Mutex::default(),
+            hasher: RandomState::new(),
             changing: Mutex::default(),
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
@@ -134,11 +137,12 @@ impl Streams {
             lock(&self.removed).push((Instant::now(), home.clone()));
             return Ok(None);
         }
-        let Some(config) = Config::of_log(home)? else {
+        let config = Config::of_log(home)?;
+        lock(&self.damaged).remove(&home.to_string());
+        let Some(config) = config else {
             return Ok(None);
         };
         self.settings.clock.note_life(config.lives.latest());
-        lock(&self.damaged).remove(&home.to_string());
         let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
         self.named().entry(config.name.clone()).or_insert(stream);
         Ok(Some(config))
@@ -226,7 +230,8 @@ impl Streams {
                 }
                 (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                     let home = home_of(self.home(), name)?;
-                    self.discard(&home, crate::random())?;
+                    // The stream's id is unknown. Use the same one again if an attempt fails after the rename.
+                    self.discard(&home, self.hasher.hash_one(name))?;
                     lock(&self.damaged).remove(&home.to_string());
                     Ok(())
                 }

@@ -131,7 +131,10 @@ impl HomeBackend for Directory {
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
         let file = self.path.join(file);
         match self.disk.read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            // A file that was moved away with the server's directory is not missing.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.check_in_charge().map(|()| None)
+            }
             read => read
                 .map(Some)
                 .map_err(|error| failed("read", &file, &error)),
@@ -210,6 +213,9 @@ impl HomeBackend for Directory {
     }
 
     fn delete(&self) -> Result<()> {
+        if !self.exists(&self.path) {
+            return self.check_in_charge();
+        }
         let removed = self.disk.remove_directory(&self.path);
         removed.map_err(|error| failed("delete", &self.path, &error))
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
-use super::{Cursor, ServedLog, flush};
+use super::{Cursor, ServedLog};
 use crate::{ErrorKind, Home, Outcome, Result, ServerError, lock};
 
 pub(crate) const FILE: &str = "readers.json";
@@ -124,7 +124,7 @@ impl ServedLog {
                 return Err(ServerError::UnknownOffset { offsets });
             }
             if cursor.offset > engine.durable_offset()? {
-                flush(engine)?;
+                self.flush()?;
             }
             self.readers.with_table(|table| {
                 if self.view.borrow().bounds.cuts != bounds.cuts {

@@ -307,6 +307,16 @@ impl ServedLog {
         applied.map(Some)
     }
 
+    /// Makes all records as durable as the engine can. After a failure, the next call opens the log again.
+    pub(crate) fn flush(&self) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        let flushed = self
+            .ready(writer)
+            .and_then(|open| Ok(flush(open.engine())?));
+        writer.note(&flushed);
+        flushed
+    }
+
     /// Lets the policy enforce retention and write checkpoints. Unless `is_due`, only if it asks for that.
     pub(crate) fn maintain(&self, is_due: bool) {
         let writer = &mut *lock(&self.writer);
@@ -352,7 +362,7 @@ impl ServedLog {
         let engine = open.engine();
         writer.generation = None;
         // This opens a failed log again. Its test write fails on a full disk, where records must still be removable.
-        if !self.is_shared
+        if (!self.is_shared || writer.failure.is_some())
             && let Some(Err(error)) = engine.check()
             && error.kind() != ErrorKind::Io
         {

@@ -1,6 +1,6 @@
 //! The one clock by which a server's streams age and expire.
 
-use std::sync::Mutex;
+use std::{mem, sync::Mutex};
 
 use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
@@ -14,6 +14,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
 /// Leaves room below 10¹², the most that an offset can carry.
 const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
+const LEAP_MAX: u64 = 1_000_003;
 
 /// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` carries the trusted time over a
 /// restart.
@@ -27,6 +28,9 @@ struct Readings {
     guard: AgeClock,
     stored: Option<Stored>,
     last_life: u64,
+    /// Added to the first life if the clock is behind the stored ones. Otherwise a server that was restored from a
+    /// snapshot would repeat the lives that followed the snapshot.
+    leap: u64,
 }
 
 /// The content of `clock.json`.
@@ -58,6 +62,7 @@ impl ServerClock {
             guard,
             stored,
             last_life: 0,
+            leap: wall_ms % LEAP_MAX,
         });
         Self {
             wall,
@@ -86,6 +91,10 @@ impl ServerClock {
         )
     }
 
+    pub(super) fn is_stored(&self) -> bool {
+        lock(&self.readings).stored.is_some()
+    }
+
     /// Writes `clock.json` if it is missing, or if the wall clock has moved by an hour since.
     pub(super) fn store(&self, server: &Home) -> Result<()> {
         let now = Stored {
@@ -102,10 +111,15 @@ impl ServerClock {
 
     /// Returns the number of a new life, which is higher than `after` and than all that this clock has returned.
     pub(super) fn next_life(&self, after: u64) -> u64 {
-        let by_time = (self.now_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
-        let last = &mut lock(&self.readings).last_life;
-        *last = by_time.max(after.max(*last) + 1);
-        *last
+        let by_time = (self.wall_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
+        let readings = &mut *lock(&self.readings);
+        let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
+        readings.last_life = if by_time > after {
+            by_time
+        } else {
+            after + 1 + leap
+        };
+        readings.last_life
     }
 
     /// Notes a life that an earlier run of the server has begun.

@@ -5,6 +5,7 @@ use std::{iter, sync::Arc, time::Duration};
 use proglog::{
     AppendOptions, Clock, Durability, Frame, Header, NewRecord, Offset, Options, Record, Sequencer,
 };
+use tokio::time::Instant;
 
 use super::{
     Config, Effect, Expiry, Stream, StreamRetention, Streams,
@@ -14,9 +15,10 @@ use super::{
 use crate::{
     Engine, Home, Outcome, Result, ServerError,
     copy::copy_portion,
+    lock,
     metrics::METRICS,
     posted::PostedRecord,
-    served::{Append, Bounds, Cursor, Read, Scope, Start, flush},
+    served::{Append, Bounds, Cursor, Read, Scope, Start},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
@@ -145,13 +147,20 @@ impl Streams {
             return Err(ServerError::StreamFull { bytes_max });
         }
         let unfinished = Home::of(home.backend.begin(config.id)?);
-        if let Err(error) = self.fill(&unfinished, &config, source.as_deref(), &requests) {
-            // If this fails too, the next start finds the remains.
-            let _ = unfinished.backend.delete();
-            return Err(error);
+        let filled = self.fill(&unfinished, &config, source.as_deref(), &requests);
+        let built = filled.and_then(|()| {
+            self.store_precautions();
+            home.backend.finish(config.id).map_err(|error| {
+                // The stream may have its name already. If this fails too, the next request for the name finds it.
+                let _ = home.backend.path().map(|_| self.discard(&home, config.id));
+                error.into()
+            })
+        });
+        if built.is_err() && unfinished.backend.delete().is_err() {
+            // A redaction must find the records that were copied.
+            lock(&self.removed).push((Instant::now(), unfinished));
         }
-        home.backend.finish(config.id)?;
-        self.store_precautions();
+        built?;
         Ok(Stream::new(config, home, &self.settings, true))
     }
 
@@ -165,7 +174,7 @@ impl Streams {
         if let Some(source) = source {
             source
                 .log
-                .inspect(|engine, _| Ok(self.copy(source, engine, home, config)?))?;
+                .inspect(|engine, _| self.copy(source, engine, home, config))?;
         }
         let engine = self.settings.open(home, config, Offset(0))?;
         for Append { records, .. } in requests.iter().filter(|it| !it.records.is_empty()) {
@@ -184,11 +193,11 @@ impl Streams {
         engine: &dyn Engine,
         home: &Home,
         config: &Config,
-    ) -> Result<()> {
+    ) -> Outcome<()> {
         let (lowest, end) = (engine.lowest_offset()?, config.own_start());
         // Readers get buffered records, which are in no file yet.
         if engine.durable_offset()? < end {
-            flush(engine)?;
+            source.log.flush()?;
         }
         if lowest < end {
             source
@@ -205,7 +214,7 @@ impl Streams {
         while copy.next_offset()? < end {
             copy_portion(engine, &*copy, end)?;
         }
-        copy.close()
+        Ok(copy.close()?)
     }
 }
 

@@ -57,7 +57,8 @@ impl Streams {
         } else {
             REMAINS_KEPT
         });
-        if !streams.is_empty() {
+        // An old `clock.json` would make the next start doubt the time.
+        if !streams.is_empty() || self.settings.clock.is_stored() {
             self.store_precautions();
         }
     }
