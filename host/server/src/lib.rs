@@ -10,6 +10,8 @@ pub mod metadata;
 mod metrics;
 mod mirror;
 mod served;
+#[cfg(test)]
+mod simulator;
 mod streams;
 
 use proglog_engine::{

@@ -1,0 +1,153 @@
+//! A simulator of the server: seeded runs of requests and faults, through the real routes, against a model.
+//!
+//! | variable | |
+//! |---|---|
+//! | `PROGLOG_SIMULATOR_SEED` | the seed of the first run; each further run has the next |
+//! | `PROGLOG_SIMULATOR_STEPS` | the steps of all runs together |
+//!
+//! A run that fails is shrunk, and printed as its requests and faults.
+//!
+//! | module | |
+//! |---|---|
+//! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
+//! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
+//! | [`simulation`], [`audit`], [`reading`] | compare the two |
+//! | [`plan`], [`generate`], [`steps`], [`faults`] | choose what happens |
+//!
+//! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
+
+mod audit;
+mod client;
+mod clock;
+mod disk;
+mod faults;
+mod generate;
+mod log;
+mod model;
+mod plan;
+mod reading;
+mod request;
+mod server;
+mod simulation;
+mod steps;
+mod volume;
+mod warnings;
+
+use std::{
+    env,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
+
+use fastrand::Rng;
+
+use self::{
+    plan::Plan,
+    simulation::{Checked, Simulation, Violation, violation},
+    steps::Step,
+    warnings::WarningCounter,
+};
+
+const STEPS_DEFAULT: u64 = 100_000;
+const STEPS_PER_RUN: u64 = 100;
+
+#[derive(Clone)]
+struct Run {
+    seed: u64,
+    plan: Plan,
+    steps: Vec<Step>,
+}
+
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut random = Rng::with_seed(seed);
+        let plan = Plan::new(&mut random);
+        let step = |_| Step {
+            seed: random.u64(..),
+            has_fault: random.u8(..100) < plan.fault_percent,
+        };
+        let steps = (0..STEPS_PER_RUN).map(step).collect();
+        Self { seed, plan, steps }
+    }
+
+    /// Returns the outcome, and the simulation as it is afterwards.
+    fn execute(&self, traces: bool) -> (Checked, Simulation) {
+        let mut simulation = Simulation::new(self.plan.clone(), traces);
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            simulation.start()?;
+            (self.steps.iter()).try_for_each(|&step| simulation.step(step))?;
+            simulation.finish(self.seed)
+        }));
+        simulation.end_process();
+        (
+            outcome.unwrap_or_else(|_| violation("a panic", "")),
+            simulation,
+        )
+    }
+
+    /// Leaves out steps and faults as long as the run breaks the same rule.
+    fn shrink(&mut self, rule: &str) {
+        let attempt = |run: &mut Self, change: &dyn Fn(&mut Vec<Step>)| {
+            let mut shorter = run.clone();
+            change(&mut shorter.steps);
+            let still_fails = shorter.execute(false).0.is_err_and(|it| it.rule == rule);
+            still_fails.then(|| *run = shorter).is_some()
+        };
+        for width in [32, 8, 2, 1, 3, 1, 2, 1] {
+            for start in (0..self.steps.len()).step_by(width).rev() {
+                attempt(self, &|steps| {
+                    drop(steps.drain(start..steps.len().min(start + width)))
+                });
+            }
+            for at in 0..self.steps.len() {
+                if self.steps[at].has_fault {
+                    attempt(self, &|steps| steps[at].has_fault = false);
+                }
+            }
+        }
+    }
+
+    /// Describes the shortest form of a run that has failed.
+    fn report(mut self, violation: Violation) -> String {
+        self.shrink(&violation.rule);
+        let (outcome, simulation) = self.execute(true);
+        let Violation { rule, detail } = outcome.err().unwrap_or(violation);
+        let (seed, trace) = (self.seed, simulation.trace.unwrap().join("\n  "));
+        let Plan {
+            format,
+            segment_bytes,
+            ..
+        } = self.plan;
+        format!(
+            "PROGLOG_SIMULATOR_SEED={seed}: {rule}\nwith streams of {format:?} in segments of {segment_bytes} bytes:\n  \
+             {trace}\n{detail}"
+        )
+    }
+}
+
+fn variable(name: &str, default: u64) -> u64 {
+    env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
+#[test]
+fn the_server_follows_its_model() {
+    let _counting = tracing::subscriber::set_default(WarningCounter);
+    let first = variable("PROGLOG_SIMULATOR_SEED", 0);
+    let runs = variable("PROGLOG_SIMULATOR_STEPS", STEPS_DEFAULT).div_ceil(STEPS_PER_RUN);
+    for run in (first..first + runs).map(Run::new) {
+        if let (Err(violation), _) = run.execute(false) {
+            panic!("{}", run.report(violation));
+        }
+    }
+}
+
+#[test]
+fn a_seed_decides_the_whole_run() {
+    let _counting = tracing::subscriber::set_default(WarningCounter);
+    for run in (0..30).map(Run::new) {
+        let [first, second] = [(); 2].map(|()| {
+            let simulation = run.execute(false).1;
+            (simulation.disk.volume().operations, simulation.number)
+        });
+        assert_eq!(first, second, "seed {}", run.seed);
+    }
+}

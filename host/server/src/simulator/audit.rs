@@ -1,0 +1,382 @@
+//! Finds out which of the possible states the server is in, by requests that change nothing.
+
+use serde_json::Value;
+
+use super::{
+    client::{Answer, Call},
+    clock::{SECOND_MS, START_MS},
+    log::{Condition, Log, Marks, PRODUCERS, READERS},
+    model::{Model, NAMES, NEXT},
+    reading::{LINES, records},
+    request::{Name, ROOT, path},
+    simulation::{Checked, Simulation, violation},
+};
+
+/// More than the records of one request take.
+const REQUEST_BYTES_MAX: u64 = 300;
+/// The longest time between two rounds of retention, because the simulator calls `tidy` only every eleven minutes.
+const RETENTION_ROUND_MS: u64 = 21 * 60 * SECOND_MS;
+
+/// How much of a log is compared. Looking opens a stream and syncs it, which may hide a fault: look only if in doubt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Depth {
+    Nothing,
+    Existence,
+    Bounds,
+    /// The bounds, and whether a removal by size or offset has gone as far as it should.
+    Sizes,
+    Records,
+}
+
+/// Returns how many slots of a log are sure to have survived.
+pub(super) type Safe = fn(&Log) -> usize;
+
+/// Asks each question once, however many models are compared with the answer.
+struct Audit<'a> {
+    simulation: &'a Simulation,
+    answers: Vec<(Call, Answer)>,
+}
+
+impl Simulation {
+    /// Keeps the one model that the server agrees with. Compares each log at least to the depth that `wanted` gives.
+    pub(super) fn settle(
+        &mut self,
+        safe: Option<Safe>,
+        wanted: impl Fn(Name, &Log) -> Depth,
+    ) -> Checked {
+        let mut audit = Audit {
+            simulation: self,
+            answers: Vec::new(),
+        };
+        let mut failures = Vec::new();
+        let agreed = self.models.iter().find_map(|model| {
+            let checked = audit.model(model.clone(), safe, &wanted);
+            checked.map_err(|failure| failures.push(failure)).ok()
+        });
+        let answers = audit.answers;
+        let Some(model) = agreed else {
+            for (call, answer) in &answers[answers.len().saturating_sub(3)..] {
+                self.note(format_args!("    audit: {call} -> {answer}"));
+            }
+            let details: Vec<_> = (failures
+                .iter()
+                .map(|it| format!("{}: {}", it.rule, it.detail)))
+            .collect();
+            return violation(failures.pop().unwrap().rule, details.join("\nor "));
+        };
+        self.show_to_readers(&model);
+        (self.models, self.may_lose) = (vec![model], false);
+        for (call, answer) in answers.iter().filter(|it| it.0.method == "HEAD") {
+            let name = (0..NAMES).find(|&name| head(name) == *call);
+            self.keep_bookmark(name.unwrap(), answer);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the models disagree about a log, or leave something open.
+    pub(super) fn is_in_doubt(&self, name: Name) -> bool {
+        let log = &self.model().logs[name];
+        let is_obsolete = |log: &Log| {
+            log.slots
+                .iter()
+                .any(|it| it.condition == Condition::Obsolete)
+        };
+        self.models.iter().any(|it| it.logs[name] != *log) || log.as_ref().is_some_and(is_obsolete)
+    }
+}
+
+fn head(name: Name) -> Call {
+    Call::new("HEAD", path("stream", name))
+}
+
+impl Audit<'_> {
+    fn ask(&mut self, call: Call) -> Answer {
+        if let Some((_, answer)) = self.answers.iter().find(|it| it.0 == call) {
+            return answer.clone();
+        }
+        let answer = self.simulation.ask(&call);
+        self.answers.push((call, answer.clone()));
+        answer
+    }
+
+    fn model(
+        &mut self,
+        mut model: Model,
+        safe: Option<Safe>,
+        wanted: &impl Fn(Name, &Log) -> Depth,
+    ) -> Checked<Model> {
+        let has_expired = self.expire(&mut model)?;
+        for name in 0..NAMES {
+            let depth = match &model.logs[name] {
+                _ if self.simulation.is_in_doubt(name) => Depth::Records,
+                Some(log) => wanted(name, log),
+                None => wanted(name, &Log::default()),
+            };
+            let depth = depth.max(if has_expired {
+                Depth::Existence
+            } else {
+                Depth::Nothing
+            });
+            if let Some(refusal) = model.refusal(name) {
+                let status = (depth > Depth::Nothing).then(|| self.ask(head(name)).status);
+                if let Some(status) = status.filter(|it| !refusal.statuses.contains(it)) {
+                    let rule =
+                        format!("HEAD is answered with {status}, not {:?}", refusal.statuses);
+                    return violation(rule, path("stream", name));
+                }
+                continue;
+            }
+            let log = model.log(name);
+            let states = safe.map_or_else(|| vec![log.clone()], |safe| log.losses(safe(log)));
+            let depth = if states.len() > 1 {
+                Depth::Records
+            } else {
+                depth
+            };
+            let mut checked = states.into_iter().map(|state| self.log(name, state, depth));
+            let first = checked.next().unwrap();
+            *log = first.or_else(|failure| checked.find_map(Result::ok).ok_or(failure))?;
+        }
+        Ok(model)
+    }
+
+    /// Deletes the streams that may have expired, and have. Returns whether there are any.
+    fn expire(&mut self, model: &mut Model) -> Checked<bool> {
+        let mut has_expired = false;
+        for name in 0..NAMES {
+            let expiry = model
+                .live(name)
+                .map(|log| log.is_expired(&self.simulation.time));
+            let Some((true, must)) = expiry else {
+                continue;
+            };
+            if matches!(self.ask(head(name)).status, 404 | 410) {
+                model.delete(name);
+                has_expired = true;
+            } else if must {
+                return violation("a stream outlives its expiry", path("stream", name));
+            }
+        }
+        Ok(has_expired)
+    }
+
+    fn log(&mut self, name: Name, mut log: Log, mut depth: Depth) -> Checked<Log> {
+        if log.removable > log.lowest {
+            depth = depth.max(Depth::Bounds);
+        }
+        let mut check = || {
+            if name != ROOT && matches!(depth, Depth::Existence | Depth::Records) {
+                self.end(name, &mut log)?;
+            }
+            // This comes before the bounds, because even an append that is refused may start retention.
+            if depth == Depth::Records && name != ROOT && !log.is_closed() {
+                self.writers(name, &mut log)?;
+            }
+            if depth >= Depth::Bounds {
+                self.bounds(name, &mut log, depth == Depth::Sizes)?;
+            }
+            if depth == Depth::Records {
+                self.records(name, &mut log)?;
+                self.readers(name, &log)?;
+            }
+            Ok(())
+        };
+        match check() {
+            Ok(()) => Ok(log),
+            Err(rule) => {
+                let rule: String = rule;
+                violation(
+                    rule,
+                    format_args!("{}: {}", path("records", name), log.describe()),
+                )
+            }
+        }
+    }
+
+    fn end(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
+        let head = self.ask(head(name));
+        require(head.status == 200, || {
+            format!("HEAD is answered with {}, not 200", head.status)
+        })?;
+        let is_closed = head.header("stream-closed").is_some();
+        if !is_closed && log.is_closed() {
+            log.forget(|marks| marks.closes, |marks| marks.closes = false);
+        }
+        let end = head.number(NEXT).unwrap_or_default();
+        require(end >= log.end(), || "messages are missing from the end")?;
+        require(end == log.end(), || "the stream ends too late")?;
+        require(is_closed == log.is_closed(), || "the closure is wrong")
+    }
+
+    fn bounds(&mut self, name: Name, log: &mut Log, is_exact: bool) -> Result<(), String> {
+        let answer = self.ask(Call::new("GET", path("info", name)));
+        require(answer.status == 200, || {
+            format!("/v1/info is answered with {}", answer.status)
+        })?;
+        let (info, time, plan) = (answer.json(), &self.simulation.time, &self.simulation.plan);
+        let number = |value: &Value| usize::try_from(value.as_u64().unwrap()).unwrap();
+        let lowest = number(&info["lowest_offset"]);
+        require(
+            info["next_offset"] == log.slots.len(),
+            || "the log ends elsewhere",
+        )?;
+        require(lowest >= log.lowest, || "removed segments are back")?;
+
+        let segments = info["segments"].as_array().unwrap();
+        let bytes: u64 = (segments.iter().filter_map(|it| it["store_bytes"].as_u64())).sum();
+        let segment_bytes = plan.segment_bytes + REQUEST_BYTES_MAX;
+        let is_by_size =
+            (log.settings.retain_bytes).is_some_and(|max| !is_exact || bytes + segment_bytes > max);
+        let retain_ms = log.settings.retain_seconds.map(|it| it * SECOND_MS);
+        let removed = &log.slots[log.removable.max(log.lowest).min(lowest)..lowest];
+        let ends_with_import = removed.last().is_some_and(|it| it.born_ms < START_MS);
+        for slot in removed {
+            // A time far in the future counts as unknown, so the record goes with the next one that is too old.
+            let is_old = retain_ms.is_some_and(|ms| {
+                time.age_max_ms(slot.born_ms) >= ms
+                    || ends_with_import && time.was_corrected_since(slot.born_ms)
+            });
+            require(
+                !slot.is_sound() || is_old || is_by_size,
+                || "a record is removed before its time",
+            )?;
+        }
+        if is_exact {
+            let is_due = |it: &Value| (lowest + 1..=log.removable).contains(&number(&it["base"]));
+            require(
+                !segments.iter().any(is_due),
+                || "?before has left a segment",
+            )?;
+            let is_grown = log.removable <= log.lowest && log.slots.len() > log.lowest;
+            let bytes_max = log
+                .settings
+                .retain_bytes
+                .filter(|_| is_grown && log.source.is_none());
+            let is_small = bytes_max.is_none_or(|max| bytes <= 3 * (max + segment_bytes));
+            require(is_small, || "retention by size does not keep up")?;
+        }
+        let first = log.slots[lowest..].iter().find(|slot| slot.is_sound());
+        if let (Some(first), Some(ms)) = (first.filter(|it| it.born_ms >= START_MS), retain_ms) {
+            let since_ms = first.born_ms.max(log.created_ms).max(time.undisturbed_ms);
+            let is_young = time.age_min_ms(since_ms) <= ms + ms / 4 + 2 * RETENTION_ROUND_MS;
+            require(
+                is_young || log.has_damage(),
+                || "retention by age does not keep up",
+            )?;
+        }
+        (log.lowest, log.removable, log.used_ms.1) = (lowest, lowest, time.now_ms);
+        log.sync_to(lowest);
+        Ok(())
+    }
+
+    fn records(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
+        let mut from = log.lowest;
+        while from < log.slots.len() {
+            let call = Call::new("GET", format!("{}?from={from}", path("records", name)));
+            let answer = self.ask(call.header("accept", Some(LINES)));
+            if answer.status == 500 && answer.kind() == "corrupt" {
+                let before = log.slots[from..].iter_mut();
+                for slot in before.take_while(|it| {
+                    matches!(it.condition, Condition::Obsolete | Condition::Removed)
+                }) {
+                    slot.condition = Condition::Removed;
+                }
+                from = log
+                    .damage_from(from)
+                    .ok_or("a sound record cannot be read")?
+                    + 1;
+                continue;
+            }
+            let next = answer
+                .number("next-offset")
+                .filter(|&next| from < next && next <= log.slots.len());
+            let next = next.ok_or_else(|| {
+                format!("/v1/records answers {} and no next offset", answer.status)
+            })?;
+            let mut found = records(&answer.body).into_iter().peekable();
+            for (offset, slot) in log.slots[..next].iter_mut().enumerate().skip(from) {
+                let value = found.next_if(|it| it.0 == offset).map(|it| it.1);
+                if slot.condition == Condition::Obsolete {
+                    slot.condition = value
+                        .as_ref()
+                        .map_or(Condition::Removed, |_| Condition::Sound);
+                }
+                let is_removed = slot.condition == Condition::Removed;
+                require(is_removed || value.is_some(), || "a record is missing")?;
+                require(
+                    !is_removed || value.is_none(),
+                    || "a removed record is served",
+                )?;
+                let is_right = value.is_none_or(|it| it == self.simulation.plan.format.value(slot));
+                require(is_right, || "an offset has another record")?;
+            }
+            from = next;
+        }
+        // No reader gets a record before it is as durable as was asked.
+        log.sync_to(log.synced_if_served());
+        Ok(())
+    }
+
+    fn readers(&mut self, name: Name, log: &Log) -> Result<(), String> {
+        for reader in 0..READERS {
+            let answer = self.ask(Call::new("GET", path(&format!("readers/r{reader}"), name)));
+            let is_right = match log.readers[reader] {
+                _ if log.has_damaged_readers => answer.status == 500 && answer.kind() == "corrupt",
+                None => answer.status == 404,
+                // A position beyond the end is moved back before the next append.
+                Some(offset) => {
+                    answer.json()["offset"]
+                        .as_u64()
+                        .map(|it| it.min(log.slots.len() as u64))
+                        == Some(offset as u64)
+                }
+            };
+            require(is_right, || "a named reader's position is wrong")?;
+        }
+        Ok(())
+    }
+
+    /// Compares the producers and `Stream-Seq`, through appends that are refused.
+    fn writers(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
+        let call = Call::new("POST", path("stream", name) + "?durability=buffered");
+        let call = call.header(
+            "content-type",
+            Some(self.simulation.plan.format.content_type()),
+        );
+        let call = call.body("0".to_owned());
+        for id in 0..PRODUCERS {
+            loop {
+                let last = log.producer(id);
+                let probe = (call.clone().header("producer-id", Some(format!("p{id}"))))
+                    .header("producer-epoch", Some(last.map_or(0, |it| it.epoch)))
+                    .header("producer-seq", Some(u32::MAX));
+                let expected = self.ask(probe).number("producer-expected-seq");
+                if expected.map(|it| it as u64) == Some(last.map_or(0, |it| it.seq + 1)) {
+                    break;
+                }
+                let has_it = |marks: &Marks| marks.producer.is_some_and(|it| it.id == id);
+                require(
+                    log.forget(has_it, |marks| marks.producer = None),
+                    || "a producer's state is wrong",
+                )?;
+            }
+        }
+        let mut is_too_low = |seq: u32| {
+            let probe = call.clone().header("stream-seq", Some(format!("{seq:05}")));
+            self.ask(probe.header("if-match", Some("0_99999"))).kind() == "stream_seq"
+        };
+        while log.stream_seq().is_some_and(|seq| !is_too_low(seq)) {
+            let is_forgotten = log.forget(|it| it.stream_seq.is_some(), |it| it.stream_seq = None);
+            require(is_forgotten, || "Stream-Seq is forgotten")?;
+        }
+        let next = log.stream_seq().map_or(0, |seq| seq + 1);
+        require(!is_too_low(next), || "Stream-Seq is too high")
+    }
+}
+
+pub(super) fn require<T: Into<String>>(
+    holds: bool,
+    rule: impl FnOnce() -> T,
+) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(rule().into()) }
+}

@@ -1,0 +1,377 @@
+//! A [`Volume`] as the server's [`Disk`], and as the [`Backend`] of its logs.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, Weak},
+    time::{Duration, Instant},
+};
+
+use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, Options};
+use proglog_engine::{native::NativeLog, outage::OutageReporter, reopening::Opener};
+
+use super::volume::{RESERVE, RESERVE_SCALE, Volume};
+use crate::{
+    Engine, Error, ErrorKind, Mode, Result,
+    home::disk::{Disk, Identity},
+    lock,
+};
+
+/// What the engine writes to find out whether the disk works.
+const PROBE_BYTES: u64 = 64 << 10;
+
+#[derive(Clone)]
+pub(super) struct SimulatedDisk(Arc<Mutex<Volume>>);
+
+impl SimulatedDisk {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Mutex::new(Volume::new())))
+    }
+
+    pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
+        lock(&self.0)
+    }
+
+    fn directory(&self, path: &Path) -> io::Result<LogDirectory> {
+        let number = self.volume().find(path)?;
+        Ok(LogDirectory {
+            disk: self.clone(),
+            path: path.to_owned(),
+            number,
+            files: self.volume().directories[number].files.clone(),
+            lock: Mutex::default(),
+        })
+    }
+
+    /// Returns the directory of a file, and the file's name.
+    fn parent<'a>(&self, path: &'a Path) -> io::Result<(LogDirectory, &'a str)> {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        Ok((self.directory(path.parent().unwrap())?, name))
+    }
+
+    fn open_core(&self, path: &Path, mode: Mode, options: Options) -> Result<Log<LogDirectory>> {
+        if mode == Mode::Read {
+            let directory = self.directory(path).map_err(failed)?;
+            return Ok(Log::open_read_only_on(directory, options)?);
+        }
+        let number = self.volume().create(path, true).map_err(failed)?;
+        if self.volume().directories[number].writer.strong_count() > 0 {
+            return Err(Error::new(ErrorKind::Locked, "the log has a writer"));
+        }
+        let (directory, writer) = (self.directory(path).map_err(failed)?, Arc::new(()));
+        self.volume().directories[number].writer = Arc::downgrade(&writer);
+        *lock(&directory.lock) = Some(writer);
+        Ok(Log::open_on(directory, options)?)
+    }
+
+    fn copy_segments(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let files = self.volume().files(from)?;
+        self.volume().create(to, true)?;
+        for name in files.list()? {
+            if name.ends_with(".store") || name.ends_with(".index") {
+                self.write(&to.join(&name), &files.get(&name).unwrap())?;
+            }
+        }
+        self.sync_directory(to)
+    }
+}
+
+fn failed(error: io::Error) -> Error {
+    Error::new(ErrorKind::Io, error.to_string())
+}
+
+impl Disk for SimulatedDisk {
+    fn open_log(
+        &self,
+        path: &Path,
+        mode: Mode,
+        options: Options,
+        report: OutageReporter,
+    ) -> Result<Box<dyn Engine>> {
+        if mode == Mode::Read {
+            return Ok(Box::new(self.open_core(path, mode, options)?));
+        }
+        let (disk, path) = (self.clone(), path.to_owned());
+        let log = NativeLog::open_with(LogOpener { disk, path }, options)?;
+        log.report_to(report);
+        Ok(Box::new(log))
+    }
+
+    fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()> {
+        self.copy_segments(from, to).map_err(failed)?;
+        Ok(self.open_core(to, Mode::Write, Options::new())?.close()?)
+    }
+
+    fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
+        let (directory, name) = self.parent(file)?;
+        let content = directory.files.get(name);
+        content.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn write(&self, file: &Path, mut content: &[u8]) -> io::Result<()> {
+        let (directory, name) = self.parent(file)?;
+        let file = directory.open(name, Access::Create)?;
+        if !file.is_empty()? {
+            file.set_len(0)?;
+        }
+        if name == RESERVE {
+            file.change(content.len() as u64, || Ok(()))?;
+            content = &content[..content.len() / RESERVE_SCALE];
+        }
+        file.write_at(content, 0)?;
+        file.sync()
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let ((directory, old), (_, new)) = (self.parent(from)?, self.parent(to)?);
+        if self.volume().find(from).is_err() {
+            return directory.rename(old, new);
+        }
+        if (self.volume().files(to)).is_ok_and(|files| !files.list().unwrap().is_empty()) {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        directory.rename(&format!("{old}/"), &format!("{new}/"))
+    }
+
+    fn remove_file(&self, file: &Path) -> io::Result<()> {
+        let (directory, name) = self.parent(file)?;
+        directory.remove(name)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        self.volume().create(path, false).map(drop)
+    }
+
+    fn sync_directory(&self, path: &Path) -> io::Result<()> {
+        self.directory(path)?.sync_directory()
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        for below in self.subdirectories(path)? {
+            self.remove_directory(&below)?;
+        }
+        // File systems list in any order. In this one the metadata files are removed before the records.
+        let directory = self.directory(path)?;
+        for name in directory.list()?.iter().rev() {
+            directory.remove(name)?;
+        }
+        let (parent, name) = self.parent(path)?;
+        parent.remove(&format!("{name}/"))
+    }
+
+    fn subdirectories(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        let names = self.volume().files(path)?.list()?;
+        let names = names.iter().filter_map(|name| name.strip_suffix('/'));
+        let mut paths: Vec<_> = names.map(|name| path.join(name)).collect();
+        // Some names are random, so they must not decide the order.
+        paths.sort_by_cached_key(|path| self.identity(path));
+        Ok(paths)
+    }
+
+    fn identity(&self, path: &Path) -> Option<Identity> {
+        let number = self.volume().find(path);
+        match number {
+            Ok(number) => Some((1, number as u64)),
+            Err(_) => self.read(path).ok().map(|_| (1, u64::MAX)),
+        }
+    }
+
+    fn free_bytes(&self, _: &Path) -> Option<u64> {
+        self.volume().free_bytes()
+    }
+}
+
+/// Lets the real engine open a log again after a failure.
+struct LogOpener {
+    disk: SimulatedDisk,
+    path: PathBuf,
+}
+
+impl Opener for LogOpener {
+    type Log = Log<LogDirectory>;
+
+    fn directory(&self) -> &Path {
+        &self.path
+    }
+
+    fn open(&self, mode: Mode, options: &Options) -> Result<Self::Log> {
+        self.disk.open_core(&self.path, mode, options.clone())
+    }
+
+    fn require_log(&self) -> Result<()> {
+        self.disk.directory(&self.path).map(drop).map_err(failed)
+    }
+
+    fn require_quiet(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn probe(&self) -> Result<()> {
+        let probed = self
+            .disk
+            .volume()
+            .change(&FaultBackend::new(), PROBE_BYTES, || Ok(()));
+        probed.map_err(failed)
+    }
+
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into_std() + self.disk.volume().waited
+    }
+
+    fn sleep(&self, duration: Duration) {
+        self.disk.volume().waited += duration;
+    }
+}
+
+/// A directory that was opened. Like the core's `FsBackend`, it finds its files by their path, and fails once it was
+/// moved; files that are open go on working.
+struct LogDirectory {
+    disk: SimulatedDisk,
+    path: PathBuf,
+    number: usize,
+    files: FaultBackend,
+    lock: Mutex<Option<Arc<()>>>,
+}
+
+impl LogDirectory {
+    fn volume(&self) -> io::Result<MutexGuard<'_, Volume>> {
+        let volume = self.disk.volume();
+        match volume.find(&self.path)? == self.number {
+            true => Ok(volume),
+            false => Err(io::ErrorKind::NotFound.into()),
+        }
+    }
+}
+
+impl Backend for LogDirectory {
+    type File = File;
+
+    fn name(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        drop(self.volume()?);
+        self.files.list()
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<File> {
+        let (mut volume, files) = (self.volume()?, self.files.clone());
+        let file = match files.open(name, Access::Read) {
+            Err(_) if access == Access::Create => {
+                volume.change(&files, 1, || files.open(name, access))?
+            }
+            opened => opened?,
+        };
+        let links = &mut volume.directories[self.number].links;
+        let link = Arc::downgrade(links.entry(name.to_owned()).or_default());
+        let disk = self.disk.clone();
+        Ok(File {
+            disk,
+            files,
+            file,
+            link,
+        })
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        let mut volume = self.volume()?;
+        volume.change(&self.files, 0, || self.files.remove(name))?;
+        volume.directories[self.number].links.remove(name);
+        Ok(())
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let mut volume = self.volume()?;
+        volume.change(&self.files, 0, || self.files.rename(from, to))?;
+        let links = &mut volume.directories[self.number].links;
+        let link = links.remove(from).unwrap_or_default();
+        links.insert(to.to_owned(), link);
+        Ok(())
+    }
+
+    fn cut(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let (copy, mut content) = (
+            format!("{name}.cut"),
+            self.disk.read(&self.path.join(name))?,
+        );
+        content.truncate(bytes.try_into().unwrap());
+        self.disk.write(&self.path.join(&copy), &content)?;
+        self.rename(&copy, name)?;
+        self.sync_directory()
+    }
+
+    fn available_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(self.disk.volume().free_bytes())
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        (self.disk.volume()).change(&self.files, 0, || self.files.sync_directory())
+    }
+
+    fn release(&self) {
+        lock(&self.lock).take();
+    }
+}
+
+struct File {
+    disk: SimulatedDisk,
+    files: FaultBackend,
+    file: FaultFile,
+    link: Weak<()>,
+}
+
+impl File {
+    /// Makes a change after which the file has at least this length.
+    fn change(&self, bytes: u64, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let growth_bytes = bytes.saturating_sub(self.file.len()?);
+        self.disk.volume().change(&self.files, growth_bytes, change)
+    }
+}
+
+impl BackendFile for File {
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read_at(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        self.file.read_at(buffer, position)
+    }
+
+    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<()> {
+        let end = position + bytes.len() as u64;
+        let written = self.change(end, || self.file.write_at(bytes, position));
+        if let Err(error) = &written
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            let end = self.file.len()? + self.disk.volume().free_bytes().unwrap_or(0);
+            let fitting = usize::try_from(end.saturating_sub(position)).unwrap();
+            self.file.write_at(&bytes[..fitting], position)?;
+        }
+        written
+    }
+
+    fn set_len(&self, bytes: u64) -> io::Result<()> {
+        self.change(bytes, || self.file.set_len(bytes))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.change(0, || self.file.sync())
+    }
+
+    fn is_removed(&self) -> io::Result<bool> {
+        Ok(self.link.strong_count() == 0)
+    }
+}
+
+impl fmt::Debug for LogDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
+}
+
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a simulated file")
+    }
+}

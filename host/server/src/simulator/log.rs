@@ -1,0 +1,306 @@
+//! The model of one log: what each offset holds, how durable it is, and the state that follows from it.
+
+use std::fmt::Write;
+
+use proglog::Durability;
+
+use super::clock::{SECOND_MS, Time};
+
+pub(super) const PRODUCERS: u8 = 2;
+pub(super) const READERS: usize = 2;
+/// The length of a message's value, and of its shortest part that no other message has.
+pub(super) const VALUE_BYTES: usize = 8;
+pub(super) const UNIQUE_BYTES: usize = 6;
+
+/// One offset of a log. It stays in the model when its record is removed, unless a cut or a loss frees the offset.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Slot {
+    /// Unique in a run, but a fork has the numbers of its source.
+    pub(super) message: u32,
+    /// The first message of the same request.
+    pub(super) request: u32,
+    /// 0 for a record that only closes the stream.
+    pub(super) value_bytes: usize,
+    pub(super) key: Option<u8>,
+    pub(super) condition: Condition,
+    /// Only the last record of a request has any.
+    pub(super) marks: Marks,
+    /// Whether damage allows the server to forget the marks.
+    pub(super) is_forgettable: bool,
+    pub(super) durability: Durability,
+    pub(super) born_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Condition {
+    Sound,
+    /// A compaction may have removed the record.
+    Obsolete,
+    Damaged,
+    Removed,
+}
+
+/// What a request changes in its stream's state.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Marks {
+    pub(super) producer: Option<Producer>,
+    pub(super) stream_seq: Option<u32>,
+    pub(super) closes: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Producer {
+    pub(super) id: u8,
+    pub(super) epoch: u64,
+    pub(super) seq: u64,
+}
+
+/// What a stream was created with.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Settings {
+    pub(super) ttl_seconds: Option<u64>,
+    /// `Stream-Expires-At`, counted from the creation.
+    pub(super) lifetime_seconds: Option<u64>,
+    pub(super) retain_bytes: Option<u64>,
+    pub(super) retain_seconds: Option<u64>,
+}
+
+/// An offset that a client holds.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Bookmark {
+    pub(super) text: String,
+    pub(super) offset: usize,
+    /// The [`Log::id`] of the log that gave it, and the message before it there. `None` if it has no life.
+    pub(super) origin: Option<(u32, Option<u32>)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Log {
+    /// Unique in a run. 0 for the log at `/`.
+    pub(super) id: u32,
+    /// Offsets that were given before the message with this number may be refused: after a restore or damage.
+    pub(super) vouches_from: u32,
+    /// The id of the stream that this one was forked from.
+    pub(super) source: Option<u32>,
+    pub(super) settings: Settings,
+    pub(super) slots: Vec<Slot>,
+    pub(super) lowest: usize,
+    /// The highest offset below which a request may have removed records.
+    pub(super) removable: usize,
+    /// How many slots survive a kill, and how many a power cut or a failed write.
+    pub(super) written: usize,
+    pub(super) synced: usize,
+    pub(super) readers: [Option<usize>; READERS],
+    /// Whether the stream is kept only for its forks.
+    pub(super) is_deleted: bool,
+    pub(super) has_damaged_config: bool,
+    pub(super) has_damaged_readers: bool,
+    pub(super) created_ms: u64,
+    /// The time from which [`Settings::lifetime_seconds`] counts.
+    pub(super) born_ms: u64,
+    /// The last certain use, and the last possible one.
+    pub(super) used_ms: (u64, u64),
+}
+
+impl Slot {
+    pub(super) fn value(&self) -> String {
+        // The check letter keeps a flipped bit from turning one message into another.
+        let digits = format!("{:04}", self.message);
+        let check = b'a' + digits.bytes().fold(0, |sum, digit| (sum + digit) % 26);
+        let mut value = format!("m{digits}{}..", char::from(check));
+        value.truncate(self.value_bytes);
+        value
+    }
+
+    /// Returns whether the log must serve the record.
+    pub(super) fn is_sound(&self) -> bool {
+        self.condition == Condition::Sound
+    }
+}
+
+impl Bookmark {
+    /// Returns an offset without a life, which matches any.
+    pub(super) fn plain(offset: usize) -> Self {
+        Self {
+            text: format!("0_{offset}"),
+            offset,
+            origin: None,
+        }
+    }
+}
+
+impl Settings {
+    pub(super) fn expires(&self) -> bool {
+        self.ttl_seconds.or(self.lifetime_seconds).is_some()
+    }
+
+    pub(super) fn retains(&self) -> bool {
+        self.retain_bytes.or(self.retain_seconds).is_some()
+    }
+}
+
+impl Log {
+    /// Returns the offset after the last message. A record that only closes the stream is none.
+    pub(super) fn end(&self) -> usize {
+        let only_closes = |slot: &Slot| slot.marks.closes && slot.value_bytes == 0;
+        self.slots.len() - usize::from(self.slots.last().is_some_and(only_closes))
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.slots.last().is_some_and(|slot| slot.marks.closes)
+    }
+
+    pub(super) fn producer(&self, id: u8) -> Option<Producer> {
+        let mut producers = self.slots.iter().filter_map(|slot| slot.marks.producer);
+        producers.rfind(|producer| producer.id == id)
+    }
+
+    pub(super) fn stream_seq(&self) -> Option<u32> {
+        self.slots.iter().rev().find_map(|it| it.marks.stream_seq)
+    }
+
+    pub(super) fn has_damage(&self) -> bool {
+        let kept = &self.slots[self.lowest..];
+        kept.iter().any(|it| it.condition == Condition::Damaged)
+    }
+
+    /// Returns the offset of the first record from here on, if that is damaged.
+    pub(super) fn damage_from(&self, from: usize) -> Option<usize> {
+        let condition = |offset: usize| self.slots[offset].condition;
+        let first = (from..self.slots.len()).find(|&it| condition(it) != Condition::Removed)?;
+        (condition(first) == Condition::Damaged).then_some(first)
+    }
+
+    pub(super) fn may_forget(&self) -> bool {
+        (self.slots.iter()).any(|it| it.is_forgettable && it.marks != Marks::default())
+    }
+
+    /// Erases the last marks of some kind, if damage allows that. Returns whether it does.
+    pub(super) fn forget(
+        &mut self,
+        is_of_kind: impl Fn(&Marks) -> bool,
+        erase: fn(&mut Marks),
+    ) -> bool {
+        let last = self.slots.iter_mut().rfind(|slot| is_of_kind(&slot.marks));
+        let last = last.filter(|slot| slot.is_forgettable);
+        last.map(|slot| erase(&mut slot.marks)).is_some()
+    }
+
+    /// Returns how many slots are synced once readers get them all.
+    pub(super) fn synced_if_served(&self) -> usize {
+        let is_synced = |it: &Slot| it.durability == Durability::Synced && it.is_sound();
+        self.slots
+            .iter()
+            .rposition(is_synced)
+            .map_or(0, |at| at + 1)
+    }
+
+    /// Returns the log as readers may see it: without records that still wait for the sync that they asked for.
+    pub(super) fn visible(&self) -> Self {
+        let mut log = self.clone();
+        let waits = |it: &&Slot| it.durability == Durability::Synced;
+        let waiting = self.slots[self.synced..].iter().rev().take_while(waits);
+        log.cut(self.slots.len() - waiting.count());
+        log.used_ms = (0, 0);
+        log
+    }
+
+    /// Returns whether the server may have removed the record with its segment, unknown to the model.
+    pub(super) fn may_lack(&self, offset: usize) -> bool {
+        offset < self.removable || self.settings.retains() && offset < self.slots.len()
+    }
+
+    /// Notes that an answer has confirmed the whole log.
+    pub(super) fn confirm(&mut self, durability: Durability) {
+        match durability {
+            Durability::Synced => self.sync_to(self.slots.len()),
+            Durability::Written => self.written = self.slots.len(),
+            Durability::Buffered => {}
+        }
+    }
+
+    pub(super) fn sync_to(&mut self, end: usize) {
+        self.synced = self.synced.max(end);
+        self.written = self.written.max(end);
+    }
+
+    /// Frees the offsets from `end` on.
+    pub(super) fn cut(&mut self, end: usize) {
+        self.slots.truncate(end);
+        for bound in [&mut self.removable, &mut self.written, &mut self.synced] {
+            *bound = end.min(*bound);
+        }
+        for position in self.readers.iter_mut().flatten() {
+            *position = end.min(*position);
+        }
+    }
+
+    /// Returns what may be left if only `safe` slots are sure to survive: whole requests are lost from the end, and a
+    /// gap may keep their offsets. The first state has lost nothing.
+    pub(super) fn losses(&self, safe: usize) -> Vec<Self> {
+        let (slots, end) = (&self.slots, self.slots.len());
+        let is_boundary =
+            |&at: &usize| at == safe || at == end || slots[at].request != slots[at - 1].request;
+        let mut states = Vec::new();
+        for first in (safe..=end).rev().filter(is_boundary) {
+            for gap_end in (first..=end).filter(is_boundary) {
+                let mut state = self.clone();
+                state.cut(gap_end);
+                for slot in &mut state.slots[first..] {
+                    (slot.condition, slot.marks) = (Condition::Removed, Marks::default());
+                }
+                states.push(state);
+            }
+        }
+        states
+    }
+
+    pub(super) fn bookmark(&self, text: &str, offset: usize) -> Bookmark {
+        let before = offset.checked_sub(1).map(|at| self.slots[at].message);
+        Bookmark {
+            text: text.to_owned(),
+            offset,
+            origin: Some((self.id, before)),
+        }
+    }
+
+    /// Returns whether the log may accept an offset, and whether it must. It may if no reader is misled by that.
+    pub(super) fn accepts(&self, bookmark: &Bookmark) -> (bool, bool) {
+        let is_within = bookmark.offset <= self.end();
+        let Some((id, before)) = bookmark.origin.filter(|_| is_within) else {
+            return (is_within, is_within);
+        };
+        let slot = bookmark.offset.checked_sub(1).map(|at| self.slots[at]);
+        let may = before == slot.map(|slot| slot.message);
+        let is_lost = slot.is_some_and(|it| !it.is_sound() && it.durability != Durability::Synced);
+        let is_vouched = id == self.id && before.unwrap_or(0) >= self.vouches_from;
+        (may, may && is_vouched && !is_lost)
+    }
+
+    /// Returns whether the stream may have expired, and whether it must have.
+    pub(super) fn is_expired(&self, time: &Time) -> (bool, bool) {
+        let is_over = |unused_ms: u64, age_ms: u64| {
+            let has_passed = |limit: Option<u64>, ms| limit.is_some_and(|it| ms >= it * SECOND_MS);
+            has_passed(self.settings.ttl_seconds, unused_ms)
+                || has_passed(self.settings.lifetime_seconds, age_ms)
+        };
+        let (surely_ms, possibly_ms) = self.used_ms;
+        let possibly_ms = possibly_ms.max(time.undisturbed_ms);
+        (
+            is_over(time.now_ms - surely_ms, time.age_max_ms(self.born_ms)),
+            is_over(time.now_ms - possibly_ms, time.age_min_ms(self.born_ms)),
+        )
+    }
+
+    /// Returns the slots in a short form, for the message of a failure.
+    pub(super) fn describe(&self) -> String {
+        let mut text = format!("lowest {}, synced {}:", self.lowest, self.synced);
+        for (offset, slot) in self.slots.iter().enumerate() {
+            write!(text, " {offset}={}", slot.value()).unwrap();
+            if !slot.is_sound() {
+                write!(text, "({:?})", slot.condition).unwrap();
+            }
+        }
+        text
+    }
+}

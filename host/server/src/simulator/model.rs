@@ -1,0 +1,375 @@
+//! The model of a server: its logs, and what each request may do to them.
+
+use proglog::Durability;
+
+use super::{
+    log::{Condition, Log, Marks, Producer, Slot},
+    request::{Append, Change, Create, Name, ROOT, Request},
+};
+
+/// The names of streams, and the log at `/`.
+pub(super) const NAMES: usize = 5;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Model {
+    pub(super) logs: [Option<Log>; NAMES],
+}
+
+/// What an answer must say.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Expected {
+    pub(super) statuses: &'static [u16],
+    /// The kind of an error, if it matters.
+    pub(super) kind: Option<&'static str>,
+    /// Numbers by the name of their header. Of an offset only the number counts.
+    pub(super) numbers: Vec<(&'static str, u64)>,
+}
+
+/// A possible answer, and the model after it.
+pub(super) type Outcome = (Expected, Model);
+
+pub(super) const NEXT: &str = "stream-next-offset";
+
+fn status(statuses: &'static [u16]) -> Expected {
+    Expected {
+        statuses,
+        kind: None,
+        numbers: Vec::new(),
+    }
+}
+
+fn error(statuses: &'static [u16], kind: &'static str) -> Expected {
+    let kind = Some(kind);
+    Expected {
+        kind,
+        ..status(statuses)
+    }
+}
+
+fn corrupt() -> Expected {
+    error(&[500], "corrupt")
+}
+
+impl Expected {
+    fn with(mut self, name: &'static str, number: impl TryInto<u64>) -> Self {
+        self.numbers.extend(number.try_into().map(|it| (name, it)));
+        self
+    }
+}
+
+impl Model {
+    pub(super) fn new() -> Self {
+        let mut logs = [const { None }; NAMES];
+        logs[ROOT] = Some(Log::default());
+        Self { logs }
+    }
+
+    /// Returns a log that requests can use.
+    pub(super) fn live(&self, name: Name) -> Option<&Log> {
+        let log = self.logs[name].as_ref();
+        log.filter(|log| !log.is_deleted && !log.has_damaged_config)
+    }
+
+    pub(super) fn log(&mut self, name: Name) -> &mut Log {
+        self.logs[name].as_mut().unwrap()
+    }
+
+    /// Returns the answer to any request for a name that has no usable log.
+    pub(super) fn refusal(&self, name: Name) -> Option<Expected> {
+        match &self.logs[name] {
+            None => Some(error(&[404], "not_found")),
+            Some(log) if log.has_damaged_config => Some(corrupt()),
+            Some(log) if log.is_deleted => Some(error(&[410], "deleted")),
+            Some(_) => None,
+        }
+    }
+
+    /// Deletes a stream. Frees the names of all deleted streams that have no forks.
+    pub(super) fn delete(&mut self, name: Name) {
+        self.log(name).is_deleted = true;
+        self.free_names();
+    }
+
+    pub(super) fn free_names(&mut self) {
+        let is_free = |model: &Self, name: Name| {
+            model.logs[name].as_ref().is_some_and(|log| {
+                let has_forks = (model.logs.iter().flatten()).any(|it| it.source == Some(log.id));
+                log.is_deleted && !has_forks
+            })
+        };
+        while let Some(name) = (0..NAMES).find(|&name| is_free(self, name)) {
+            self.logs[name] = None;
+        }
+    }
+
+    fn descends_from(&self, log: &Log, ancestor: u32) -> bool {
+        let source = (self.logs.iter().flatten()).find(|it| Some(it.id) == log.source);
+        source.is_some_and(|it| it.id == ancestor || self.descends_from(it, ancestor))
+    }
+
+    fn changed(&self, name: Name, change: impl FnOnce(&mut Log)) -> Self {
+        let mut model = self.clone();
+        change(model.log(name));
+        model
+    }
+
+    /// Returns all that a request may answer and do on a disk without faults. New records are not durable yet: only an
+    /// answer [confirms](Log::confirm) them.
+    pub(super) fn outcomes(&self, request: &Request) -> Vec<Outcome> {
+        let name = request.name;
+        let refused = |expected| (expected, self.clone());
+        let log = match (&request.change, &self.logs[name], self.refusal(name)) {
+            (Change::Create(create), ..) => return self.create(name, create),
+            (Change::Delete, Some(log), _) if !log.is_deleted => log,
+            (_, _, Some(refusal)) => return vec![refused(refusal)],
+            (_, log, None) => log.as_ref().unwrap(),
+        };
+        let done =
+            |statuses, change: &dyn Fn(&mut Log)| (status(statuses), self.changed(name, change));
+        let outside = || refused(status(&[404, 409, 410]));
+        let mut outcomes = Vec::new();
+        match request.change {
+            Change::Create(_) => unreachable!(),
+            Change::Delete => {
+                let mut model = self.clone();
+                model.delete(name);
+                outcomes.push((status(&[204]), model));
+            }
+            Change::Append(ref append) => return self.append(name, log, append),
+            Change::RemoveBefore(offset) if offset > log.slots.len() => outcomes.push(outside()),
+            Change::RemoveBefore(offset) => {
+                outcomes.push(done(&[200], &|log| {
+                    log.removable = log.removable.max(offset)
+                }));
+            }
+            Change::Cut { end } if end >= log.end() => outcomes.push(refused(status(&[200]))),
+            Change::Cut { end } => {
+                if end >= log.lowest {
+                    outcomes.push(done(&[200], &|log| log.cut(end)));
+                }
+                outcomes.extend(log.may_lack(end).then(outside));
+            }
+            Change::Redact(offset) => {
+                let slot = log.slots.get(offset).filter(|_| offset >= log.lowest);
+                let condition = slot.map_or(Condition::Removed, |slot| slot.condition);
+                if condition != Condition::Removed {
+                    outcomes = self.redact(name, offset);
+                    outcomes.extend(log.has_damage().then(|| refused(corrupt())));
+                }
+                let may_lack = condition != Condition::Sound || log.may_lack(offset);
+                outcomes.extend(may_lack.then(outside));
+            }
+            Change::Compact => outcomes.push(done(&[200], &compact)),
+
+            Change::Position { reader, ref at } => {
+                let (may, must) = at.as_ref().map_or((true, true), |at| log.accepts(at));
+                let offset = at.as_ref().map(|at| at.offset);
+                // The offset after a record that only closes the stream is a position too.
+                if log.has_damaged_readers {
+                    outcomes.push(refused(corrupt()));
+                } else if may || offset == Some(log.slots.len()) && log.end() < log.slots.len() {
+                    outcomes.push(done(&[204], &|log| log.readers[reader] = offset));
+                }
+                outcomes.extend((!must).then(|| refused(error(&[409], "offset_out_of_range"))));
+            }
+        }
+        outcomes
+    }
+
+    /// Returns the states in which a failure may leave a request half done. Only the log at `/` has any: it is a plain
+    /// log, whose cut goes segment by segment.
+    pub(super) fn partial_outcomes(&self, request: &Request) -> Vec<Self> {
+        let (ROOT, &Change::Cut { end }, Some(log)) =
+            (request.name, &request.change, self.live(ROOT))
+        else {
+            return Vec::new();
+        };
+        let before_gap = log
+            .slots
+            .iter()
+            .take(end)
+            .rposition(|it| it.condition != Condition::Removed);
+        let ends = before_gap.map_or(0, |at| at + 1).max(log.lowest)..=log.slots.len();
+        let cut_to = |kept| {
+            self.changed(ROOT, |log| {
+                log.cut(kept);
+                // When the log is opened again, a gap may take the place of the rest.
+                (log.written, log.synced) = (log.written.min(end), log.synced.min(end));
+            })
+        };
+        ends.map(cut_to).collect()
+    }
+
+    fn append(&self, name: Name, log: &Log, append: &Append) -> Vec<Outcome> {
+        let refused = |expected| (expected, self.clone());
+        if let Some(expected) = verdict(log, append) {
+            return vec![refused(expected)];
+        }
+        let (may, must) = match &append.if_match {
+            Some(at) if at.offset != log.end() => (false, false),
+            Some(at) => log.accepts(at),
+            None => (true, true),
+        };
+        let mut outcomes = Vec::new();
+        if may {
+            let mut model = self.changed(name, |log| log.slots.extend(&append.slots));
+            let tells_producer = append.has_messages() && append.marks().producer.is_some();
+            let expected = match append.as_records || tells_producer {
+                true => status(&[200]),
+                false => status(&[204]),
+            };
+            outcomes.push((expected.with(NEXT, model.log(name).end()), model));
+        }
+        outcomes.extend((!must).then(|| refused(error(&[409, 412], "conflict"))));
+        outcomes
+    }
+
+    fn create(&self, name: Name, create: &Create) -> Vec<Outcome> {
+        let refused = |expected| (expected, self.clone());
+        let closes = create.slots.last().is_some_and(|slot| slot.marks.closes);
+        match &self.logs[name] {
+            Some(log) if log.has_damaged_config => return vec![refused(corrupt())],
+            Some(log) if log.is_deleted => return vec![refused(error(&[409], "deleted"))],
+            Some(log) => {
+                let is_plain = create.fork.is_none() && !log.settings.expires();
+                let is_like = create.settings == log.settings && closes == log.is_closed();
+                return vec![refused(match is_plain && log.id == create.id {
+                    _ if closes != log.is_closed() => error(&[409], "exists"),
+                    true if is_like => status(&[200]),
+                    _ => status(&[200, 409]),
+                })];
+            }
+            None => {}
+        }
+        let mut log = Log {
+            id: create.id,
+            settings: create.settings,
+            created_ms: create.at_ms,
+            born_ms: create.at_ms,
+            used_ms: (create.at_ms, create.at_ms),
+            ..Log::default()
+        };
+        let mut outcomes = Vec::new();
+        if let Some(fork) = &create.fork {
+            let source = match (self.live(fork.source), &self.logs[fork.source]) {
+                (Some(source), _) => source,
+                (None, Some(it)) if !it.has_damaged_config => return vec![refused(status(&[409]))],
+                (None, _) => return vec![refused(self.refusal(fork.source).unwrap())],
+            };
+            let offset = fork.at.as_ref().map_or(source.end(), |at| at.offset);
+            let (may, must) = (fork.at.as_ref()).map_or((true, true), |at| source.accepts(at));
+            let part = source.slots[..source.end()].get(offset..offset + fork.messages);
+            let is_whole = |part: &&[Slot]| {
+                let is_fit = |it: &Slot| it.is_sound() && it.value_bytes >= fork.value_bytes;
+                part.iter()
+                    .all(|it| is_fit(it) && it.request == part[0].request)
+                    && (part.is_empty() || offset >= source.lowest)
+            };
+            let part = part.filter(is_whole).filter(|_| may);
+            let may_lack = offset < source.lowest || fork.messages > 0 && source.may_lack(offset);
+            if part.is_none() || !must || may_lack {
+                outcomes.push(refused(status(&[400, 404, 409, 410])));
+            }
+            let Some(part) = part else {
+                outcomes.extend(source.has_damage().then(|| refused(corrupt())));
+                return outcomes;
+            };
+            log.slots = source.slots[..offset].to_vec();
+            log.slots.extend(part.iter().map(|&slot| Slot {
+                value_bytes: fork.value_bytes,
+                request: create.id,
+                key: None,
+                born_ms: create.at_ms,
+                ..slot
+            }));
+            (log.slots.iter_mut()).for_each(|slot| slot.marks = Marks::default());
+            (log.source, log.vouches_from) = (Some(source.id), source.vouches_from);
+            log.lowest = source.lowest.min(offset);
+            log.removable = (0..offset).filter(|&it| source.may_lack(it)).count();
+            if !log.settings.expires() {
+                log.settings.ttl_seconds = source.settings.ttl_seconds;
+                log.settings.lifetime_seconds = source.settings.lifetime_seconds;
+                log.born_ms = source.born_ms;
+            }
+        }
+        log.slots.extend(&create.slots);
+        // A stream is created whole or not at all.
+        log.confirm(Durability::Synced);
+        let (expected, mut model) = (status(&[201]).with(NEXT, log.end()), self.clone());
+        model.logs[name] = Some(log);
+        outcomes.push((expected, model));
+        outcomes
+    }
+
+    /// Removes a record from a stream and its forks. A fork with damage may keep it.
+    fn redact(&self, name: Name, offset: usize) -> Vec<Outcome> {
+        let log = self.logs[name].as_ref().unwrap();
+        let remove = |log: &mut Log| log.slots[offset].condition = Condition::Removed;
+        let mut models = vec![self.changed(name, remove)];
+        for (name, fork) in self.logs.iter().enumerate() {
+            let has_it = |fork: &&Log| {
+                let message = fork.slots.get(offset).map(|slot| slot.message);
+                self.descends_from(fork, log.id) && message == Some(log.slots[offset].message)
+            };
+            if let Some(fork) = fork.as_ref().filter(has_it) {
+                let spared = if fork.has_damage() {
+                    models.clone()
+                } else {
+                    Vec::new()
+                };
+                models.iter_mut().for_each(|model| remove(model.log(name)));
+                models.extend(spared);
+            }
+        }
+        models.into_iter().map(|it| (status(&[200]), it)).collect()
+    }
+}
+
+/// Returns the answer to an append that is refused or repeats an earlier one, by the protocol Durable Streams.
+fn verdict(log: &Log, append: &Append) -> Option<Expected> {
+    let marks = append.marks();
+    let repeated = || status(&[204]).with(NEXT, log.end());
+    if log.is_closed() {
+        let closed_by = log.slots.last()?.marks.producer;
+        let is_repeated = match marks.producer {
+            None => !append.has_messages(),
+            producer => producer == closed_by,
+        };
+        return Some(if is_repeated {
+            repeated()
+        } else {
+            error(&[409], "closed")
+        });
+    }
+    if let Some(Producer { id, epoch, seq }) = marks.producer {
+        let expected = match log.producer(id) {
+            Some(last) if epoch < last.epoch => {
+                return Some(error(&[403], "old_epoch").with("producer-epoch", last.epoch));
+            }
+            Some(last) if epoch > last.epoch && seq > 0 => return Some(status(&[400])),
+            Some(last) if epoch == last.epoch && seq <= last.seq => {
+                return Some(repeated().with("producer-seq", last.seq));
+            }
+            Some(last) if epoch == last.epoch => last.seq + 1,
+            _ => 0,
+        };
+        if seq != expected {
+            return Some(error(&[409], "producer_gap").with("producer-expected-seq", expected));
+        }
+    }
+    let is_old = marks.stream_seq.is_some() && marks.stream_seq <= log.stream_seq();
+    is_old.then(|| error(&[409], "stream_seq"))
+}
+
+/// Marks each record whose key has a later record.
+fn compact(log: &mut Log) {
+    for offset in log.lowest..log.slots.len() {
+        let (slot, later) = log.slots[offset..].split_first_mut().unwrap();
+        let is_replaced = later
+            .iter()
+            .any(|it| it.key == slot.key && it.condition != Condition::Removed);
+        if slot.is_sound() && slot.key.is_some() && is_replaced {
+            slot.condition = Condition::Obsolete;
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! The real server on a simulated disk, with one thread and paused time.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use axum::{Router, body::to_bytes, response::Response};
+use futures_util::FutureExt;
+use proglog::{Clock, Options};
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    task::{JoinHandle, yield_now},
+    time::{sleep, timeout},
+};
+use tower::ServiceExt;
+
+use super::{
+    client::{Answer, Call},
+    clock::wall_ms,
+    disk::SimulatedDisk,
+};
+use crate::{
+    Engine, Home, Mode, Result, StreamLimits, Streams,
+    http::{Guards, HttpOptions, app_with_streams},
+};
+
+pub(super) const DIRECTORY: &str = "/server";
+/// The status of a request that has panicked, or was not answered within a minute.
+const NO_ANSWER: u16 = 999;
+/// More turns than a read takes.
+const TURNS: usize = 6;
+
+/// Dropping it ends all its tasks, as a kill does.
+pub(super) struct Server {
+    runtime: Runtime,
+    router: Router,
+    streams: Arc<Streams>,
+    root: Arc<Box<dyn Engine>>,
+}
+
+pub(super) fn home(disk: &SimulatedDisk, path: &str) -> Home {
+    Home::on_disk(Arc::new(disk.clone()), path.into())
+}
+
+impl Server {
+    pub(super) fn start(disk: &SimulatedDisk, segment_bytes: u64) -> Result<Self> {
+        let mut runtime = Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        let entered = runtime.enter();
+        let options = Options::new().segment_bytes_max(segment_bytes);
+        let options = options.clock(Clock::custom(wall_ms));
+        let home = home(disk, DIRECTORY);
+        let root = Arc::new(home.open(Mode::Write, options.clone())?);
+        let streams = Arc::new(Streams::open_in(home, options, StreamLimits::default())?);
+        let (http, guards) = (HttpOptions::for_records(1 << 20), Guards::default());
+        let router = app_with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
+        drop(entered);
+        Ok(Self {
+            runtime,
+            router,
+            streams,
+            root,
+        })
+    }
+
+    /// Closes all logs.
+    pub(super) fn stop(&self) -> Result<()> {
+        let _entered = self.runtime.enter();
+        self.streams.stop();
+        self.streams.close().and(self.root.close_anyway())
+    }
+
+    pub(super) fn tidy(&self) {
+        self.runtime.block_on(async { self.streams.tidy() });
+    }
+
+    /// Starts a request. It makes progress whenever the server runs.
+    pub(super) fn begin(&self, call: &Call) -> JoinHandle<Response> {
+        let response = self.router.clone().oneshot(call.request());
+        self.runtime.spawn(response.map(Result::unwrap))
+    }
+
+    /// Runs the server until it has answered.
+    pub(super) fn finish(&self, request: JoinHandle<Response>) -> Answer {
+        let waiting = async { timeout(Duration::from_secs(60), request).await };
+        let response = self.runtime.block_on(waiting);
+        answer(response.ok().and_then(Result::ok))
+    }
+
+    /// Gives each task this many turns.
+    pub(super) fn run(&self, turns: usize) {
+        self.runtime.block_on(async {
+            for _ in 0..turns {
+                yield_now().await;
+            }
+        });
+    }
+
+    /// Returns the result of a future, unless it still waits when the server has had some turns.
+    pub(super) fn poll<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let mut future = pin!(future);
+        self.runtime.block_on(async {
+            for _ in 0..TURNS {
+                if let Some(result) = future.as_mut().now_or_never() {
+                    return Some(result);
+                }
+                yield_now().await;
+            }
+            None
+        })
+    }
+
+    /// Lets time pass. It passes only while no task can go on.
+    pub(super) fn pass(&self, ms: u64) {
+        (self.runtime).block_on(async { sleep(Duration::from_millis(ms)).await });
+    }
+
+    /// Returns the runtime. Outside it, the server's code would read the real time.
+    pub(super) fn runtime(&self) -> Handle {
+        self.runtime.handle().clone()
+    }
+}
+
+/// Reads a response whose body is complete.
+pub(super) fn answer(response: Option<Response>) -> Answer {
+    let read = response.and_then(|response| {
+        let (head, body) = response.into_parts();
+        let body = to_bytes(body, usize::MAX).now_or_never()?.ok()?;
+        Some(Answer {
+            status: head.status.as_u16(),
+            headers: head.headers,
+            body: String::from_utf8_lossy(&body).into_owned(),
+        })
+    });
+    read.unwrap_or(Answer {
+        status: NO_ANSWER,
+        ..Answer::default()
+    })
+}

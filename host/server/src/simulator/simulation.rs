@@ -1,0 +1,304 @@
+//! A server beside its model: sends requests to the one, and keeps the states of the other that explain the answers.
+
+use std::fmt::Display;
+
+use proglog::Durability;
+
+use super::{
+    audit::Depth,
+    client::{Answer, Call},
+    clock::Time,
+    disk::SimulatedDisk,
+    log::{Bookmark, Log},
+    model::{Model, NAMES, NEXT},
+    plan::Plan,
+    reading::Reader,
+    request::{Change, Name, Request},
+    server::Server,
+};
+
+/// The server has broken a rule.
+#[derive(Debug)]
+pub(super) struct Violation {
+    /// The same for the same kind of failure, so that shrinking does not drift to another.
+    pub(super) rule: String,
+    pub(super) detail: String,
+}
+
+pub(super) type Checked<T = ()> = Result<T, Violation>;
+
+pub(super) fn violation<T>(rule: impl Into<String>, detail: impl Display) -> Checked<T> {
+    let (rule, detail) = (rule.into(), detail.to_string());
+    Err(Violation { rule, detail })
+}
+
+pub(super) struct Simulation {
+    pub(super) plan: Plan,
+    pub(super) disk: SimulatedDisk,
+    pub(super) server: Option<Server>,
+    pub(super) time: Time,
+    /// All states that explain the answers so far. Between two steps there is one.
+    pub(super) models: Vec<Model>,
+    /// The state at the time of the snapshot, if there is one.
+    pub(super) snapshot: Option<Model>,
+    /// The offsets that answers have given, the latest last.
+    pub(super) bookmarks: [Vec<Bookmark>; NAMES],
+    pub(super) readers: Vec<Reader>,
+    /// The last number that a message or a stream has got.
+    pub(super) number: u32,
+    pub(super) is_moved: bool,
+    /// Whether the last requests were sent together.
+    is_crowded: bool,
+    /// Whether a log may have failed, so that it loses unsynced records when it is opened again.
+    pub(super) may_lose: bool,
+    /// What has happened, if that is wanted.
+    pub(super) trace: Option<Vec<String>>,
+}
+
+impl Simulation {
+    pub(super) fn new(plan: Plan, traces: bool) -> Self {
+        Self {
+            plan,
+            disk: SimulatedDisk::new(),
+            server: None,
+            time: Time::new(),
+            models: vec![Model::new()],
+            snapshot: None,
+            bookmarks: Default::default(),
+            readers: Vec::new(),
+            number: 0,
+            is_moved: false,
+            is_crowded: false,
+            may_lose: false,
+            trace: traces.then(Vec::new),
+        }
+    }
+
+    pub(super) fn server(&self) -> &Server {
+        self.server.as_ref().unwrap()
+    }
+
+    pub(super) fn model(&self) -> &Model {
+        &self.models[0]
+    }
+
+    /// Changes a log in each model that has it.
+    pub(super) fn update(&mut self, name: Name, change: impl FnMut(&mut Log)) {
+        let logs = self.models.iter_mut().map(|model| &mut model.logs[name]);
+        logs.flatten().for_each(change);
+    }
+
+    pub(super) fn note(&mut self, what: impl Display) {
+        if let Some(trace) = &mut self.trace {
+            trace.push(what.to_string());
+        }
+    }
+
+    /// Returns whether a fault excuses a status of 500 or more.
+    pub(super) fn is_failing(&self) -> bool {
+        self.is_moved || self.disk.volume().has_failed
+    }
+
+    pub(super) fn ask(&self, call: &Call) -> Answer {
+        self.server().finish(self.server().begin(call))
+    }
+
+    /// Starts requests together, and checks that they were carried out in some order.
+    pub(super) fn send(&mut self, requests: &[Request]) -> Checked<Vec<Answer>> {
+        let calls: Vec<_> = (requests.iter().map(|it| it.call(self.plan.format))).collect();
+        let begun: Vec<_> = calls.iter().map(|it| self.server().begin(it)).collect();
+        let answers: Vec<_> = (begun.into_iter().map(|it| self.server().finish(it))).collect();
+        for (at, (call, answer)) in calls.iter().zip(&answers).enumerate() {
+            let with = if at > 0 { "and at the same time " } else { "" };
+            self.note(format_args!("{with}{call} -> {answer}"));
+        }
+        self.may_lose |= self.is_failing();
+        self.is_crowded = requests.len() > 1;
+        let pairs: Vec<_> = requests.iter().zip(&answers).collect();
+        let explained = self.explain(&self.models.clone(), &pairs);
+        if explained.is_empty() {
+            return self.unexplained(&pairs);
+        }
+        self.models = explained;
+        for (request, answer) in pairs {
+            self.note_use(request, answer);
+            self.check_copies(request, answer, requests.len() == 1)?;
+        }
+        if let ([request], [answer], [_]) = (requests, &*answers, &*self.models) {
+            self.keep_bookmark(request.name, answer);
+        }
+        Ok(answers)
+    }
+
+    /// Returns the models after each order of these requests that explains their answers.
+    fn explain(&mut self, models: &[Model], pairs: &[(&Request, &Answer)]) -> Vec<Model> {
+        if pairs.is_empty() {
+            return models.to_vec();
+        }
+        let mut explained = Vec::new();
+        for first in 0..pairs.len() {
+            let mut rest = pairs.to_vec();
+            let (request, answer) = rest.remove(first);
+            let mut after = Vec::new();
+            for model in models.iter().flat_map(|it| self.losses(it, request)) {
+                add_new(&mut after, self.apply(model, request, answer));
+            }
+            after.iter().for_each(|model| self.show_to_readers(model));
+            add_new(&mut explained, self.explain(&after, &rest));
+        }
+        explained
+    }
+
+    /// Returns the states in which a request may find the log that it needs.
+    fn losses(&self, model: &Model, request: &Request) -> Vec<Model> {
+        let name = match &request.change {
+            Change::Create(create) if model.logs[request.name].is_none() => {
+                create.fork.as_ref().map_or(request.name, |it| it.source)
+            }
+            _ => request.name,
+        };
+        let Some(log) = model.live(name).filter(|_| self.may_lose) else {
+            return vec![model.clone()];
+        };
+        let with = |log| {
+            let mut model = model.clone();
+            model.logs[name] = Some(log);
+            model
+        };
+        log.losses(log.synced).into_iter().map(with).collect()
+    }
+
+    fn apply(&self, model: Model, request: &Request, answer: &Answer) -> Vec<Model> {
+        let outcomes = model.outcomes(request).into_iter();
+        if (500..600).contains(&answer.status) && self.is_failing() {
+            let partial = model.partial_outcomes(request);
+            return [model]
+                .into_iter()
+                .chain(outcomes.map(|it| it.1))
+                .chain(partial)
+                .collect();
+        }
+        // A request that a deletion overtakes does not learn whether the stream has forks.
+        let is_deleted = model.logs[request.name]
+            .as_ref()
+            .is_some_and(|log| log.is_deleted);
+        if self.is_crowded && is_deleted && answer.kind() == "not_found" {
+            return vec![model];
+        }
+        let confirmed = |mut after: Model| {
+            if let Some(log) = (after.logs[request.name].as_mut()).filter(|_| answer.is_success()) {
+                confirm(&request.change, &model.logs[request.name], log);
+            }
+            after
+        };
+        let fitting = outcomes.filter(|(expected, _)| answer.is_as(expected));
+        fitting.map(|(_, after)| confirmed(after)).collect()
+    }
+
+    fn unexplained<T>(&self, pairs: &[(&Request, &Answer)]) -> Checked<T> {
+        let [(request, answer)] = pairs else {
+            return violation("no order of the requests explains their answers", "");
+        };
+        let outcomes = self.model().outcomes(request);
+        let expected: Vec<_> = outcomes.iter().map(|it| &it.0).collect();
+        let change = format!("{:?}", request.change);
+        let change = change.split(['(', ' ']).next().unwrap();
+        let (status, kind) = (answer.status, answer.kind());
+        let log = self.model().logs[request.name].as_ref().map(Log::describe);
+        violation(
+            format!(
+                "{change} is answered with {status} {kind}, not {:?}",
+                expected[0].statuses
+            ),
+            format_args!("expected {expected:?} of {log:?}"),
+        )
+    }
+
+    fn note_use(&mut self, request: &Request, answer: &Answer) {
+        let now_ms = self.time.now_ms;
+        let is_sure = answer.is_success() && matches!(request.change, Change::Append(_));
+        for name in 0..NAMES {
+            if name == request.name
+                || matches!(request.change, Change::Create(_) | Change::Redact(_))
+            {
+                self.update(name, |log| log.used_ms.1 = now_ms);
+            }
+        }
+        if is_sure {
+            self.update(request.name, |log| log.used_ms.0 = now_ms);
+        }
+    }
+
+    /// Searches all files of streams for a record of which a redaction says that no copy is left.
+    fn check_copies(&self, request: &Request, answer: &Answer, is_alone: bool) -> Checked {
+        let Change::Redact(offset) = request.change else {
+            return Ok(());
+        };
+        if !is_alone || answer.json()["copies_left"] != false {
+            return Ok(());
+        }
+        let log = self.model().logs[request.name].as_ref().unwrap();
+        match self.file_with(&log.slots[offset]) {
+            Some(file) => violation("copies_left is false, but a file has the record", file),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn keep_bookmark(&mut self, name: Name, answer: &Answer) {
+        if let (Some(log), Some(text), Some(offset)) = (
+            self.model().live(name),
+            answer.header(NEXT),
+            answer.number(NEXT),
+        ) && offset == log.end()
+        {
+            let bookmark = log.bookmark(text, offset);
+            self.add_bookmark(name, bookmark);
+        }
+    }
+
+    pub(super) fn add_bookmark(&mut self, name: Name, bookmark: Bookmark) {
+        add_new(&mut self.bookmarks[name], [bookmark]);
+    }
+
+    /// Sends requests on a disk without faults, and finds out what their answers leave open.
+    pub(super) fn settle_after(&mut self, requests: &[Request]) -> Checked {
+        self.settle(None, |name, log| {
+            let mut own = requests.iter().filter(|it| it.name == name).peekable();
+            let is_used = own.peek().is_some();
+            let is_cut = own.any(|it| matches!(it.change, Change::Cut { .. }));
+            match requests {
+                _ if is_cut && log.may_forget() => Depth::Records,
+                [
+                    Request {
+                        change: Change::Append(_) | Change::RemoveBefore(_),
+                        ..
+                    },
+                ] if is_used && (log.settings.retains() || log.removable > log.lowest) => {
+                    Depth::Sizes
+                }
+                _ if is_used && log.settings.retains() => Depth::Bounds,
+                _ => Depth::Nothing,
+            }
+        })
+    }
+}
+
+/// Notes what a successful answer makes durable.
+fn confirm(change: &Change, before: &Option<Log>, log: &mut Log) {
+    match change {
+        Change::Append(append) => log.confirm(append.slots[0].durability),
+        Change::Redact(offset) => log.sync_to(offset + 1),
+        Change::Cut { .. } if before.as_ref() == Some(log) => {}
+        Change::Cut { .. } | Change::Compact => log.confirm(Durability::Synced),
+        Change::Position { at: Some(at), .. } => log.sync_to(at.offset),
+        _ => {}
+    }
+}
+
+pub(super) fn add_new<T: PartialEq>(all: &mut Vec<T>, more: impl IntoIterator<Item = T>) {
+    for item in more {
+        if !all.contains(&item) {
+            all.push(item);
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The steps of a run: requests, the passing of time, and what an operator does.
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use fastrand::Rng;
+use proglog::Durability;
+use serde_json::Value;
+
+use super::{
+    audit::Depth,
+    client::{Answer, Call},
+    clock::{DAY_MS, HOUR_MS, TICK_MS},
+    faults::{Fault, Outage},
+    log::{Condition, Log},
+    model::NAMES,
+    plan::{Action, one_in, pick},
+    reading::{LINES, Route},
+    request::{Change, Name, ROOT, Request, path},
+    server::{DIRECTORY, home},
+    simulation::{Checked, Simulation, violation},
+};
+use crate::{home::disk::Disk, streams::snapshot::snapshot_home};
+
+const SNAPSHOT: &str = "/snapshot";
+/// Eleven minutes: just more than the time between two rounds of retention.
+const ROUND_TICKS: u64 = 60;
+const READERS_MAX: usize = 4;
+
+/// What a step does follows from its seed and the model, so a run still makes sense when steps are left out.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    pub(super) seed: u64,
+    pub(super) has_fault: bool,
+}
+
+impl Simulation {
+    pub(super) fn step(&mut self, step: Step) -> Checked {
+        let random = &mut Rng::with_seed(step.seed);
+        let fault = Some(Fault::new(&mut random.fork())).filter(|_| step.has_fault);
+        let (action, name) = (self.plan.action(random), self.name(random));
+        match action {
+            Action::Read => self.begin_read(random, name, false, false),
+            Action::Follow => {
+                let waits = self.readers.len() < READERS_MAX;
+                self.begin_read(random, name, waits, false);
+            }
+            Action::ServeSlowReaders => {}
+            Action::Pass => {
+                let ticks = pick(
+                    random,
+                    &[
+                        1,
+                        1,
+                        1,
+                        2,
+                        4,
+                        ROUND_TICKS,
+                        7 * ROUND_TICKS,
+                        140 * ROUND_TICKS,
+                    ],
+                );
+                self.pass(random, ticks, fault)?;
+            }
+            Action::Trickle => (0..7).try_for_each(|_| {
+                self.append_synced(name)?;
+                self.settle(None, |_, _| Depth::Nothing)?;
+                self.pass(random, ROUND_TICKS, None)
+            })?,
+            Action::Jump => self.jump(random)?,
+            Action::Stop => self.stop(fault)?,
+            Action::Kill => self.crash(Outage::Kill, fault)?,
+            Action::CutPower => self.crash(Outage::PowerCut(random.u64(..1 << 32)), fault)?,
+            Action::Damage => self.damage(random, name)?,
+            Action::Move => self.move_directory(random, name)?,
+            Action::Snapshot => self.take_snapshot()?,
+            Action::Restore => self.restore()?,
+            Action::Import => self.import(name, self.stream(random, false))?,
+            Action::Audit => self.settle(None, |_, _| Depth::Records)?,
+            _ => self.change(random, action, name, fault)?,
+        }
+        self.advance(1);
+        self.serve_readers(action == Action::ServeSlowReaders)
+    }
+
+    /// Checks everything, and again after a power cut.
+    pub(super) fn finish(&mut self, seed: u64) -> Checked {
+        self.serve_readers(true)?;
+        self.settle(None, |_, _| Depth::Records)?;
+        self.crash(Outage::PowerCut(seed >> 32), None)?;
+        self.settle(None, |_, _| Depth::Records)
+    }
+
+    fn change(
+        &mut self,
+        random: &mut Rng,
+        action: Action,
+        name: Name,
+        fault: Option<Fault>,
+    ) -> Checked {
+        let mut requests = vec![self.request(random, action, name)];
+        if action == Action::Together {
+            for _ in 0..random.usize(1..=2) {
+                let action = if random.bool() {
+                    action
+                } else {
+                    self.plan.action(random)
+                };
+                requests.push(self.request(random, action, name));
+            }
+            if random.bool() {
+                let waits = self.readers.len() < READERS_MAX && random.bool();
+                self.begin_read(random, name, waits, true);
+                self.server().run(random.usize(..3));
+            }
+        }
+        self.inject(fault);
+        let answers = self.send(&requests)?;
+        let answered: Vec<_> = requests.iter().zip(&answers).collect();
+        if !self.recover(random, fault, &answered)? {
+            self.settle_after(&requests)?;
+        }
+        answered
+            .iter()
+            .for_each(|(request, answer)| self.inherit_bookmarks(request, answer));
+        Ok(())
+    }
+
+    /// A fork can be read at the offsets that its source has given.
+    fn inherit_bookmarks(&mut self, request: &Request, answer: &Answer) {
+        if let (Change::Create(create), 201) = (&request.change, answer.status)
+            && let Some(fork) = &create.fork
+            && let Some(source) = self.model().live(fork.source).map(|log| log.id)
+            && self
+                .model()
+                .live(request.name)
+                .is_some_and(|log| log.source == Some(source))
+        {
+            for mut bookmark in self.bookmarks[fork.source].clone() {
+                let is_below = fork
+                    .at
+                    .as_ref()
+                    .is_none_or(|at| bookmark.offset <= at.offset);
+                if let Some((id, _)) = bookmark
+                    .origin
+                    .as_mut()
+                    .filter(|it| it.0 == source && is_below)
+                {
+                    *id = create.id;
+                    self.add_bookmark(request.name, bookmark);
+                }
+            }
+        }
+    }
+
+    /// Lets time pass, and first lets the server finish what it can.
+    pub(super) fn advance(&mut self, ms: u64) {
+        self.server().pass(ms);
+        self.time.pass(ms);
+    }
+
+    fn pass(&mut self, random: &mut Rng, ticks: u64, fault: Option<Fault>) -> Checked {
+        let rounds = if ticks < ROUND_TICKS {
+            ticks
+        } else {
+            (ticks / ROUND_TICKS).min(7)
+        };
+        for round in 1..=rounds {
+            let ms = self.time.until_tick_ms(ticks / rounds);
+            self.note(format_args!(
+                "{} s pass; tidy",
+                ticks / rounds * TICK_MS / 1000
+            ));
+            // A reader that waits all this time uses its stream.
+            let end_ms = self.time.now_ms + ms;
+            let waiting = self.readers.iter().filter(|it| {
+                let is_waiting =
+                    !it.is_slow && !it.has_met_fault && end_ms < it.began_ms + it.route.wait_ms();
+                is_waiting && (it.route == Route::LongPoll || ms <= TICK_MS)
+            });
+            for name in waiting.map(|it| it.name).collect::<Vec<_>>() {
+                self.update(name, |log| log.used_ms = (end_ms, end_ms));
+            }
+            self.advance(ms);
+            self.tidy(random, fault.filter(|_| round == rounds))?;
+        }
+        Ok(())
+    }
+
+    fn tidy(&mut self, random: &mut Rng, fault: Option<Fault>) -> Checked {
+        let now_ms = self.time.now_ms;
+        for name in self.readers.iter().map(|it| it.name).collect::<Vec<_>>() {
+            self.update(name, |log| log.used_ms.1 = now_ms);
+        }
+        self.inject(fault);
+        self.server().tidy();
+        if !self.recover(random, fault, &[])? {
+            self.settle(None, |_, log| match log.settings.retains() {
+                _ if log.may_forget() => Depth::Records,
+                true => Depth::Bounds,
+                false if log.settings.expires() => Depth::Existence,
+                false => Depth::Nothing,
+            })?;
+        }
+        self.advance(1);
+        self.serve_readers(false)
+    }
+
+    fn jump(&mut self, random: &mut Rng) -> Checked {
+        // Whole ticks: about a year, or an hour.
+        let [year, hour] = [365 * DAY_MS, HOUR_MS].map(|ms| (ms / TICK_MS * TICK_MS).cast_signed());
+        match pick(
+            random,
+            &[Some(year), Some(year), Some(hour), Some(-hour), None],
+        ) {
+            Some(ms) => self.time.jump(ms),
+            None => self.time.correct(),
+        }
+        let skew_seconds = self.time.skew_ms / 1000;
+        self.note(format_args!("the clock is set {skew_seconds} s ahead"));
+        if one_in(random, 3) {
+            self.stop(None)?;
+        }
+        self.tidy(random, None)
+    }
+
+    fn take_snapshot(&mut self) -> Checked {
+        if self
+            .model()
+            .logs
+            .iter()
+            .flatten()
+            .any(|it| it.has_damaged_config)
+        {
+            return Ok(());
+        }
+        self.note("snapshot");
+        if self.snapshot.is_some() {
+            self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();
+        }
+        let [from, to] = [DIRECTORY, SNAPSHOT].map(|path| home(&self.disk, path));
+        self.disk
+            .snapshot_log(DIRECTORY.as_ref(), SNAPSHOT.as_ref())
+            .unwrap();
+        if let Err(error) = snapshot_home(&from, &to) {
+            return violation("a snapshot fails", error);
+        }
+        self.snapshot = Some(self.model().clone());
+        Ok(())
+    }
+
+    fn restore(&mut self) -> Checked {
+        let Some(model) = self.snapshot.take() else {
+            return Ok(());
+        };
+        self.note("kill; restore the snapshot");
+        self.end_process();
+        self.disk.remove_directory(DIRECTORY.as_ref()).unwrap();
+        self.disk
+            .rename(SNAPSHOT.as_ref(), DIRECTORY.as_ref())
+            .unwrap();
+        self.disk.sync_directory("/".as_ref()).unwrap();
+        self.time.pass(self.time.until_tick_ms(1));
+        // To the restored server, the time since the snapshot may look like a jump.
+        self.time.has_jumped = true;
+        self.models = vec![model];
+        let number = self.next_number();
+        (0..NAMES).for_each(|name| self.update(name, |log| log.vouches_from = number));
+        self.start_and_settle(|log| log.written)
+    }
+
+    /// Copies the records of a log into a new stream, as `proglog export` and `import` do. The messages get new numbers,
+    /// so that a search for copies of a redacted record does not find these.
+    fn import(&mut self, from: Name, to: Name) -> Checked {
+        let source = self.model().live(from).filter(|log| !log.has_damage());
+        let (Some(source), None) = (source.cloned(), &self.model().logs[to]) else {
+            return Ok(());
+        };
+        let (format, now_ms) = (self.plan.format, self.time.now_ms);
+        self.update(from, |log| log.used_ms.1 = now_ms);
+        let mut lines = Vec::new();
+        let mut next = source.lowest;
+        while next < source.slots.len() {
+            let call = Call::new("GET", format!("{}?from={next}", path("records", from)));
+            let answer = self.succeed(call.header("accept", Some(LINES)))?;
+            lines.extend(
+                answer
+                    .body
+                    .lines()
+                    .map(|it| serde_json::from_str::<Value>(it).unwrap()),
+            );
+            next = answer.number("next-offset").unwrap().max(next + 1);
+        }
+        let create = Call::new("PUT", path("stream", to));
+        self.succeed(create.header("content-type", Some(format.content_type())))?;
+        let mut copy = Log {
+            id: self.next_number(),
+            slots: source.slots,
+            ..Log::default()
+        };
+        let mut lines = lines.into_iter().peekable();
+        let post = |query: String| {
+            Call::new(
+                "POST",
+                format!("{}?copied=true{query}", path("records", to)),
+            )
+        };
+        for (offset, slot) in copy.slots.iter_mut().enumerate() {
+            slot.message = self.next_number();
+            slot.request = slot.message;
+            match lines.next_if(|line| line["offset"] == offset) {
+                Some(mut line) => {
+                    line["value"] = BASE64_STANDARD.encode(format.value(slot)).into();
+                    self.succeed(post(String::new()).body(line.to_string()))?;
+                }
+                None => {
+                    slot.condition = Condition::Removed;
+                    if offset + 1 == next
+                        || lines.peek().is_some_and(|it| it["offset"] == offset + 1)
+                    {
+                        self.succeed(post(format!("&skip_to={}", offset + 1)))?;
+                    }
+                }
+            }
+        }
+        if from != ROOT {
+            let effects = self.succeed(Call::new("GET", path("effects", from)))?;
+            self.succeed(Call::new("POST", path("effects", to)).body(effects.body))?;
+        }
+        copy.confirm(Durability::Synced);
+        self.models[0].logs[to] = Some(copy);
+        self.settle(None, |name, _| {
+            if name == to || name == from {
+                Depth::Records
+            } else {
+                Depth::Nothing
+            }
+        })
+    }
+
+    fn succeed(&mut self, call: Call) -> Checked<Answer> {
+        let answer = self.ask(&call);
+        self.note(format_args!("{call} -> {answer}"));
+        match answer.is_success() {
+            true => Ok(answer),
+            false => violation("an export cannot be imported", call),
+        }
+    }
+}

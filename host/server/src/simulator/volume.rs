@@ -1,0 +1,199 @@
+//! A tree of simulated directories, and the faults that strike it.
+//!
+//! Each directory is a [`FaultBackend`]. A subdirectory is a file `NAME/` in its parent that holds the directory's
+//! number, so its name is durable only once the parent is synced.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Component, Path},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use proglog::{Access, Backend, BackendFile, Fault, FaultBackend};
+use proglog_engine::reopening::PAUSE;
+
+/// The server's reserve is never read. To save time, each byte of it stands for this many.
+pub(super) const RESERVE_SCALE: usize = 1 << 16;
+pub(super) const RESERVE: &str = "streams.spare";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum DiskFault {
+    /// One operation fails. A sync that fails loses the bytes that it should have written.
+    Once(Fault),
+    /// Only this many bytes are free, and those that are freed later.
+    Full { free_bytes: u64 },
+    /// The process ends: no operation has an effect any more.
+    Crash,
+}
+
+pub(super) struct Directory {
+    pub(super) files: FaultBackend,
+    /// Alive while a log is open for writing here.
+    pub(super) writer: Weak<()>,
+    /// For each file that was opened, a token that lives until the file is removed or replaced.
+    pub(super) links: BTreeMap<String, Arc<()>>,
+}
+
+#[derive(Default)]
+pub(super) struct Volume {
+    /// The root comes first.
+    pub(super) directories: Vec<Directory>,
+    /// Counts the changes to all files and directories.
+    pub(super) operations: u64,
+    planned: Option<(u64, DiskFault)>,
+    capacity_bytes: Option<u64>,
+    pub(super) is_crashed: bool,
+    /// Whether an operation has failed since [`Volume::heal`].
+    pub(super) has_failed: bool,
+    /// How long clients have waited for a failed log to be opened again. Only the engines' clock counts this.
+    pub(super) waited: Duration,
+}
+
+impl Volume {
+    pub(super) fn new() -> Self {
+        let mut volume = Self::default();
+        volume.add_directory();
+        volume
+    }
+
+    /// Lets a fault strike after this many more operations.
+    pub(super) fn plan(&mut self, operations: u64, fault: DiskFault) {
+        self.planned = Some((self.operations + operations, fault));
+    }
+
+    pub(super) fn strike(&mut self, fault: DiskFault) {
+        match fault {
+            DiskFault::Once(_) => self.plan(0, fault),
+            DiskFault::Crash => (self.is_crashed, self.has_failed) = (true, true),
+            DiskFault::Full { free_bytes } => {
+                self.capacity_bytes = Some(self.used_bytes() + free_bytes);
+            }
+        }
+    }
+
+    pub(super) fn heal(&mut self) {
+        (self.planned, self.capacity_bytes) = (None, None);
+        (self.is_crashed, self.has_failed) = (false, false);
+        self.waited += PAUSE;
+    }
+
+    /// Loses a part of everything that is not synced.
+    pub(super) fn cut_power(&mut self, seed: u64) {
+        for (directory, seed) in self.directories.iter_mut().zip(seed..) {
+            if directory.files.operations() > 0 {
+                directory.files = directory.files.power_cut(seed);
+            }
+        }
+    }
+
+    /// Makes a change to `files` that needs this many more bytes, unless a fault strikes.
+    pub(super) fn change<T>(
+        &mut self,
+        files: &FaultBackend,
+        growth_bytes: u64,
+        change: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let number = self.operations;
+        self.operations += 1;
+        match self.planned.take_if(|(at, _)| *at == number) {
+            Some((_, DiskFault::Once(fault))) => {
+                self.has_failed = true;
+                files.fail(files.operations(), fault);
+            }
+            Some((_, fault)) => self.strike(fault),
+            None => {}
+        }
+        if self.is_crashed {
+            return Err(io::Error::other("the process has ended"));
+        }
+        if growth_bytes > 0 && self.free_bytes().is_some_and(|free| free < growth_bytes) {
+            self.has_failed = true;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let changed = change();
+        files.heal();
+        changed
+    }
+
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        Some(self.capacity_bytes?.saturating_sub(self.used_bytes()))
+    }
+
+    fn used_bytes(&self) -> u64 {
+        let sizes = self.files_below(0).into_iter().map(|(files, name)| {
+            let bytes = files.open(&name, Access::Read).unwrap().len().unwrap();
+            bytes
+                * if name == RESERVE {
+                    RESERVE_SCALE as u64
+                } else {
+                    1
+                }
+        });
+        sizes.sum()
+    }
+
+    /// Returns the files of a directory and of all directories below it.
+    pub(super) fn files_below(&self, directory: usize) -> Vec<(FaultBackend, String)> {
+        let files = &self.directories[directory].files;
+        let mut found = Vec::new();
+        for name in files.list().unwrap() {
+            match name.strip_suffix('/') {
+                Some(name) => found.extend(self.files_below(self.child(directory, name).unwrap())),
+                None => found.push((files.clone(), name)),
+            }
+        }
+        found
+    }
+
+    pub(super) fn child(&self, parent: usize, name: &str) -> Option<usize> {
+        let entry = self.directories[parent].files.get(&format!("{name}/"))?;
+        Some(usize::from_be_bytes(entry.try_into().unwrap()))
+    }
+
+    /// Returns the number of a directory.
+    pub(super) fn find(&self, path: &Path) -> io::Result<usize> {
+        let found = names(path).try_fold(0, |parent, name| self.child(parent, name));
+        found.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    pub(super) fn files(&self, directory: &Path) -> io::Result<FaultBackend> {
+        Ok(self.directories[self.find(directory)?].files.clone())
+    }
+
+    /// Creates a directory and its missing parents, durably if asked to. Returns its number.
+    pub(super) fn create(&mut self, path: &Path, syncs: bool) -> io::Result<usize> {
+        names(path).try_fold(0, |parent, name| {
+            if let Some(child) = self.child(parent, name) {
+                return Ok(child);
+            }
+            let (files, child) = (self.directories[parent].files.clone(), self.add_directory());
+            let entry = self.change(&files, 1, || {
+                files.open(&format!("{name}/"), Access::Create)
+            })?;
+            entry.write_at(&child.to_be_bytes(), 0)?;
+            entry.sync()?;
+            if syncs {
+                self.change(&files, 0, || files.sync_directory())?;
+            }
+            Ok(child)
+        })
+    }
+
+    fn add_directory(&mut self) -> usize {
+        self.directories.push(Directory {
+            files: FaultBackend::new(),
+            writer: Weak::new(),
+            links: BTreeMap::new(),
+        });
+        self.directories.len() - 1
+    }
+}
+
+fn names(path: &Path) -> impl Iterator<Item = &str> {
+    path.components().filter_map(|component| match component {
+        Component::Normal(name) => name.to_str(),
+        _ => None,
+    })
+}
