@@ -51,18 +51,26 @@ impl OpenLog {
 
     pub(super) fn open(
         log: &Weak<ServedLog>,
-        open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
+        mut open: impl FnMut() -> Outcome<Box<dyn Engine>>,
     ) -> Outcome<Arc<Self>> {
-        let mut descriptors = take_descriptors(DESCRIPTORS)?;
-        let engine = Arc::new(open()?);
-        let sealed = engine
-            .segments()?
-            .len()
-            .saturating_sub(1)
-            .min(SEALED_OPEN_MAX);
-        descriptors.merge(take_descriptors(
-            (2 * sealed).min(BUDGET.descriptors.size / 8),
-        )?);
+        let mut wanted = DESCRIPTORS;
+        let (engine, descriptors) = loop {
+            let mut descriptors = take_descriptors(wanted)?;
+            let engine = open()?;
+            let sealed = engine
+                .segments()?
+                .len()
+                .saturating_sub(1)
+                .min(SEALED_OPEN_MAX);
+            let needed = DESCRIPTORS + (2 * sealed).min(BUDGET.descriptors.size / 8);
+            if let Some(more) = BUDGET.descriptors.try_take(needed.saturating_sub(wanted)) {
+                descriptors.merge(more);
+                break (Arc::new(engine), descriptors);
+            }
+            // Waiting for more while holding some could deadlock with other logs that are being opened.
+            engine.close()?;
+            wanted = needed;
+        };
         lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
         METRICS.streams_open.inc();
         Ok(Arc::new(Self {
@@ -112,6 +120,7 @@ impl ServedLog {
         let writer = &mut *lock(&self.writer);
         let closed = self.close_engine(writer);
         writer.policy = Box::new(NoPolicy);
+        self.readers.close();
         closed
     }
 

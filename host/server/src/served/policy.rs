@@ -44,6 +44,9 @@ pub(crate) trait Policy: Send {
         Ok(())
     }
 
+    /// Called before the requests that share a sync are checked.
+    fn begin_commit(&mut self) {}
+
     /// Refuses a request, or returns its answer if it is a retry. Returns `None` if it must be appended.
     fn check(&mut self, _engine: &dyn Engine, _request: &Append) -> Outcome<Option<Appended>> {
         Ok(None)

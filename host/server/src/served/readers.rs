@@ -1,6 +1,12 @@
 //! Named readers, whose positions in a log the server stores in `readers.json`.
 
-use std::{collections::BTreeMap, sync::Mutex};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
@@ -18,6 +24,7 @@ const READERS_MAX: usize = 1000;
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
     home: Option<Home>,
+    is_closed: AtomicBool,
     /// `None` until the file was read.
     table: Mutex<Option<Table>>,
     /// The table's version in the file. Held while the file is written, so that changes that wait share the next write.
@@ -42,6 +49,7 @@ impl Readers {
     pub(super) fn new(home: Option<Home>) -> Self {
         Self {
             home,
+            is_closed: AtomicBool::new(false),
             table: Mutex::default(),
             stored_version: Mutex::default(),
         }
@@ -78,6 +86,12 @@ impl Readers {
         }
     }
 
+    /// Refuses all later writes, because another stream may get the home.
+    pub(super) fn close(&self) {
+        let _written = lock(&self.stored_version);
+        self.is_closed.store(true, Relaxed);
+    }
+
     fn with_table<T>(&self, call: impl FnOnce(&mut Table) -> T) -> Result<T> {
         let table = &mut *lock(&self.table);
         if let Some(table) = table {
@@ -98,6 +112,9 @@ impl Readers {
     /// Makes all changes so far durable.
     fn store(&self) -> Result<()> {
         let mut stored_version = lock(&self.stored_version);
+        if self.is_closed.load(Relaxed) {
+            return Err(proglog::Error::Closed.into());
+        }
         let changed = self.with_table(|it| {
             (it.version > *stored_version).then(|| (it.positions.clone(), it.version))
         })?;

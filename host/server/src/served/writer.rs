@@ -232,6 +232,7 @@ impl ServedLog {
         }
         // One failed attempt to open the log is enough for all requests.
         self.ready(writer)?;
+        writer.policy.begin_commit();
         let mut commit = Commit {
             log: self,
             writer,

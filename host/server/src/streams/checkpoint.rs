@@ -26,7 +26,7 @@ const VERSION: u32 = 1;
 pub(crate) struct Checkpoint {
     version: u32,
     /// In the file, the state covers the records below this offset.
-    end: Offset,
+    pub(super) end: Offset,
     /// The fingerprint of the last of them. It shows whether the log still has the same records.
     last: Option<String>,
     /// In ascending order. Missing in files of the first release.

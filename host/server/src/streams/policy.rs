@@ -38,6 +38,8 @@ pub(super) struct StreamPolicy {
     store_bytes: u64,
     bytes_since_checkpoint: u64,
     bytes_since_retention: u64,
+    /// As of the beginning of the commit.
+    is_disk_full: bool,
 }
 
 impl StreamPolicy {
@@ -52,6 +54,7 @@ impl StreamPolicy {
             store_bytes: 0,
             bytes_since_checkpoint: 0,
             bytes_since_retention: 0,
+            is_disk_full: false,
         }
     }
 
@@ -76,7 +79,7 @@ impl StreamPolicy {
 
     /// Refuses an append if the stream or the disk is full. Removes old segments first.
     fn make_space(&mut self, engine: &dyn Engine, bytes: u64) -> Outcome<()> {
-        if self.settings.is_disk_full() {
+        if self.is_disk_full {
             return Err(ServerError::DiskFull);
         }
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
@@ -201,6 +204,10 @@ impl Policy for StreamPolicy {
         self.config = self.file.get();
         self.lives = Arc::new(self.config.lives.clone());
         Ok(())
+    }
+
+    fn begin_commit(&mut self) {
+        self.is_disk_full = self.settings.is_disk_full();
     }
 
     fn check(&mut self, engine: &dyn Engine, request: &Append) -> Outcome<Option<Appended>> {
@@ -349,7 +356,7 @@ impl Policy for StreamPolicy {
     }
 
     fn close(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        let is_due = self.bytes_since_checkpoint > 0 || self.checkpoint.is_stale;
+        let is_due = self.checkpoint.end != self.next || self.checkpoint.is_stale;
         let stored = if is_due {
             self.store_checkpoint(engine)
         } else {

@@ -83,11 +83,14 @@ impl Streams {
         let Some(intent) = stream.file.get().redacting else {
             return Ok(());
         };
+        // Keep the stream's name from passing to another while its file is written.
+        let changing = self.changing();
         if stream
             .log
             .inspect(|engine, _| Ok(fingerprint(engine, intent.offset)?))?
             == intent.record
         {
+            drop(changing);
             return self.redact(stream, intent.offset, |_| false).map(drop);
         }
         Ok(stream
