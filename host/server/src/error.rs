@@ -27,7 +27,7 @@ pub(crate) enum ServerError {
     #[error("the messages at this offset were removed; read from offset=-1")]
     Removed { offsets: Range<Offset> },
     #[error(
-        "the log does not have this offset yet, or was cut or created again; read it from its beginning (offset=-1) or its end (offset=now)"
+        "the log does not have this offset yet, or was cut or created again; begin again at its lowest offset (offset=-1) or at its end (offset=now)"
     )]
     UnknownOffset { offsets: Range<Offset> },
     #[error("the stream does not exist; create it with PUT /v1/stream/NAME")]

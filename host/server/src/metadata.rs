@@ -36,7 +36,7 @@ const FILES: [(&str, Check, &str); 4] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
-        "the stream's expiry and retention; its readers must begin again at offset=-1",
+        "the stream's expiry and retention, and its type if that is unreadable; clients must read from offset=-1 again",
     ),
     (
         checkpoint::FILE,
@@ -174,6 +174,9 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
     let mut config = Config::new(&name, &content_type, Default::default(), Default::default());
     config.id = member(damaged, "id").unwrap_or(config.id);
     config.fork = member(damaged, "fork");
+    config.own_start = member(damaged, "own_start");
+    config.is_deleted = member(damaged, "is_deleted").unwrap_or_default();
+    config.was_repaired = true;
     Ok(config)
 }
 

@@ -195,6 +195,10 @@ impl Streams {
         streams
     }
 
+    pub(crate) fn damaged_count(&self) -> usize {
+        lock(&self.damaged).len()
+    }
+
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         let Some(stream) = self.named().get(name).cloned() else {
             return Err(self

@@ -5,7 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 
 use crate::{
-    program::{files, on_both_engines},
+    program::{files, flip_a_bit, on_both_engines},
     served::{Site, at},
 };
 
@@ -16,6 +16,7 @@ on_both_engines!(
     a_damaged_state_is_reported_and_rebuilt,
     a_stream_without_its_configuration_is_not_missing,
     verify_and_repair_take_a_servers_directory,
+    a_repaired_stream_keeps_its_deletion_its_relatives_and_its_lives,
 );
 
 /// Returns a stopped server whose stream `a` has five messages, of which one is damaged.
@@ -169,4 +170,25 @@ fn verify_and_repair_take_a_servers_directory(engine: &str) {
         ],
         ["[1,2]", "[1,2,3]", "[2]"]
     );
+}
+
+fn a_repaired_stream_keeps_its_deletion_its_relatives_and_its_lives(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "[0,1,2]");
+    for (fork, source) in [("f", "a"), ("deleted", "a"), ("g", "deleted")] {
+        site.fork(fork, source);
+    }
+    site.ok("DELETE /v1/stream/deleted", "");
+    site.end(Signal::TERM);
+    site.cut_short("f", "stream.json");
+    flip_a_bit(&site.file("deleted", "stream.json"), b"version");
+    assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    site.start();
+    assert_eq!(site.get("deleted").status(), 410);
+    let answer = site.ok("DELETE /v1/records/a?offset=0", "");
+    assert_eq!(answer["copies_in"], serde_json::json!(["f"]));
+    let end = site.get("f").header("stream-next-offset").to_owned();
+    site.ok("DELETE /v1/records/f?after=0", "");
+    site.append("f", "[7,8,9]");
+    assert_eq!(site.get(&format!("f?offset={end}")).status(), 409);
 }

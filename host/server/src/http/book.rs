@@ -5,10 +5,7 @@ mod ship;
 
 use std::time::Duration;
 
-use axum::{
-    http::{StatusCode, header},
-    response::Response,
-};
+use axum::{http::StatusCode, response::Response};
 use proglog::{Offset, ProducerLast};
 use serde::Serialize;
 
@@ -43,13 +40,7 @@ pub(super) async fn read(mut call: Call) -> Outcome<Response> {
     }
     let body = call.small_body().await?;
     let query = call.head.uri.query().unwrap_or_default();
-    let accepts_html = call
-        .head
-        .headers
-        .get_all(header::ACCEPT)
-        .iter()
-        .any(|it| it.to_str().is_ok_and(|it| it.contains("text/html")));
-    if query.is_empty() && body.0.is_empty() && accepts_html {
+    if query.is_empty() && body.0.is_empty() && call.accepts("text/html") {
         return Ok(page::index());
     }
     let read = one_record(parse_offset(query, &body.0)?);

@@ -105,11 +105,15 @@ impl Call {
     }
 
     pub(super) fn accepts(&self, content_type: &str) -> bool {
-        self.head
+        let lists = self
+            .head
             .headers
             .get_all(header::ACCEPT)
             .iter()
-            .any(|it| it.as_bytes().starts_with(content_type.as_bytes()))
+            .filter_map(|it| it.to_str().ok());
+        lists
+            .flat_map(|it| it.split(','))
+            .any(|it| it.trim().starts_with(content_type))
     }
 
     /// Runs work on the server's streams, which may block, on another thread.

@@ -7,6 +7,8 @@ mod events;
 mod read;
 mod request;
 
+use std::num::NonZero;
+
 use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
     response::{IntoResponse, Response},
@@ -145,6 +147,9 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
     #[derive(Serialize)]
     struct List<'a> {
         streams: Vec<Listed<'a>>,
+        /// How many more streams cannot be read.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        damaged: Option<NonZero<usize>>,
     }
     let (all, visible) = (call.server.streams()?.list(), call.visibility());
     let streams = all
@@ -162,6 +167,7 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
         });
     json(&List {
         streams: streams.collect(),
+        damaged: NonZero::new(call.server.streams()?.damaged_count()),
     })
 }
 

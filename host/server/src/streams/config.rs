@@ -38,10 +38,13 @@ pub(crate) struct Config {
     pub(crate) fork: Option<Fork>,
     /// Whether the stream was deleted while it had forks. Its name is free again once they are deleted too.
     #[serde(default)]
-    pub(super) is_deleted: bool,
+    pub(crate) is_deleted: bool,
+    /// Whether a repair has rebuilt this file, so that `id` and `fork` may not link the stream to its relatives.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) was_repaired: bool,
     /// Where the stream's own records begin, if a fork was cut below its offset.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) own_start: Option<Offset>,
+    pub(crate) own_start: Option<Offset>,
     /// The first record that a cut removes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cutting: Option<Intent>,
@@ -165,6 +168,7 @@ impl Config {
             retention,
             fork: None,
             is_deleted: false,
+            was_repaired: false,
             own_start: None,
             cutting: None,
             redacting: None,
@@ -180,6 +184,11 @@ impl Config {
                     "{CONFIG_FILE} in {home} has version {version}, and this program reads version {VERSION}; upgrade proglog"
                 );
                 Err(Error::new(ErrorKind::Io, message))
+            }
+            Some(mut config) if config.lives.latest() == 0 => {
+                // The file is older than lives, or was repaired. Derive a life that is lower than any from the clock.
+                config.lives.begin(1 + config.id % 1_000_000_000, Offset(0));
+                Ok(Some(config))
             }
             config => Ok(config),
         }

@@ -1,6 +1,6 @@
 //! Removes one record from a stream, and from the streams that share it through a fork.
 
-use std::{fs, iter, path::PathBuf, sync::Arc};
+use std::{collections::HashSet, fs, iter, path::PathBuf, sync::Arc};
 
 use proglog::{Offset, Record};
 
@@ -114,15 +114,26 @@ impl Streams {
         iter::successors(self.source_of(stream), |it| self.source_of(it))
     }
 
-    /// Returns a stream, followed by its sources, and by all forks of these.
+    /// Returns a stream, followed by all streams that may share records with it through forks.
     fn family(&self, stream: &Arc<Stream>) -> Vec<Arc<Stream>> {
         let mut family: Vec<_> = iter::once(Arc::clone(stream))
             .chain(self.sources(stream))
             .collect();
+        // A repair may have lost the link between a fork and its source, so streams with such a gap may be related.
+        let is_unlinked = |it: &Arc<Stream>| {
+            it.config.was_repaired || it.config.fork.is_some() && self.source_of(it).is_none()
+        };
+        let may_be_any = family.iter().any(is_unlinked);
+        let mut ids: HashSet<_> = family.iter().map(|it| it.config.id).collect();
+        family.extend(
+            self.all()
+                .into_iter()
+                .filter(|it| (may_be_any || is_unlinked(it)) && ids.insert(it.config.id)),
+        );
         let mut at = 0;
         while let Some(member) = family.get(at) {
             let mut forks = self.forks_of(member);
-            forks.retain(|fork| !family.iter().any(|it| Arc::ptr_eq(it, fork)));
+            forks.retain(|fork| ids.insert(fork.config.id));
             family.append(&mut forks);
             at += 1;
         }

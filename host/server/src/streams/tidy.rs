@@ -29,10 +29,9 @@ impl Streams {
     /// of streams that were removed long ago, or whose space is needed. Call this every few seconds.
     pub fn tidy(&self) {
         self.finish_operations();
-        let mut retained = lock(&self.retained);
-        let must_retain = retained.elapsed() > RETAIN_EVERY;
+        let must_retain = lock(&self.retained).elapsed() > RETAIN_EVERY;
         if must_retain {
-            *retained = Instant::now();
+            *lock(&self.retained) = Instant::now();
         }
         let streams = self.all();
         for stream in &streams {

@@ -35,7 +35,7 @@ use crate::cli::{
 Examples:
   proglog repair ./log --dry-run
   proglog repair ./log --to ./repaired
-  proglog repair ./log --json | jq '.lost[]'")]
+  proglog repair ./log --json | jq '., .streams[]? | .lost[], .metadata[]?'")]
 pub(crate) struct Repair {
     /// Log directory
     #[arg(value_hint = clap::ValueHint::DirPath)]
@@ -55,6 +55,7 @@ pub(crate) struct Repair {
     ///
     /// The format is {"offsets_lost":1,"lost":[{"segment":0,"first":3,"last":3,"reason":"checksum","bytes":
     /// {"file":"0.store.damaged-1","position":96,"bytes":32}}],"set_aside":[],"rewritten":[0],"made":[]}.
+    /// `metadata` lists damaged metadata files, and `streams` has such a report for each damaged stream.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -188,8 +189,8 @@ fn report(outcome: &Outcome, dry: bool) -> String {
     );
     report += &if outcome.is_empty() && !outcome.streams.is_empty() {
         format!(
-            "sound      the log at /; {} damaged\n",
-            count(outcome.streams.len() as u64, "stream")
+            "sound      {}, apart from the following streams\n",
+            dir.display()
         )
     } else if outcome.is_empty() {
         "sound      there is nothing to repair\n".to_owned()

@@ -95,7 +95,8 @@ pub(crate) struct Serve {
     allowed_origins: Vec<HeaderValue>,
     /// Answer only requests with a token of this file
     ///
-    /// `proglog token` adds tokens. The file is read again when it changes. GET /healthz needs no token.
+    /// `proglog token` adds tokens. The file is read again when it changes. /healthz, /readyz and /openapi.json
+    /// need no token.
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
     /// Answer only requests for this host name; may be repeated
@@ -135,13 +136,13 @@ pub(crate) struct Serve {
     disk_reserve: u64,
     /// Memory for requests, responses and open streams
     ///
-    /// Past this, clients wait or get status 503, and idle streams are closed.
+    /// At least 16M. Past this, clients wait or get status 503, and idle streams are closed.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_memory, allow_hyphen_values = true)]
     memory_max: u64,
     /// File descriptors for connections and open streams [default: the system's hard limit]
     ///
-    /// Past this, idle streams are closed, and new connections wait.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(128..))]
+    /// From 128 up to the hard limit. Past this, idle streams are closed, and new connections wait.
+    #[arg(long, value_name = "N", value_parser = parse_descriptors, allow_negative_numbers = true)]
     descriptors_max: Option<u64>,
     #[command(flatten)]
     engine: EngineArgs,
@@ -370,6 +371,11 @@ fn tidy(streams: &Streams) {
         }
         Err(_) => {}
     }
+}
+
+fn parse_descriptors(text: &str) -> Result<u64, String> {
+    let count = text.parse().ok().filter(|&count| count >= 128);
+    count.ok_or_else(|| "give a whole number, 128 or more".to_owned())
 }
 
 fn parse_memory(text: &str) -> Result<u64, String> {

@@ -36,7 +36,7 @@ use crate::cli::{
 Examples:
   proglog verify ./log
   proglog verify ./log --engine native --threads 4
-  proglog verify ./log --json | jq '.segments[].damage[]'")]
+  proglog verify ./log --json | jq '., .streams[]? | .segments[].damage[], .metadata[]?'")]
 pub(crate) struct Verify {
     /// Log directory
     #[arg(value_hint = clap::ValueHint::DirPath)]
@@ -219,6 +219,10 @@ fn print(out: &mut impl Write, verdict: &Verdict) -> io::Result<()> {
     } else {
         let lost = count(verdict.damaged_records, "record");
         let left = count(verdict.records, "sound record");
-        writeln!(out, "damaged    {lost} lost; {left} {place}")
+        let files = match verdict.metadata.len() {
+            0 => String::new(),
+            files => format!(", {} damaged", count(files as u64, "metadata file")),
+        };
+        writeln!(out, "damaged    {lost} lost{files}; {left} {place}")
     }
 }

@@ -64,8 +64,10 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
             ));
         }
     }
+    let accept = call.head.headers.get(header::ACCEPT);
+    let prefers_lines = accept.is_some_and(|it| it.as_bytes().starts_with(LINES.as_bytes()));
     let join = match stream.is_json {
-        true if call.accepts(LINES) => Joined::Lines,
+        true if prefers_lines => Joined::Lines,
         true => Joined::Array,
         false => Joined::Bytes,
     };
