@@ -1,5 +1,5 @@
-//! Compiles the module for WASI hosts to machine code with wasmtime, so that the library and the program contain it
-//! ready to run.
+//! Precompiles the WASI module to machine code with wasmtime. The library embeds the result, so nothing is compiled at
+//! run time.
 
 use std::{
     env, fs,
@@ -10,7 +10,8 @@ use anyhow::{Context, Result};
 
 include!("src/wasm_config.rs");
 
-/// If this variable is set, the wasm engine may not start on an older processor than that of this machine.
+/// Set this environment variable to compile only for the build machine's processor. The wasm engine may then fail to
+/// start on older processors.
 const THIS_PROCESSOR: &str = "PROGLOG_THIS_PROCESSOR";
 
 fn main() -> Result<()> {
@@ -19,20 +20,20 @@ fn main() -> Result<()> {
     let module = env::var_os("DEP_PROGLOG_MODULES_WASI").context("run this with cargo")?;
     let guests = host.join("tests/guests");
     let own = ["build.rs", "src/wasm_config.rs"].map(|name| host.join(name));
-    // Cargo considers a missing file as changed and would run this build each time.
+    // Watch only paths that exist: Cargo treats a missing file as changed, and would rerun this script on every build.
     let watched = [own[0].as_path(), &own[1], &guests, Path::new(&module)];
     for path in watched.into_iter().filter(|path| path.exists()) {
         println!("cargo::rerun-if-changed={}", path.display());
     }
 
     let wasi = fs::read(&module)?;
-    // The module's checksums are several times faster with the instructions of x86-64-v3, which processors have had for
-    // ten years, and ten times slower without those of x86-64-v2, which they have had for twenty. A debug build and
-    // `make run` are for the machine that makes them, so they need one file only.
+    // Compile one file per x86-64 feature level: checksums are several times faster with x86-64-v3 (about ten years
+    // old), and ten times slower without x86-64-v2 (about twenty). Debug builds and `make run` only run on the build
+    // machine, so they need just one file.
     println!("cargo::rerun-if-env-changed={THIS_PROCESSOR}");
     let is_for_here = env::var_os(THIS_PROCESSOR).is_some() || env::var("PROFILE")? == "debug";
     let levels: [Option<&[&str]>; 3] = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
-        // `PROGLOG_MODULES=none` has left the module out.
+        // The module is empty when built with `PROGLOG_MODULES=none`.
         _ if wasi.is_empty() => [None; 3],
         "x86_64" if is_for_here => [Some(level_here()), None, None],
         "x86_64" => [Some(&[]), Some(&X86_64_V2), Some(&X86_64_V3)],
@@ -48,7 +49,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Returns the features of the highest level that this machine has.
+/// Returns the CPU features of the highest x86-64 level that the build machine supports.
 fn level_here() -> &'static [&'static str] {
     #[cfg(target_arch = "x86_64")]
     {
@@ -90,7 +91,7 @@ const X86_64_V3: [&str; 11] = [
 #[allow(unsafe_code, reason = "wasmtime cannot know what a flag does")]
 fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
     let mut config = wasm_config();
-    // If a target is named, the compiler does not use the features of this machine's processor.
+    // Name the target explicitly, so that the compiler does not use the build machine's CPU features.
     config.target(&env::var("TARGET")?)?;
     if env::var_os("PROGLOG_MODULES").is_some_and(|modules| modules == "quick") {
         config.cranelift_opt_level(wasmtime::OptLevel::None);

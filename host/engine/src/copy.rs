@@ -7,7 +7,8 @@ use proglog::{Frame, Frames, Gap, Offset};
 use super::scan::{READ_BYTES, damaged};
 use crate::{Engine, Error, ErrorKind, Result};
 
-/// Returns the first frames of a range of offsets: about a megabyte, and then up to the end of a batch.
+/// Reads frames from the start of `offsets`. Stops at the first batch boundary after about a megabyte, or at the end of
+/// the range.
 pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Frame>> {
     let Range {
         start: mut next,
@@ -17,7 +18,7 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
     let mut frames = Frames::default();
     while next < end && (bytes < READ_BYTES || next < batch_end) {
         if frames.is_empty() {
-            // `read_batch` would skip a leading gap.
+            // Check for a gap first, because `read_batch` would skip a leading gap.
             frames = match log.locate(next)?.gap {
                 Some(gap) => Frames::new(gap.to_frame()),
                 None => log.read_batch(next, READ_BYTES)?,
@@ -34,7 +35,7 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
             other => other,
         };
         let frame = frame.ok_or_else(|| {
-            let message = format!("record {next} was removed while it was copied; try again");
+            let message = format!("record {next} was removed during the copy; try again");
             Error::new(ErrorKind::OffsetOutOfRange, message)
         })?;
         if let Frame::Record(record) = &frame {
@@ -47,7 +48,8 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
     Ok(portion)
 }
 
-/// Appends the next portion of the frames below `end` that `target` lacks. Returns the number of records copied.
+/// Copies about a megabyte of frames from `source` to the end of `target`, stopping before offset `end`. Returns the
+/// number of records copied.
 pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Result<u64> {
     let portion = read_portion(source, target.next_offset()?..end)?;
     target.append_frames(Frames::new(joined(&portion)))?;

@@ -25,17 +25,17 @@ pub trait Engine: Send + Sync {
     /// supports it.
     fn append_frames(&self, frames: Frames) -> Result<()> {
         let _ = frames;
-        let message = "this engine cannot append frames; use the native one";
+        let message = "this engine cannot append frames; use the native engine";
         Err(crate::Error::new(ErrorKind::Unsupported, message))
     }
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
-    /// Iterates over the records from `from` up to the end that the log has when the scan reaches it. Unlike
-    /// [`proglog::Log::scan`], it refuses a `from` below the lowest offset, and ends after the first error.
+    /// Iterates over the records from `from` to the end of the log, including records appended during the scan. Unlike
+    /// [`proglog::Log::scan`], this scan fails if `from` is below the lowest offset, and ends after the first error.
     fn scan(&self, from: Offset) -> Records<'_>;
-    /// Returns the records from `from` on, and waits for new ones. The wasm engine polls for new records,
-    /// like a [`proglog::Subscription`] on a log opened read-only; appends do not wake it.
+    /// Returns the records from `from` on, and waits for new ones. The wasm engine polls for new records, like a
+    /// [`proglog::Subscription`] on a log opened read-only; appends do not wake the subscription.
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
     fn truncate_before(&self, offset: Offset) -> Result<()>;
     fn truncate_after(&self, offset: Offset) -> Result<()>;
@@ -50,22 +50,23 @@ pub trait Engine: Send + Sync {
             "this engine cannot redact records",
         ))
     }
-    /// Redacts a record like [`Engine::redact`], and lists the copies that still have it.
+    /// Redacts a record like [`Engine::redact`], and lists the copies of the log that still contain the record.
     ///
     /// # Errors
     ///
-    /// Those of [`Engine::redact`].
+    /// Returns the errors of [`Engine::redact`].
     fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
         let (are_left, streams) = (self.redact(offset)?, Vec::new());
         Ok(Copies { are_left, streams })
     }
-    /// Returns, as JSON, how the removed records of a stream on a server have changed its producers and its closure. A
-    /// copy of the stream needs this besides the records. `None` for other logs, and if there is nothing to copy.
+    /// Returns a server stream's removed effects as JSON: the changes to its producers and its closed state that were
+    /// made by records since removed. A copy of the stream needs these effects as well as the records. Returns `None`
+    /// if the log is not a stream or has no removed effects.
     fn removed_effects(&self) -> Result<Option<String>> {
         Ok(None)
     }
-    /// Gives a stream on a server the [removed effects](Engine::removed_effects) of its original, after the records were
-    /// copied. Other logs have no such state, and ignore them.
+    /// Stores the source's [removed effects](Engine::removed_effects) in a copied stream. Call this after copying the
+    /// records. Does nothing for logs that are not streams.
     fn adopt_effects(&self, effects: &str) -> Result<()> {
         let _ = effects;
         Ok(())
@@ -74,8 +75,8 @@ pub trait Engine: Send + Sync {
     fn durability(&self) -> Durability {
         Durability::Synced
     }
-    /// Returns the offset of the first record with this timestamp or a later one; see
-    /// [`proglog::Log::scan_from_time`]. Returns the next offset if there is none.
+    /// Returns the offset of the first record with this timestamp or a later one; see [`proglog::Log::scan_from_time`].
+    /// Returns the log's next offset if no record matches.
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         for record in self.scan(self.lowest_offset()?) {
             let record = record?;
@@ -102,8 +103,8 @@ pub trait Engine: Send + Sync {
     fn sync(&self) -> Result<()>;
     fn recovery_report(&self) -> Result<Report>;
     fn verify(&self) -> Result<Report>;
-    /// Verifies the log like [`proglog::Log::verify_with`]. An engine without threads calls `seen` for all segments at
-    /// the end.
+    /// Verifies the log like [`proglog::Log::verify_with`]. A single-threaded engine calls `seen` for each segment only
+    /// after verifying the whole log.
     fn verify_with(
         &self,
         threads_max: NonZero<usize>,
@@ -114,13 +115,13 @@ pub trait Engine: Send + Sync {
         report.segments.iter().for_each(seen);
         Ok(report)
     }
-    /// Returns how many bytes of the log's files the engine has read so far, including those of a call that still runs
-    /// on another thread. `None` if the engine does not count them.
+    /// Returns how many bytes of the log's files the engine has read so far, including reads by a call that is still
+    /// running on another thread. Returns `None` if the engine does not count reads.
     fn bytes_read(&self) -> Option<u64> {
         None
     }
-    /// Returns how many bytes of memory the engine holds between calls, beyond the small buffers of every open log.
-    /// Closing the log frees them. Never waits for a running call.
+    /// Returns how many bytes of memory the engine holds between calls, excluding the small buffers that every open log
+    /// has. Closing the log frees this memory. Never waits for a running call.
     fn memory_bytes(&self) -> u64 {
         0
     }
@@ -141,8 +142,8 @@ pub trait Engine: Send + Sync {
     fn sync_from_now_on(&self) -> Result<()> {
         self.sync()
     }
-    /// Checks without appending, as far as possible, whether an append would succeed. A log that has failed is opened
-    /// again, as the next append would do. Returns `None` if the engine has no such check.
+    /// Checks without appending, as far as possible, whether an append would succeed. Reopens a failed log, as an
+    /// append would. Returns `None` if the engine has no such check.
     fn check(&self) -> Option<Result<()>> {
         None
     }
@@ -172,14 +173,14 @@ pub trait Subscription {
     fn seek(&mut self, to: Offset);
 }
 
-/// The copies that still have a redacted record.
+/// The copies of a log that still contain a redacted record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Copies {
-    /// Whether any copy is known. Snapshots are detected by their hard links, so they cannot be named.
+    /// Whether any copy is known to exist. Snapshots count, but cannot be listed: they are detected only by hard links.
     #[serde(rename = "copies_left")]
     pub are_left: bool,
-    /// The streams of the same server that have the record.
+    /// The names of the streams on the same server that still contain the record.
     #[serde(rename = "copies_in", default, skip_serializing_if = "Vec::is_empty")]
     pub streams: Vec<String>,
 }
@@ -194,7 +195,7 @@ impl Copies {
 /// An iterator over the records of a scan.
 pub type Records<'a> = Box<dyn Iterator<Item = Result<Record>> + 'a>;
 
-/// The way to open a log.
+/// Whether a log is opened for writing or read-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Opens the log for reading and appending. Creates the directory if it is missing. Only one writer can have the

@@ -5,7 +5,7 @@ use proglog_wasm::abi::{Conflict, Status};
 /// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error of an operation on a log. Decide by [`Error::kind`]; the text is for people.
+/// An error from an operation on a log. Match on [`Error::kind`], not on the message text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -40,8 +40,8 @@ pub enum ErrorKind {
     /// The next record would not get the expected offset. Nothing was appended. [`Error::conflict`] returns both
     /// offsets.
     Conflict,
-    /// The producer's sequence is not higher than its last one. Nothing was appended. [`Error::conflict`] returns the
-    /// producer's last record.
+    /// The record's sequence is not higher than the producer's last sequence. Nothing was appended. [`Error::conflict`]
+    /// returns the producer's last record.
     SequenceConflict,
     /// There is no log of this name on the server.
     NotFound,
@@ -52,16 +52,18 @@ pub enum ErrorKind {
     /// The wasm module stopped working and was discarded, or could not be started. The operation may or may not have
     /// been carried out.
     Trapped,
-    /// The cluster cannot be reached or has no majority. The operation may still be carried out when it is back.
+    /// The cluster cannot be reached or has no majority. The operation may still be carried out when the cluster
+    /// recovers.
     Unavailable,
     /// The cluster has no space for more records. Buffered records may be missing.
     Full,
-    /// The engine cannot do this, or cannot give the requested guarantee with its settings. Nothing was changed.
+    /// The engine does not support the operation, or its settings cannot give the requested guarantee. Nothing was
+    /// changed.
     Unsupported,
 }
 
 impl ErrorKind {
-    /// Returns whether the log itself failed, so that the records of an append may or may not be in it.
+    /// Returns whether this error leaves it unknown if an append was stored, because the log itself failed.
     #[must_use]
     pub fn leaves_outcome_unknown(self) -> bool {
         matches!(
@@ -94,13 +96,13 @@ impl Error {
         self.kind
     }
 
-    /// Sets the result of [`Error::is_refusal`].
+    /// Sets the flag that [`Error::is_refusal`] returns.
     #[doc(hidden)]
     pub fn with_refusal(self, is_refusal: bool) -> Self {
         Self { is_refusal, ..self }
     }
 
-    /// Returns whether a server certainly did not carry out the request, whatever the kind of the error says.
+    /// Returns whether the server is known not to have carried out the request, regardless of the error's kind.
     #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
         self.is_refusal

@@ -1,6 +1,6 @@
-//! The methods of [`Engine`](crate::Engine) that an implementation only passes on, listed once.
+//! A macro that generates the [`Engine`](crate::Engine) methods that only delegate to another object.
 
-/// Implements methods by passing them on: `fn read(offset: Offset) -> Record` becomes a method that returns
+/// Generates delegating methods: `fn read(offset: Offset) -> Record` becomes a method that returns
 /// `via(self, |log| log.read(offset))`.
 ///
 /// `reads`, `summaries` and `changes` name the groups of [`Engine`](crate::Engine)'s methods. `lifecycle` is for a

@@ -8,10 +8,10 @@ use crate::{Engine, Mode, Result, outage::OutageReporter};
 
 /// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
-/// The file that makes a log a stream.
+/// A stream's configuration file. Its presence marks a log as a stream.
 pub const CONFIG_FILE: &str = "stream.json";
 
-/// A kind of home: a directory, or a name on NATS.
+/// The place where a log is stored (its home): a directory, or a name on NATS.
 pub trait HomeBackend: fmt::Display + Send + Sync {
     fn open(&self, mode: Mode, options: Options, report: OutageReporter)
     -> Result<Box<dyn Engine>>;
@@ -19,27 +19,27 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn path(&self) -> Option<&Path> {
         None
     }
-    /// Makes this process the server of the home.
+    /// Registers this process as the active server for this home.
     fn take_over(&self) -> Result<()>;
-    /// Fails if another server has taken over since, or if the server's directory was moved or replaced.
+    /// Fails if another server has taken over this home, or if the server's directory was moved or replaced.
     fn check_in_charge(&self) -> Result<()>;
-    /// Fails if these frames are too large to be appended here in one call.
+    /// Fails if these frames are too large to append to this home's log in one call.
     fn check_fit(&self, _frames: &[Frame]) -> Result<()> {
         Ok(())
     }
     /// Reads a metadata file beside the log, if it exists.
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
-    /// Replaces a metadata file durably. After a crash it has either the old content or the new one.
+    /// Replaces a metadata file durably. After a crash the file has either its old or its new content.
     fn write(&self, file: &str, content: &[u8]) -> Result<()>;
     /// Copies the log, which may be in use, to an empty home. Returns `None` if the caller must copy frame by frame.
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {
         None
     }
-    /// Returns the free space of the disk, if that is known.
+    /// Returns the free disk space in bytes, if known.
     fn free_bytes(&self) -> Option<u64> {
         None
     }
-    /// Reserves disk space, so that removals work on a full disk. 0 releases it.
+    /// Reserves `bytes` of disk space, so that removals work on a full disk. Pass 0 to release the space.
     fn set_aside(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -53,7 +53,8 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     /// [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
     fn finish(&self, id: u64) -> Result<()>;
-    /// Removes the stream with this id. Returns a home to [delete](HomeBackend::delete) if files are left.
+    /// Removes the stream with this id. If files remain, returns their home, which the caller must
+    /// [delete](HomeBackend::delete).
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
     /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;

@@ -1,5 +1,5 @@
 //! The lowest layer of `proglog-host`: the trait [`Engine`], its errors, the native engine and the client of a server.
-//! Use these through `proglog-host`. The modules are for its other layers, and may change.
+//! Import these items from `proglog-host`. The modules are internal to `proglog-host` and may change.
 
 #[doc(hidden)]
 pub mod copy;
@@ -32,7 +32,7 @@ pub use engine::{Copies, Engine, Mode, Records, Subscription};
 pub use error::{Error, ErrorKind, Result};
 pub use remote::{RemoteAccess, RemoteLog};
 
-/// Locks a mutex, even if a thread panicked while it held it.
+/// Locks a mutex, even if a thread panicked while holding the lock.
 #[doc(hidden)]
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

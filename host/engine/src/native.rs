@@ -1,4 +1,4 @@
-//! The native engine: the core as native code, reopened after a failure.
+//! The native engine: runs the core library as native code, and reopens the log after a failure.
 
 mod following;
 mod plain;
@@ -21,15 +21,16 @@ use crate::{
     reopening::{Opener, Reopening},
 };
 
-/// A log that is open for writing, and is reopened after a failure. Another [`Opener`] puts it on another backend.
+/// A log that is open for writing, and is reopened after a failure. The [`Opener`] selects the storage backend.
 pub struct NativeLog<O: Opener = Files> {
     inner: Reopening<O>,
 }
 
-/// Opens a log in the file system. Its files are not mapped, so a failing disk causes an error instead of a signal.
+/// Opens a log in the file system. The files are not memory-mapped, so a failing disk causes an error instead of a
+/// signal.
 pub struct Files(PathBuf);
 
-/// Opens a log for reading, without mapping its files.
+/// Opens a log for reading, without memory-mapping its files.
 pub fn open_to_read(directory: &Path, options: Options) -> Result<Log> {
     Files(directory.to_owned()).open(Mode::Read, &options)
 }

@@ -20,7 +20,7 @@ pub type OutageReporter = Box<dyn Fn(&str) + Send + Sync>;
 pub(crate) struct Outage {
     directory: String,
     reporter: OnceLock<OutageReporter>,
-    /// Whether the phase is not [`Phase::Over`]. Saves appends the lock.
+    /// True unless the phase is [`Phase::Over`]. Appends read this flag to avoid locking `phase`.
     is_on: AtomicBool,
     phase: Mutex<Phase>,
 }
@@ -32,7 +32,7 @@ enum Phase {
     Failing,
     /// The log was reopened, and nothing was appended since.
     Reopened,
-    /// The reopened log failed too. Only lost records are reported until an append succeeds.
+    /// The reopened log failed too. Until an append succeeds, nothing is reported except the loss of records.
     FailingAgain,
 }
 
@@ -127,7 +127,7 @@ impl Outage {
     }
 }
 
-/// Formats a range that is not empty for a message: "offset 3" or "offsets 3 to 5".
+/// Formats a non-empty range for a message: "offset 3" or "offsets 3 to 5".
 pub fn describe_offsets(offsets: &Range<Offset>) -> String {
     let (first, last) = (offsets.start.0, offsets.end.0 - 1);
     if first == last {
@@ -136,7 +136,7 @@ pub fn describe_offsets(offsets: &Range<Offset>) -> String {
     format!("offsets {first} to {last}")
 }
 
-/// Returns an error's message without the core's advice to reopen the log, which the engines do themselves.
+/// Returns an error's message without the core's advice to reopen the log. The engines reopen logs automatically.
 pub(crate) fn cause_of(error: &Error) -> String {
     let cause = "\n".to_owned();
     let template = proglog::Error::Poisoned { cause }.to_string();

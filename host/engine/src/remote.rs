@@ -1,4 +1,4 @@
-//! A log on a server, as an engine: the command line takes a URL where it takes a directory.
+//! An engine that accesses a log on a server over HTTP. It lets the command line accept a URL in place of a directory.
 
 #[cfg(feature = "tls")]
 use std::{fs, path::Path};
@@ -42,13 +42,13 @@ const WAIT_MS: u64 = 5000;
 const RETRIES: u32 = 60;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const STREAMS: &str = "/v1/stream/";
-/// The kinds of errors with a status of 5xx after which nothing was changed.
+/// The 5xx error kinds which guarantee that the server changed nothing.
 const REFUSALS: [&str; 3] = ["stream_full", "disk_full", "busy"];
 
 /// How a [`RemoteLog`] connects to its server.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteAccess {
-    /// The token to send.
+    /// The bearer token to send with each request.
     pub token: Option<String>,
     /// A PEM file with the certificate authorities to trust, instead of the default ones.
     pub authorities: Option<PathBuf>,
@@ -93,15 +93,17 @@ struct Info {
 }
 
 impl RemoteLog {
-    /// Connects to a log: to the one at `/` with a URL such as `http://127.0.0.1:8080`, or to a stream with
-    /// `http://127.0.0.1:8080/v1/stream/orders`. In [`Mode::Write`] a missing stream is created.
+    /// Connects to a log. A URL such as `http://127.0.0.1:8080` selects the server's own log, and
+    /// `http://127.0.0.1:8080/v1/stream/orders` selects a stream. In [`Mode::Write`] a missing stream is created.
     ///
-    /// Of the options, only the durability and the initial offset of a new stream are used; the server has the others.
+    /// Uses only two of the `options`: the durability, and the initial offset of a new stream. The server's
+    /// configuration determines the rest.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::InvalidArgument`] if the URL or a file is invalid; [`ErrorKind::NotFound`] if there is no such
-    /// stream; [`ErrorKind::Refused`] if the server refuses the request; [`ErrorKind::Io`] if it cannot be reached.
+    /// stream; [`ErrorKind::Refused`] if the server refuses the request; [`ErrorKind::Io`] if the server cannot be
+    /// reached.
     pub fn open(url: &str, mode: Mode, options: Options, access: &RemoteAccess) -> Result<Self> {
         let invalid = || {
             invalid(format!(
@@ -193,7 +195,7 @@ impl RemoteLog {
         parsed(&self.ask(Method::GET, &path, "application/json", Vec::new())?)
     }
 
-    /// Returns frames, and the offset of the next read if they are empty.
+    /// Fetches frames starting at `from`. Also returns the offset at which to continue if no frames were returned.
     fn frames(&self, from: Offset, bytes_max: usize, wait_ms: u64) -> Result<(Frames, Offset)> {
         let name = &self.name;
         let path = format!("/v1/records{name}?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
@@ -264,7 +266,7 @@ fn parsed<T: DeserializeOwned>(answer: &[u8]) -> Result<T> {
     })
 }
 
-/// Converts an error response.
+/// Converts an HTTP error response to an [`Error`].
 fn problem(status: StatusCode, answer: &[u8]) -> Error {
     #[derive(Default, Deserialize)]
     #[serde(default)]
@@ -378,7 +380,7 @@ impl Engine for RemoteLog {
             Ok(Some(Err(reason))) => damaged(offset, reason),
             Ok(_) => Error::new(
                 ErrorKind::OffsetOutOfRange,
-                format!("record {offset} was removed while it was read"),
+                format!("record {offset} was removed while it was being read"),
             ),
             // The server skips gaps, so the damaged record may be a later one.
             Err(error) if error.kind() == ErrorKind::Corrupt => error,
@@ -440,7 +442,7 @@ impl Engine for RemoteLog {
     }
 
     fn removed_effects(&self) -> Result<Option<String>> {
-        // The log at `/` has no such route, and neither has an older server.
+        // Treat `NotFound` as no effects: this route does not exist for the log at `/`, or on older servers.
         match self.ask(
             Method::GET,
             &format!("/v1/effects{}", self.name),
@@ -468,7 +470,12 @@ impl Engine for RemoteLog {
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         let found = self.info(&format!("?since={timestamp_ms}"))?.first_since;
-        found.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not search for the time"))
+        found.ok_or_else(|| {
+            Error::new(
+                ErrorKind::Io,
+                "the server's response has no offset for the requested time",
+            )
+        })
     }
 
     fn durability(&self) -> Durability {
@@ -527,7 +534,12 @@ impl Engine for RemoteLog {
 
     fn locate(&self, offset: Offset) -> Result<Location> {
         let located = self.info(&format!("?locate={offset}"))?.location;
-        located.ok_or_else(|| Error::new(ErrorKind::Io, "the server did not locate the record"))
+        located.ok_or_else(|| {
+            Error::new(
+                ErrorKind::Io,
+                "the server's response has no location for the record",
+            )
+        })
     }
 
     fn refresh(&self) -> Result<()> {
@@ -537,7 +549,7 @@ impl Engine for RemoteLog {
     fn close(self: Box<Self>) -> Result<()> {
         match self.durability {
             Durability::Synced => Ok(()),
-            // NATS nodes that do not sync cannot offer more than the requested durability.
+            // Ignore `Unsupported`: a log on NATS nodes that do not sync is already as durable as it can be.
             _ => self.sync().or_else(|error| match error.kind() {
                 ErrorKind::Unsupported => Ok(()),
                 _ => Err(error),
@@ -591,7 +603,7 @@ impl Subscription for RemoteSubscription {
                         thread::sleep(RETRY_AFTER);
                         frames = log.frames(from, READ_BYTES, WAIT_MS);
                     }
-                    // Ignore errors: the subscription is gone.
+                    // Ignore a send error: it means that the subscription no longer needs the result.
                     let _ = answer.send(frames);
                 });
                 answered

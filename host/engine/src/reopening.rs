@@ -1,7 +1,7 @@
-//! Reopens a log after a failed write or sync. Both local engines use this.
+//! Reopens a log after a failed write or sync. The native and wasm engines share this module.
 //!
 //! The call that fails returns its error. The next call that changes the log reopens it first, at most once per
-//! [`PAUSE`]. Until that succeeds, reads go to the failed log, or to the same directory opened read-only.
+//! [`PAUSE`]. Until reopening succeeds, reads go to the failed log, or to the same directory opened read-only.
 
 mod directory;
 
@@ -27,21 +27,21 @@ use crate::{
 pub const PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait for running calls to release the failed log's lock.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
-/// How often to poll a condition that has no signal.
+/// The polling interval for conditions that cannot wake a waiting thread.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Opens the log in one directory. [`Reopening`] reaches files and time only through this trait; the defaults use the
-/// real ones.
+/// Opens the log in one directory. [`Reopening`] accesses files and the clock only through this trait. The default
+/// methods use the real file system and clock.
 pub trait Opener: Send + Sync {
     type Log: OpenLog;
 
     fn directory(&self) -> &Path;
     fn open(&self, mode: Mode, options: &Options) -> Result<Self::Log>;
-    /// Fails if the directory no longer contains a log. Opening it would create an empty one.
+    /// Fails if the directory no longer contains a log. Opening such a directory would create an empty log.
     fn require_log(&self) -> Result<()> {
         directory::require_log(self.directory())
     }
-    /// Fails while another program changes the log's files, such as one that restores a backup.
+    /// Fails if another program is changing the log's files, for example to restore a backup.
     fn require_quiet(&self) -> Result<()> {
         directory::require_quiet(self.directory())
     }
@@ -57,7 +57,7 @@ pub trait Opener: Send + Sync {
     }
 }
 
-/// A log from its opening to its failure or close. Dropping it releases the directory's lock.
+/// One open instance of a log, used until it fails or is closed. Dropping it releases the directory's lock.
 pub trait OpenLog: Send + Sync {
     fn append(&self, records: &[NewRecord<'_>], options: AppendOptions) -> Result<Range<Offset>>;
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()>;
@@ -75,11 +75,12 @@ pub trait OpenLog: Send + Sync {
 pub enum LostOffsets {
     /// Leaves a gap, because readers may have seen the records.
     Skip,
-    /// Lets later records have them. A command that ends reports where the log ends, and continues there next time.
+    /// Reuses the offsets for later records. Used when a command exits: the command reports the log's next offset, and
+    /// its next run continues from that offset.
     Reuse,
 }
 
-/// A log that is reopened after a failure. Calls run concurrently if the log itself allows that.
+/// A log that is reopened after a failure. Calls run concurrently if the underlying log supports concurrency.
 pub struct Reopening<O: Opener> {
     state: RwLock<State<O::Log>>,
     opener: O,
@@ -97,7 +98,7 @@ pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// The last generation that began without some synced records, and its next offset at that time.
+    /// Set when reopening finds synced records missing or changed: the new generation, and the log's next offset then.
     pub(crate) shortened: Option<(u64, Offset)>,
 }
 
@@ -107,7 +108,7 @@ struct Poison {
     cause: String,
     /// Why the last attempt to reopen failed.
     refusal: Option<Error>,
-    /// Set when the failed log is replaced by a read-only one.
+    /// The records that the failed log had acknowledged. Set when that log is replaced by a read-only log.
     acknowledged: Option<Acknowledged>,
 }
 
@@ -116,7 +117,8 @@ struct Poison {
 struct Acknowledged {
     durable: Offset,
     next: Offset,
-    /// The last durable record, if it was readable. It distinguishes this log from another of the same length.
+    /// The last durable record, if it was readable. Used to detect that the log was replaced by another of the same
+    /// length.
     last: Option<Record>,
 }
 
@@ -173,7 +175,7 @@ impl<O: Opener> Reopening<O> {
         let durability = how.durability.unwrap_or(self.options.durability);
         let offsets = self.change(|log| {
             let offsets = log.append(records, how)?;
-            // Read the flag after the append: the call that sets it syncs everything appended earlier.
+            // Read `syncs_all` after the append. If it is set later, `sync_from_now_on` syncs these records.
             if durability != Durability::Synced && self.syncs_all.load(SeqCst) {
                 log.sync()?;
             }
@@ -183,12 +185,13 @@ impl<O: Opener> Reopening<O> {
         Ok(offsets)
     }
 
-    /// Makes a call that changes the log. Reopens the log first if an earlier call reported a failure.
+    /// Runs `call`, which changes the log. Reopens the log first if an earlier call reported a failure.
     pub fn change<T>(&self, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
         self.run(&self.writable().or_else(|_| self.reopen())?, call)
     }
 
-    /// Syncs the log. Does not reopen a failed log, because that would not sync the records appended to it.
+    /// Syncs the log. Does not reopen a failed log, because syncing the reopened log would not make the failed log's
+    /// records durable.
     pub fn sync(&self) -> Result<()> {
         self.run(&self.writable()?, OpenLog::sync)
     }
@@ -218,7 +221,7 @@ impl<O: Opener> Reopening<O> {
         reopened.and(closed)
     }
 
-    /// Waits for running calls and returns the log. Later calls fail.
+    /// Waits for running calls to finish, then takes ownership of the log. Later calls fail.
     pub fn take(&self) -> Option<O::Log> {
         let mut state = self.state_mut();
         state.poison = None;
@@ -233,7 +236,7 @@ impl<O: Opener> Reopening<O> {
         }
     }
 
-    /// Makes a call unless the log has failed in the background, and records any failure.
+    /// Runs `call` unless the log is already poisoned. Records any failure.
     fn run<T>(&self, log: &Arc<O::Log>, call: impl FnOnce(&O::Log) -> Result<T>) -> Result<T> {
         if let Err(error) = log.check_poisoned() {
             self.record_failure(log, &error);
@@ -386,7 +389,8 @@ impl Poison {
 }
 
 impl Acknowledged {
-    /// Asks the failed log. One that cannot answer at all counts as empty, so that it can still be replaced.
+    /// Queries the failed log for its acknowledged records. If the queries fail, treats the log as empty, so that
+    /// reopening can proceed.
     fn by(log: &impl OpenLog) -> Self {
         let durable = log.durable_offset().unwrap_or_default();
         let last = durable.0.checked_sub(1).map(Offset);

@@ -16,8 +16,8 @@ pub(super) struct Block {
     pub(super) frames: Vec<Frame>,
 }
 
-/// The position of a block in its log. Offsets, totals and times never decrease from one block to the next, so
-/// each can be searched for.
+/// A block's metadata, which places the block in its log. Offsets, totals and times never decrease from one block to
+/// the next, so blocks can be searched by any of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) sequence: u64,
@@ -27,15 +27,15 @@ pub(super) struct Head {
     /// Running totals of bytes and frames, including this block.
     pub(super) total_bytes: u64,
     pub(super) total_frames: u64,
-    /// The latest timestamp and the latest time of arrival so far.
+    /// The highest record timestamp and the highest append time in the log, up to and including this block.
     pub(super) latest_ms: u64,
     pub(super) appended_ms: u64,
-    /// How many more blocks of the same batch follow. This block is visible only once they are stored.
+    /// How many more blocks of the same batch follow. Readers see this block only once the whole batch is stored.
     pub(super) following: u64,
 }
 
 impl Head {
-    /// Reads the header of a message. Returns `None` if another program published it.
+    /// Reads the header of a message. Returns `None` if another program published the message.
     pub(super) fn of(message: &Message) -> Result<Option<Self>> {
         if message.header.is_empty() {
             return Ok(None);
@@ -78,7 +78,7 @@ impl Head {
 }
 
 impl Block {
-    /// Returns an empty block that follows another.
+    /// Returns an empty block that directly follows `before`.
     pub(super) fn after(before: Head) -> Self {
         Self {
             head: Head {
@@ -113,14 +113,14 @@ impl Block {
         head.total_frames = head.total_frames.saturating_add(1);
         if let Frame::Record(record) = &frame {
             head.latest_ms = head.latest_ms.max(record.timestamp_ms().unwrap_or(0));
-            // A copied time in the future would stop retention until then.
+            // Clamp to now: a copied record with a future append time would block retention until that time.
             let appended_ms = record.appended_ms().map_or(now_ms, |ms| ms.min(now_ms));
             head.appended_ms = head.appended_ms.max(appended_ms);
         }
         self.frames.push(frame);
     }
 
-    /// Returns the frames from the one with this offset on.
+    /// Returns the frame that contains `offset`, and all later frames of the block.
     pub(super) fn from(&self, offset: Offset) -> &[Frame] {
         &self.frames[self.frames.partition_point(|it| it.offsets().end <= offset)..]
     }
@@ -148,7 +148,7 @@ impl Block {
     }
 }
 
-/// Returns the records among some frames.
+/// Returns the records in `frames`, skipping gaps.
 pub(super) fn records(frames: &[Frame]) -> impl Iterator<Item = Record> {
     frames.iter().filter_map(|frame| match frame {
         Frame::Record(record) => Some(record.clone()),

@@ -1,7 +1,8 @@
-//! Admits one writer to a log, as the lock on a directory does.
+//! Allows only one writer per log, like the lock on a log directory.
 //!
-//! The writer answers on a subject of the log, and a new writer asks there first. A writer that is killed or cut off no
-//! longer answers, so nothing has to expire. Safety does not depend on this: see [`super::writer`].
+//! The current writer replies to requests on a per-log subject. A new writer first sends a request there, and gives up
+//! if it gets a reply. A writer that is killed or disconnected stops replying, so no lease has to expire. Data safety
+//! does not depend on claims: see [`super::writer`].
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{Error, ErrorKind};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// The right to write to a log, until this is dropped.
+/// The right to write to a log. Dropping the claim releases it.
 pub(super) struct Claim {
     /// Whether another writer may still be connected, though it did not answer.
     pub(super) has_silent_rival: bool,
@@ -39,7 +40,7 @@ impl Claim {
         let (release, mut released) = oneshot::channel();
         let answering = cluster.wait(ANSWER_WAIT, async {
             let mut questions = client.subscribe(subject).await.ok()?;
-            // Errors are ignored: without a connection, nobody can ask.
+            // Ignore errors in this task: they mean that the connection is down, so no requests can arrive.
             Some(tokio::spawn(async move {
                 loop {
                     tokio::select! {

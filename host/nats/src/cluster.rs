@@ -1,4 +1,4 @@
-//! The connection to NATS, and requests that are repeated until JetStream answers them.
+//! The connection to NATS, and requests that are retried until JetStream answers them.
 
 use std::{
     fmt,
@@ -30,10 +30,10 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The connection moves to another node after three pings without an answer.
 const PING_EVERY: Duration = Duration::from_secs(1);
-/// The part of a message that is reserved for headers.
+/// Bytes of each message that are reserved for headers.
 const HEADERS_BYTES_MAX: usize = 1024;
 
-/// The thread that runs all connections.
+/// The runtime, with one worker thread, that drives all NATS connections.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build()
@@ -55,11 +55,11 @@ pub struct NatsOptions {
     pub in_memory: bool,
     /// The size at which a new log refuses appends.
     pub bytes_max: Option<u64>,
-    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. Used to check that it syncs every write.
+    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. Used to check that the nodes sync every write.
     pub monitors: Vec<String>,
-    /// Trusts without `monitors` that every node has `sync_interval: always`.
+    /// If `monitors` is empty, assumes that every node has `sync_interval: always`.
     pub assume_synced: bool,
-    /// How long a request is repeated before it fails with [`ErrorKind::Unavailable`]. 20 seconds by default.
+    /// How long a request is retried before it fails with [`ErrorKind::Unavailable`]. 20 seconds by default.
     pub timeout: Duration,
 }
 
@@ -111,7 +111,7 @@ pub(super) const NO_MESSAGE: &[u32] = &[10037];
 pub(super) const NO_STREAM: &[u32] = &[10059, 10060];
 pub(super) const SUBJECT_TAKEN: &[u32] = &[10065];
 pub(super) const WRONG_SEQUENCE: &[u32] = &[10071, 10164];
-/// No leader, too few nodes, too many requests, or an atomic batch of which a part was lost.
+/// Error codes worth retrying: no leader, too few nodes, too many requests, or a partly lost atomic batch.
 const TRANSIENT: &[u32] = &[10005, 10008, 10009, 10118, 10167, 10176, 10194, 10210];
 const NO_SPACE: &[u32] = &[10002, 10023, 10027, 10028, 10047];
 const NOT_STORED: u32 = 10077;
@@ -119,8 +119,9 @@ const TOO_LARGE: &[u32] = &[10054, 10199];
 const NOT_CLUSTERED: u32 = 10074;
 
 impl NatsCluster {
-    /// Connects to one of the comma-separated `urls`, such as `nats://user:password@10.0.0.7:4222,10.0.0.8:4222`. A user
-    /// without a password is a token, and the scheme `tls://` requires TLS. It reconnects automatically.
+    /// Connects to one of the comma-separated `urls`, such as `nats://user:password@10.0.0.7:4222,10.0.0.8:4222`. A
+    /// user name without a password is sent as a token. The scheme `tls://` requires TLS. The client reconnects
+    /// automatically.
     ///
     /// # Errors
     ///
@@ -146,7 +147,10 @@ impl NatsCluster {
                 kind if kind == ConnectErrorKind::Tls || is_of_handshake(&error) => {
                     (ErrorKind::Refused, "check --nats-ca and --nats-cert")
                 }
-                _ => (ErrorKind::Unavailable, "check the URL, and that NATS runs"),
+                _ => (
+                    ErrorKind::Unavailable,
+                    "check the URL, and that NATS is running",
+                ),
             };
             let message = format!("could not connect to NATS at {address}: {error}; {advice}");
             Error::new(kind, message)
@@ -158,7 +162,7 @@ impl NatsCluster {
         let server = client.server_info();
         if !client.is_server_compatible(2, 12, 0) {
             return unsupported(&format!(
-                "has version {}, without atomic batches; upgrade it to 2.12 or later",
+                "runs version {}, which lacks atomic batches; upgrade it to 2.12 or later",
                 server.version
             ));
         }
@@ -217,7 +221,7 @@ impl NatsCluster {
             _ => transient(&error.to_string()),
         })?;
         if answer.status.is_some_and(|status| !status.is_success()) {
-            return Err(transient("it is overloaded"));
+            return Err(transient("JetStream is overloaded"));
         }
         let json: &[u8] = match &*answer.payload {
             [] => b"{}",
@@ -226,11 +230,11 @@ impl NatsCluster {
         match serde_json::from_slice(json) {
             Ok(Answer { error: Some(error) }) => Err(error.into()),
             _ => serde_json::from_slice(json)
-                .map_err(|error| transient(&format!("its answer is invalid: {error}"))),
+                .map_err(|error| transient(&format!("the response is invalid: {error}"))),
         }
     }
 
-    /// Repeats an attempt until it works, fails permanently, or [`NatsOptions::timeout`] is over.
+    /// Repeats an attempt until it works, fails permanently, or [`NatsOptions::timeout`] has elapsed.
     pub(super) fn retry<T>(&self, attempt: impl FnMut() -> Result<T, Fault>) -> Result<T> {
         self.retry_for(self.options.timeout, attempt)
     }
@@ -249,7 +253,7 @@ impl NatsCluster {
                 Err(Fault::Transient(_)) if began.elapsed() < limit => thread::sleep(RETRY_AFTER),
                 Err(Fault::Transient(why)) => {
                     let message = format!(
-                        "{self} is unavailable: {why}; check that a majority of its nodes runs"
+                        "{self} is unavailable: {why}; check that a majority of its nodes are running"
                     );
                     return Err(Error::new(ErrorKind::Unavailable, message));
                 }
@@ -276,7 +280,7 @@ fn wait<T>(runtime: &Handle, future: impl Future<Output = T>) -> T {
     pollster::block_on(unconstrained(future))
 }
 
-/// Returns whether a failed connection was refused by either side of TLS.
+/// Returns whether a connection failed in the TLS handshake, on either side.
 fn is_of_handshake(error: &dyn std::error::Error) -> bool {
     let cause = error
         .source()
@@ -290,8 +294,8 @@ fn parse_urls(urls: &str) -> Result<Vec<ServerAddr>> {
         let url = node.clone().into_inner();
         (url.has_host() && matches!(url.path(), "" | "/")).then_some(node)
     };
-    // The message leaves out the URL, because it may have a password.
-    let message = "the URL of NATS is invalid; give nats://HOST:PORT or nats://USER:PASSWORD@HOST:PORT, with special \
+    // The message leaves out the URL, because the URL may contain a password.
+    let message = "the NATS URL is invalid; give nats://HOST:PORT or nats://USER:PASSWORD@HOST:PORT, with special \
                    characters percent-encoded";
     let nodes: Option<Vec<_>> = urls.split(',').map(parse).collect();
     nodes.ok_or_else(|| Error::new(ErrorKind::InvalidArgument, message))
@@ -321,7 +325,7 @@ fn connect_options(nodes: &[ServerAddr], options: &NatsOptions) -> Result<Connec
         let read = std::fs::read_to_string(file).and_then(|text| connect.credentials(&text));
         connect = read.map_err(|error| {
             let file = file.display();
-            let message = format!("could not read {file}: {error}; give a .creds file of NATS");
+            let message = format!("could not read {file}: {error}; give a NATS .creds file");
             Error::new(ErrorKind::InvalidArgument, message)
         })?;
     }
@@ -343,7 +347,8 @@ impl Fault {
 
 impl ApiError {
     fn is_out_of_space(&self) -> bool {
-        // The code alone does not distinguish a full stream from a failing node, or full nodes from missing ones.
+        // Check the description too: JetStream uses one code for both a full stream and a failing node, and another for
+        // both full and missing nodes.
         NO_SPACE.contains(&self.err_code)
             || (self.err_code == NOT_STORED && self.description.starts_with("maximum"))
             || self.description.contains("insufficient storage")
@@ -371,15 +376,15 @@ impl From<ApiError> for Error {
         let (kind, advice) = match error.err_code {
             _ if error.is_out_of_space() => (
                 ErrorKind::Full,
-                "remove old records with `proglog truncate`, by the log's URL if a server has it, or raise the limit with \
-                 `nats stream edit`",
+                "remove old records with `proglog truncate` (pass the server's URL if the log is being served), or \
+                 raise the limit with `nats stream edit`",
             ),
             code if TOO_LARGE.contains(&code) => (ErrorKind::TooLarge, "raise the limit in NATS"),
             NOT_CLUSTERED => (
                 ErrorKind::Unsupported,
                 "connect to a cluster, or give --nats-replicas 1",
             ),
-            _ => (ErrorKind::Io, "see the output of NATS"),
+            _ => (ErrorKind::Io, "see the NATS server's log"),
         };
         let what = error.description;
         Self::new(kind, format!("NATS refused the request: {what}; {advice}"))

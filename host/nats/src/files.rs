@@ -1,6 +1,7 @@
-//! A server's metadata files, such as `stream.json`, stored in one stream of JetStream.
+//! A server's metadata files, such as `stream.json`, stored in one NATS stream.
 //!
-//! A file is the last message of the subjects `{log}.{file}.0`, `.1` and so on. The header says how many parts it has.
+//! A file is split into parts. Part N is the latest message on the subject `{log}.{file}.N`, counting from 0. The
+//! message header holds the number of parts.
 
 use std::sync::OnceLock;
 
@@ -23,7 +24,7 @@ pub(super) struct Files {
     prefix: String,
     /// Created when the first file is written.
     stream: OnceLock<JetStream>,
-    /// The content of the file [`OWNER`], if a server has written it through this object.
+    /// This server's id, as written to the [`OWNER`] file. Set by [`Files::take_over`].
     owner: OnceLock<String>,
 }
 
@@ -52,7 +53,7 @@ impl Files {
                 .read(OWNER.0, OWNER.1)?
                 .is_some_and(|id| id != own.as_bytes())
         {
-            let message = "another server has taken over these logs; use that one";
+            let message = "another server has taken over these logs; send requests to that server";
             return Err(Error::new(ErrorKind::Locked, message));
         }
         Ok(())
@@ -107,7 +108,8 @@ impl Files {
         };
         let messages: Vec<_> = parts.zip(0..).map(message).collect();
         self.cluster.retry(|| {
-            // The condition prevents a delayed attempt from replacing a newer version.
+            // Publish only if the file's sequence is unchanged, so that a delayed attempt cannot replace a newer
+            // version.
             let old = stream
                 .only(&subject(log, file, 0))?
                 .map_or(0, |it| it.sequence);

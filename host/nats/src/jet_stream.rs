@@ -1,7 +1,7 @@
-//! One stream of JetStream: its settings and its messages.
+//! One NATS JetStream stream: its settings and its messages.
 //!
-//! A stream is found by its subjects, and its name ends with a random number. So a delayed request from a stalled node
-//! cannot reach a newer stream with the same subjects.
+//! Streams are looked up by subject. Each stream's name ends with a random number, so that a delayed request from a
+//! stalled node cannot reach a newer stream with the same subjects.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,23 +24,23 @@ use crate::{Error, ErrorKind, Result};
 const HEADER: &str = "Proglog";
 /// How long a replica may take to send messages before the leader is asked instead.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
-/// Running replicas answer their leader every second.
+/// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
 const READ_MESSAGES_MAX: u64 = 4096;
 
 pub(super) struct JetStream {
     pub(super) cluster: NatsCluster,
     pub(super) name: String,
-    /// Every subject of the stream begins with this and a dot.
+    /// The prefix of all the stream's subjects, without the trailing dot.
     prefix: String,
 }
 
-/// A message, with its subject after the stream's prefix.
+/// A message of the stream. `subject` omits the stream's prefix.
 #[derive(Clone)]
 pub(super) struct Message {
     pub(super) sequence: u64,
     pub(super) subject: String,
-    /// Empty if another program published the message.
+    /// The value of the `Proglog` header. Empty if another program published the message.
     pub(super) header: String,
     pub(super) payload: Bytes,
 }
@@ -83,7 +83,7 @@ struct Replicas {
 #[derive(Deserialize)]
 struct Replica {
     name: String,
-    /// The time since the leader has heard from it, in nanoseconds. 0 if it never has.
+    /// Nanoseconds since the leader last heard from this replica, or 0 for never.
     #[serde(default)]
     active: u64,
 }
@@ -91,7 +91,7 @@ struct Replica {
 /// A node that stores a stream.
 pub(super) struct Node {
     pub(super) name: String,
-    /// Whether the leader has heard from it recently.
+    /// Whether the leader has heard from this node recently.
     pub(super) is_running: bool,
 }
 
@@ -107,7 +107,8 @@ impl JetStream {
         Ok(name.map(|name| Self::named(cluster, prefix, name)))
     }
 
-    /// Creates a stream, with `config` and the common settings. If another client is faster, returns its stream.
+    /// Creates a stream, with `config` and the common settings. If another client creates the stream first, returns
+    /// that stream.
     pub(super) fn create(cluster: &NatsCluster, prefix: &str, mut config: Value) -> Result<Self> {
         let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         let name = format!("{plain:.80}-{:016x}", random());
@@ -120,8 +121,9 @@ impl JetStream {
         config["allow_atomic"] = json!(true);
         let create = format!("STREAM.CREATE.{name}");
         let name = cluster.retry(|| match cluster.api::<Value>(&create, &config) {
-            Err(fault) if fault.is(SUBJECT_TAKEN) => name_of(cluster, prefix)?
-                .ok_or_else(|| Fault::Transient(format!("another stream has {prefix}"))),
+            Err(fault) if fault.is(SUBJECT_TAKEN) => name_of(cluster, prefix)?.ok_or_else(|| {
+                Fault::Transient(format!("another stream uses the subjects of {prefix}"))
+            }),
             created => created.map(|_| name.clone()),
         })?;
         Ok(Self::named(cluster, prefix, name))
@@ -141,7 +143,7 @@ impl JetStream {
         answer.map_err(|fault| self.confirmed(fault))
     }
 
-    /// Verifies a report that the stream is missing: a node that has just started may not know it yet.
+    /// Double-checks a "stream not found" error, because a node that has just started may not know the stream yet.
     fn confirmed(&self, fault: Fault) -> Fault {
         if !fault.is(NO_STREAM) {
             return fault;
@@ -151,7 +153,7 @@ impl JetStream {
                 Fault::Transient("a node is starting".to_owned())
             }
             Ok(_) => {
-                let message = format!("the NATS stream {} was deleted; start again", self.name);
+                let message = format!("the NATS stream {} was deleted; restart proglog", self.name);
                 Error::new(ErrorKind::NotFound, message).into()
             }
             Err(fault) => fault,
@@ -166,7 +168,9 @@ impl JetStream {
         let status: Status = self.api("INFO", request)?;
         // Without a leader, the answer comes from a replica, which may be stale.
         match &status.cluster {
-            Some(Replicas { leader: None, .. }) => Err(Fault::Transient("it has no leader".into())),
+            Some(Replicas { leader: None, .. }) => {
+                Err(Fault::Transient("the stream has no leader".into()))
+            }
             _ => Ok(status),
         }
     }
@@ -187,7 +191,7 @@ impl JetStream {
         followers.chain(leader.clone().map(running)).collect()
     }
 
-    /// Returns the subjects that match and have a message. The leader lists those of damaged messages too.
+    /// Returns the subjects that match `filter` and hold a message, even a damaged message.
     pub(super) fn subjects(&self, filter: &str) -> Result<Vec<String>, Fault> {
         let mut all = Vec::new();
         loop {
@@ -202,14 +206,14 @@ impl JetStream {
         }
     }
 
-    /// Returns the only message of a subject. JetStream reports it as missing if the leader's copy is damaged. Another
-    /// node is then made the leader.
+    /// Returns the only message of a subject. If the leader's copy is damaged, JetStream reports the message as
+    /// missing. In that case, asks the leader to step down, so that a retry reaches another node.
     pub(super) fn only(&self, subject: &str) -> Result<Option<Message>, Fault> {
         let found = self.next(1, subject)?;
         if found.is_some() || self.subjects(subject)?.is_empty() {
             return Ok(found);
         }
-        // It may have been published in between.
+        // Read again: the message may have been published between the two requests above.
         if let Some(found) = self.next(1, subject)? {
             return Ok(Some(found));
         }
@@ -226,7 +230,7 @@ impl JetStream {
         )))
     }
 
-    /// Asks the leader for the first message from a sequence on whose subject matches.
+    /// Asks the leader for the first message at or after `sequence` that matches `subject`.
     pub(super) fn next(&self, sequence: u64, subject: &str) -> Result<Option<Message>, Fault> {
         #[derive(Deserialize)]
         struct Answer {
@@ -247,7 +251,7 @@ impl JetStream {
         };
         let decoded = |text| {
             let decoded = BASE64_STANDARD.decode(text);
-            decoded.map_err(|error| Fault::Transient(format!("its answer is invalid: {error}")))
+            decoded.map_err(|error| Fault::Transient(format!("the response is invalid: {error}")))
         };
         let headers = String::from_utf8_lossy(&decoded(&message.hdrs)?).into_owned();
         let mut lines = headers.lines();
@@ -260,7 +264,7 @@ impl JetStream {
         }))
     }
 
-    /// Asks any replica for about `bytes_max` bytes of messages from a sequence on. This is much faster than
+    /// Asks any replica for about `bytes_max` bytes of messages, starting at `sequence`. This is much faster than
     /// [`JetStream::next`], but returns too few messages or none if the replica is behind or down.
     pub(super) fn next_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Message> {
         let client = &self.cluster.client;
@@ -273,7 +277,7 @@ impl JetStream {
             let call = format!("$JS.API.DIRECT.GET.{}", self.name);
             let asked = client.publish_with_reply(call, inbox, request.to_string().into());
             asked.await.ok()?;
-            // An answer with a status ends the messages.
+            // A status reply marks the end of the batch.
             while let Some(answer) = answers.next().await.filter(|it| it.status.is_none()) {
                 let headers = answer.headers?;
                 let text = |name: &str| headers.get_last(name).map_or("", |it| it.as_str());
@@ -289,7 +293,8 @@ impl JetStream {
         messages
     }
 
-    /// Publishes messages, all or none, if the condition in a header of JetStream holds. Returns the sequence of the last.
+    /// Publishes messages atomically, provided that JetStream's `condition` header matches `expected`. Returns the
+    /// sequence of the last message.
     pub(super) fn publish(
         &self,
         messages: &[Message],
@@ -320,12 +325,14 @@ impl JetStream {
             let Acknowledged { seq } = answer.map_err(|fault| self.confirmed(fault))?;
             last = seq;
         }
-        last.ok_or_else(|| Fault::Transient("its answer has no sequence".to_owned()))
+        last.ok_or_else(|| {
+            Fault::Transient("the acknowledgement has no sequence number".to_owned())
+        })
     }
 
-    /// Removes the messages below a sequence: all of them, or those whose subject matches.
+    /// Removes the messages with a sequence lower than `below`. If `subject` is given, removes only matching messages.
     pub(super) fn purge(&self, below: u64, subject: Option<&str>) -> Result<()> {
-        // JetStream would take 0 for no limit.
+        // Skip the request: there is nothing to remove, and JetStream would treat 0 as "purge everything".
         if below <= 1 {
             return Ok(());
         }

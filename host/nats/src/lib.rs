@@ -1,4 +1,4 @@
-//! Logs on NATS JetStream. Each is a stream there, whose messages are blocks of the log's own frames.
+//! Logs on NATS JetStream. Each log is one NATS stream, and each message holds a block of the log's frames.
 
 mod block;
 mod claim;
@@ -34,9 +34,10 @@ use self::{
     log::NatsLog,
 };
 
-/// The longest name of a log. Two encoded names must fit in a subject.
+/// Maximum length of a log's name in bytes. Two encoded names must fit in a subject.
 const NAME_BYTES_MAX: usize = 400;
-/// The content of `stream.json` while a stream is created or removed. NATS cannot rename a stream instead.
+/// The placeholder content of `stream.json` while a stream is being created or removed. A placeholder is needed because
+/// NATS cannot rename streams.
 const DISCARDED: &[u8] = b"null";
 /// How long a writer waits for the monitoring port of a node that the leader considers alive.
 const SILENT_WAIT: Duration = Duration::from_secs(5);
@@ -87,7 +88,7 @@ impl NatsHome {
         Arc::new(Self { name, files })
     }
 
-    /// Fails unless these nodes have each message on stable storage when they acknowledge it.
+    /// Fails unless these nodes sync each message to stable storage before acknowledging it.
     fn check_syncs(&self, in_memory: bool, nodes: &[Node]) -> Result<()> {
         if in_memory {
             let message = format!(
@@ -99,8 +100,8 @@ impl NatsHome {
         cluster.monitors.check(&cluster.options, nodes)
     }
 
-    /// Returns the status of the log's stream, and whether its nodes sync. A node that has just died looks like one with a
-    /// wrong monitoring URL, so this retries for up to `timeout`.
+    /// Returns the status of the log's stream, and whether its nodes sync. Retries for up to `timeout` if a monitoring
+    /// URL does not answer, because a node that has just died is indistinguishable from a wrong URL.
     fn examine(&self, stream: &JetStream, timeout: Duration) -> Result<(Status, Result<()>)> {
         let began = Instant::now();
         loop {
@@ -143,12 +144,13 @@ impl NatsHome {
         };
         let (name, found) = (&stream.name, &config[setting]);
         let message = format!(
-            "a NATS stream of {self} has {setting} {found}; set it to {value} with `nats stream edit {name}`"
+            "a NATS stream used by {self} has the unsupported setting {setting} {found}; set it to {value} with \
+             `nats stream edit {name}`"
         );
         Err(Error::new(ErrorKind::Unsupported, message))
     }
 
-    /// Fails unless the metadata files are replicated like the log. The server needs them to find its streams.
+    /// Fails unless the metadata files are replicated like the log. The server needs these files to find its streams.
     fn check_files(&self) -> Result<()> {
         let Some(files) = self.files.stream()? else {
             return Ok(());

@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct NatsLog {
     reader: Arc<Reader>,
-    /// The writer, or the error that a change gets: the log is read-only or closed.
+    /// The writer. If the log is read-only or closed, holds the error to return for changes.
     writer: Arc<Mutex<Result<Writer>>>,
     counters: Arc<Counters>,
     options: Options,
@@ -48,7 +48,7 @@ pub(super) struct NatsLog {
 }
 
 impl NatsLog {
-    /// Opens a log. Returns `None` to a reader if its first writer has not begun it yet.
+    /// Opens a log. In read mode, returns `None` if no writer has published the log's first block yet.
     pub(super) fn open(
         stream: JetStream,
         mode: Mode,
@@ -90,7 +90,7 @@ impl NatsLog {
                 let Some(writer) = writer.upgrade() else {
                     return;
                 };
-                // The next change reports a failure.
+                // Ignore errors here: the next change reports them.
                 let _ = lock(&writer).as_mut().map(Writer::flush_in_background);
             }
         });
@@ -104,20 +104,22 @@ impl NatsLog {
     ) -> Result<T> {
         let mut writer = lock(&self.writer);
         let writer = writer.as_mut().map_err(|error| error.clone())?;
-        // `Buffered` also promises a sync, only later.
+        // Both `Synced` and `Buffered` need nodes that sync: `Buffered` only defers the sync.
         if durability != Durability::Written {
             self.syncs.clone()?;
         }
         writer.settle()?;
         let changed = change(writer);
-        // Flush after an error too: a conflict reveals offsets, which must be as durable as requested.
+        // Flush even after an error: a conflict error reports offsets to the caller, so the records before those
+        // offsets must be as durable as requested.
         if durability != Durability::Buffered || !self.may_buffer.load(SeqCst) {
             writer.flush()?;
         }
         changed
     }
 
-    /// Publishes the buffered records if a read of this offset needs them. Readers see only what NATS has.
+    /// Returns the log's bounds. First publishes the buffered records if `offset` is outside the bounds, because
+    /// readers see only published records.
     fn bounds_for(&self, offset: Offset) -> Result<Bounds> {
         let published = self.reader.bounds().last.next;
         if self.reader.bounds().check(offset).is_err()
@@ -134,7 +136,8 @@ impl NatsLog {
         self.reader.blocks(offset, 1)
     }
 
-    /// Returns the earlier of this machine's time and the leader's, so that one wrong clock removes no records.
+    /// Returns the earlier of the local time and the NATS leader's time, so that a single fast clock cannot expire
+    /// records early.
     fn cautious_now_ms(&self) -> Result<u64> {
         let stream = &self.reader.stream;
         let time = time_of(&stream.cluster.retry(|| stream.status())?.ts);
@@ -169,7 +172,7 @@ impl Engine for NatsLog {
             let first = writer.end().next;
             if next < first || next.0 == u64::MAX {
                 let message =
-                    format!("cannot skip to offset {next}; give one from {first} to 2^64-2");
+                    format!("cannot skip to offset {next}; give an offset from {first} to 2^64-2");
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
             }
             let gap = next
@@ -284,7 +287,7 @@ impl Engine for NatsLog {
     }
 
     fn verify(&self) -> Result<Report> {
-        Err(unsupported("report on a log's files"))
+        Err(unsupported("verify a log"))
     }
 
     fn durability(&self) -> Durability {
@@ -306,7 +309,7 @@ impl Engine for NatsLog {
             .total_bytes
             .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
         if removed > first.position() {
-            // Round up to a whole block, but never remove the newest.
+            // Round up to a whole block, but never remove the newest block.
             let within = self.reader.first_above(Key::Bytes, removed - 1)?;
             from = self.block_of(within)?[0].head.next.min(last.first);
         }
@@ -375,7 +378,7 @@ impl Engine for NatsLog {
         Ok(vec![SegmentSummary::new(first.first, last.next, bytes)])
     }
 
-    /// Returns the block in place of the segment, because blocks are what a truncation removes.
+    /// Reports the record's block as its segment, because truncation on NATS removes whole blocks.
     fn locate(&self, offset: Offset) -> Result<Location> {
         let block = &self.block_of(offset)?[0];
         let (before, rest) = block
@@ -410,7 +413,7 @@ impl Engine for NatsLog {
 
 impl Drop for NatsLog {
     fn drop(&mut self) {
-        // A caller who needs the error calls `close`.
+        // Ignore errors: callers who need them use `close`.
         let _ = self.close_anyway();
     }
 }

@@ -36,7 +36,8 @@ struct Cache {
 pub(super) struct Bounds {
     pub(super) first: Head,
     pub(super) last: Head,
-    /// The stream's last sequence. It is above the last block's after a torn tail, or a message of another program.
+    /// The stream's last sequence. Exceeds `last.sequence` if the stream ends with a torn tail or with another
+    /// program's message.
     pub(super) sequence: u64,
 }
 
@@ -67,7 +68,7 @@ impl Reader {
         let state = &status.state;
         if state.last_seq < sequence {
             return Err(Fault::Transient(format!(
-                "its stream ends at message {}, but had reached {sequence} before",
+                "the log's stream ends at message {}, but previously reached message {sequence}",
                 state.last_seq
             )));
         }
@@ -79,7 +80,7 @@ impl Reader {
                 Some(message) => Head::of(&message)?,
                 // A writer has removed a torn tail.
                 None if status.is_single() => None,
-                // The leader's copy may be damaged.
+                // Try the replicas: the leader's copy of the message may be damaged.
                 None => Some(self.head(sequence)?.ok_or_else(|| self.emptied())?),
             };
             if let Some(head) = head.filter(|head| head.following == 0) {
@@ -111,7 +112,8 @@ impl Reader {
         cache.insert(&blocks.into());
     }
 
-    /// Returns consecutive blocks, the first of which has this offset: at least one, and about `bytes_max` bytes.
+    /// Returns about `bytes_max` bytes of consecutive blocks, starting with the block that contains `offset`. Always
+    /// returns at least one block.
     pub(super) fn blocks(&self, offset: Offset, bytes_max: usize) -> Result<Blocks> {
         self.bounds().check(offset)?;
         let recent = Arc::clone(&lock(&self.cache).recent);
@@ -131,7 +133,7 @@ impl Reader {
         Ok(blocks)
     }
 
-    /// Returns the consecutive, sound blocks that one replica has from a sequence on.
+    /// Reads consecutive blocks from one replica, starting at `sequence`. Stops at the first invalid block.
     fn blocks_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Block> {
         let mut read: Vec<Block> = Vec::new();
         let end = self.bounds().last.sequence;
@@ -152,7 +154,7 @@ impl Reader {
         read
     }
 
-    /// Asks the leader for the block with this offset, from a sequence on.
+    /// Asks the leader for the block that contains `offset`, searching forward from `sequence`.
     fn block_of_leader(&self, mut sequence: u64, offset: Offset) -> Result<Blocks> {
         let cluster = &self.stream.cluster;
         while let Some((message, head)) = cluster.retry(|| self.of_leader(sequence))?
@@ -182,7 +184,7 @@ impl Reader {
         Ok(head.map_or(last.next, |head| head.first))
     }
 
-    /// Returns the sequence of the first block whose key is above `value`. The last block's key must be above it.
+    /// Returns the sequence of the first block whose key is above `value`. The last block's key must be above `value`.
     /// Uses interpolation search, and bisects after two poor guesses.
     pub(super) fn search(&self, key: Key, value: u64) -> Result<u64> {
         let cache = lock(&self.cache);
@@ -226,7 +228,7 @@ impl Reader {
         Ok(high.sequence)
     }
 
-    /// Returns the head of the first block from a sequence on.
+    /// Returns the head of the first block at or after `sequence`.
     fn head(&self, sequence: u64) -> Result<Option<Head>> {
         let of_replica = || {
             let head = Head::of(self.stream.next_of_replica(sequence, 1).first()?).ok()?;
@@ -247,7 +249,7 @@ impl Reader {
         Ok(head)
     }
 
-    /// Asks the leader for the first block from a sequence on.
+    /// Asks the leader for the first block at or after `sequence`.
     fn of_leader(&self, mut sequence: u64) -> Result<Option<(Message, Head)>, Fault> {
         while let Some(message) = self.stream.next(sequence, SUBJECT)? {
             if let Some(head) = Head::of(&message)? {
@@ -309,7 +311,7 @@ impl Bounds {
     }
 }
 
-/// A number in the heads of blocks that can be searched for.
+/// The field of a block's [`Head`] that a search compares.
 #[derive(Clone, Copy)]
 pub(super) enum Key {
     Offset,

@@ -1,4 +1,4 @@
-//! Checks whether the nodes sync each write before they acknowledge it. By default they sync every two minutes. Only
+//! Checks whether the NATS nodes sync each write before acknowledging it. By default they sync every two minutes. Only
 //! their monitoring ports report this setting.
 
 use std::{
@@ -15,7 +15,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// How long successful answers are cached, so that opening a log need not query every node.
 const ANSWERS_CACHED: Duration = Duration::from_secs(60);
 
-/// The last answers of the monitoring ports, and their time.
+/// The latest responses from the monitoring ports, and when they were received.
 #[derive(Default)]
 pub(super) struct Monitors(Mutex<Option<(Instant, Answers)>>);
 
@@ -92,8 +92,8 @@ impl Answers {
             || (!unknown.is_empty() && unknown.len() * 2 >= nodes.len())
         {
             let message = format!(
-                "no NATS node answers at {}; check that it runs, and that this is its monitoring URL, such as \
-                 http://HOST:8222",
+                "no NATS node answers at {}; check that the node is running, and that this is its monitoring URL, \
+                 such as http://HOST:8222",
                 self.silent.join(", ")
             );
             return Err(Error::new(ErrorKind::Unavailable, message));

@@ -1,8 +1,9 @@
 //! Publishes the blocks of a log, each exactly once.
 //!
-//! Every publish names the sequence at which the stream must end. So it can be repeated at any later time: at most one
-//! attempt is stored, and of two writers only one succeeds. After a refusal, the stored message identifies its
-//! writer. While the outcome of a publish is unknown, its blocks stay buffered and nothing else is published.
+//! Every publish is conditional on the stream's last sequence. A publish can therefore be retried at any time: at most
+//! one attempt is stored, and only one of two competing writers succeeds. If NATS refuses a publish, the writer checks
+//! the stored message's header to see whether an earlier attempt succeeded. While the outcome of a publish is unknown,
+//! its blocks stay buffered and nothing else is published.
 
 use std::{
     iter, mem,
@@ -26,15 +27,18 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
 
-/// The maximum size of a block with more than one frame. A read fetches a whole block, and a single server syncs each.
+/// The maximum size of a block with more than one frame. A trade-off: every read fetches a whole block, but an
+/// unclustered server syncs once per block.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
-/// JetStream stores at most 1,000 messages atomically, and blocks are on average more than half full.
+/// The maximum size of a batch. JetStream stores at most 1,000 messages atomically, and blocks are on average more than
+/// half full.
 const BATCH_BYTES_MAX: u64 = 30 << 20;
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
-/// The end of the log that is searched for producers, as in core/FORMAT.md.
+/// How far back from the log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
 const PRODUCERS_BYTES: u64 = 256 << 20;
 const PRODUCERS_FRAMES: u64 = 1_000_000;
-/// How long calls fail at once after the cluster was found unavailable, so that queued calls do not each time out.
+/// After the cluster is found unavailable, calls fail immediately for this long, so that queued calls do not each wait
+/// for a timeout.
 const FAIL_FAST: Duration = Duration::from_millis(500);
 
 pub(super) struct Writer {
@@ -46,13 +50,13 @@ pub(super) struct Writer {
     claim: Option<Claim>,
     sequencer: Sequencer,
     knows_producers: bool,
-    /// Where the published blocks end, with the stream's last sequence.
+    /// The head of the last published block, except that `sequence` is the stream's last sequence.
     published: Head,
     buffered: Vec<Block>,
-    /// The buffered blocks as messages, once they were sent.
+    /// The messages sent for the buffered blocks, kept for retries. Empty until the first attempt to publish them.
     sent: Vec<Message>,
     outage: Option<(Instant, Error)>,
-    /// Why buffered records were dropped during a read. The next change returns it.
+    /// The error from a background flush that dropped buffered records. The next change returns this error.
     unreported: Option<Error>,
 }
 
@@ -95,7 +99,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Prepares a change: resolves the last publish, and claims the log again if necessary.
+    /// Prepares for a change: retries any publish whose outcome is unknown, and claims the log again if necessary.
     pub(super) fn settle(&mut self) -> Result<()> {
         if let Some(error) = self.unreported.take() {
             return Err(error);
@@ -116,7 +120,8 @@ impl Writer {
                 ..bounds.last
             };
 
-            // This makes the rival's next publish fail. On a full stream it fails anyway.
+            // Fence off the other writer: an empty block makes its next publish fail. Ignore `Full`, because that
+            // writer cannot publish to a full stream either.
             if must_fence
                 && let Err(error) = self.publish_empty_block()
                 && error.kind() != ErrorKind::Full
@@ -143,7 +148,7 @@ impl Writer {
         self.buffered.last().map_or(self.published, |it| it.head)
     }
 
-    /// Buffers a batch, unless the log has it already.
+    /// Buffers a batch, unless it duplicates a batch that is already in the log.
     pub(super) fn append(
         &mut self,
         records: &[NewRecord<'_>],
@@ -217,7 +222,7 @@ impl Writer {
         }
     }
 
-    /// Flushes for a reader or a timer. If that drops records, the next change returns the error.
+    /// Flushes on behalf of a reader or the timer. If a failed flush drops records, the next change returns the error.
     pub(super) fn flush_in_background(&mut self) -> Result<()> {
         let flushed = self.flush();
         if flushed.is_err() && self.buffered.is_empty() {
@@ -235,7 +240,8 @@ impl Writer {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
         match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
             Ok(sequence) if sequence == self.end().sequence => return Ok(()),
-            // If the stream has grown, an earlier attempt may have succeeded and filled it.
+            // Fail only if the stream has not grown. Otherwise an earlier attempt may have succeeded and filled the
+            // stream.
             Err(fault @ Fault::Api(_)) if !fault.is(WRONG_SEQUENCE) => {
                 if stream.status()?.state.last_seq <= after {
                     return Err(fault);
@@ -271,7 +277,7 @@ impl Writer {
                     && status.state.last_seq > after
                     && stream.next(self.end().sequence, ">")?.is_none()
                 {
-                    // Claiming the log again removes the torn tail.
+                    // Drop the claim, so that the next change claims the log again and removes the torn tail.
                     self.claim = None;
                     let message = "NATS ran out of space within a batch; remove old records, or raise the limit in NATS";
                     return Err(Error::new(ErrorKind::Full, message).into());
@@ -279,7 +285,7 @@ impl Writer {
             }
         }
         Err(Fault::Transient(format!(
-            "its stream does not end at message {after}, the last that it acknowledged"
+            "the log's stream does not end at the last acknowledged message ({after})"
         )))
     }
 
@@ -293,7 +299,7 @@ impl Writer {
         self.counters.generation.fetch_add(1, SeqCst);
     }
 
-    /// Repeats an attempt. During an outage it tries only once, so that clients fail fast.
+    /// Runs `attempt` with retries. During an outage, tries at most once, so that clients fail fast.
     fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Self) -> Result<T, Fault>) -> Result<T> {
         let reader = Arc::clone(&self.reader);
         let cluster = &reader.stream.cluster;
@@ -307,8 +313,8 @@ impl Writer {
             .err()
             .filter(|it| it.kind() == ErrorKind::Unavailable);
         match (&self.outage, error) {
-            (None, Some(error)) => (self.report)(&format!("appends fail: {error}")),
-            (Some(_), None) => (self.report)(&format!("{cluster} answers again")),
+            (None, Some(error)) => (self.report)(&format!("appends are failing: {error}")),
+            (Some(_), None) => (self.report)(&format!("{cluster} is available again")),
             _ => {}
         }
         self.outage = error.map(|error| (Instant::now(), error.clone()));
@@ -327,7 +333,7 @@ impl Writer {
     }
 }
 
-/// Removes the blocks at the end of a stream that lack the rest of their batch.
+/// Removes the blocks of an incomplete batch from the end of a stream.
 fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
     let mut next = bounds.last.sequence + 1;
     while next <= bounds.sequence
@@ -335,7 +341,7 @@ fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
     {
         if !message.header.is_empty() {
             if !stream.status()?.is_single() || stream.next(bounds.sequence + 1, ">")?.is_some() {
-                return Err(Fault::Transient("it is still storing a batch".to_owned()));
+                return Err(Fault::Transient("a batch is still being stored".to_owned()));
             }
             stream.delete_message(message.sequence)?;
         }
@@ -386,8 +392,8 @@ pub(super) fn check_sizes(cluster: &NatsCluster, frames: &[Frame]) -> Result<u64
             )
         } else if total > BATCH_BYTES_MAX {
             format!(
-                "the batch of record {offset} has more than the {BATCH_BYTES_MAX} bytes that NATS stores atomically; \
-                 split it"
+                "the batch containing record {offset} exceeds the {BATCH_BYTES_MAX} bytes that NATS can store \
+                 atomically; split the batch"
             )
         } else {
             continue;

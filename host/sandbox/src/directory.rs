@@ -1,8 +1,8 @@
 //! The one directory that a guest can access, and what the guest may do there.
 //!
-//! Under wasip1 a guest can neither lock nor sync a directory, so the host does both. It holds the directory's lock
-//! while a log is open for writing. When a call that creates, renames or removes a file returns to the guest, the
-//! change is on stable storage. New files get the owner of the log's other files.
+//! Under wasip1 a guest can neither lock nor sync a directory, so the host does both. The host holds the directory's
+//! lock while a log is open for writing. It syncs each file creation, rename or removal before returning to the guest.
+//! New files get the same owner as the log's other files.
 
 use std::{
     any::Any,
@@ -52,8 +52,8 @@ struct Shared {
     names_made: AtomicU64,
 }
 
-/// A file counts as at least this many bytes when the time limit of a call is computed. Even a small file takes time to
-/// open, and perhaps to rewrite and sync.
+/// The minimum size assumed for each file when computing a call's time limit. Even a small file takes time to open, and
+/// perhaps to rewrite and sync.
 const FILE_BYTES_MIN: u64 = 1 << 20;
 
 impl GuestDir {
@@ -113,7 +113,7 @@ impl GuestDir {
         self.shared.host.limitations()
     }
 
-    /// Returns the size of all files in bytes. Small files count for more; see [`FILE_BYTES_MIN`].
+    /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
     pub(super) fn bytes(&self) -> u64 {
         let entries = self
             .shared
@@ -137,7 +137,7 @@ impl Shared {
         }
     }
 
-    /// Returns whether the path of a writable directory now leads elsewhere. A restart would not find its files.
+    /// Returns whether a writable directory was moved or replaced, so that a restart would not find its files.
     fn is_moved(&self) -> Result<bool, Error> {
         let in_place = || self.host.is_in_place().map_err(|e| for_guest(e.into()));
         Ok(self.mode == Mode::Write && !in_place()?)
@@ -158,7 +158,7 @@ impl Shared {
                 it if it.is_symlink() => FileType::SymbolicLink,
                 _ => FileType::Unknown,
             };
-            // Skip a name that is not Unicode. The guest cannot represent it, and no file of a log has one.
+            // Skip names that are not Unicode: the guest cannot represent them, and log files never have such names.
             names.extend(
                 entry
                     .file_name()
@@ -172,7 +172,8 @@ impl Shared {
             .zip(1..)
             .map(|((name, filetype), number)| ReaddirEntity {
                 next: ReaddirCursor::from(number),
-                // The guest does not use this number, but for 0 its C library would query each file.
+                // Use any nonzero inode. The guest ignores it, but its C library would stat every file whose inode is
+                // 0.
                 inode: number,
                 name,
                 filetype,
@@ -211,7 +212,7 @@ impl WasiDir for GuestDir {
         if writes {
             shared.may_write()?;
         }
-        // Opening a file must not block, as a pipe would, and must not leave the directory, as a link could.
+        // Open only regular files: opening a pipe could block, and a link could lead outside the directory.
         let is_there = match shared.files.get_path_filestat(path, false).await {
             Ok(stat) if stat.filetype == FileType::RegularFile => true,
             Ok(_) => return Err(Error::invalid_argument().context("not a regular file")),
@@ -237,7 +238,7 @@ impl WasiDir for GuestDir {
             shared.names_made.fetch_add(1, Relaxed);
             shared.sync_directory()?;
         }
-        // Duplicate the descriptor: by now the name may refer to another file.
+        // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
         let same = file.try_clone().map_err(|e| for_guest(e.into()))?;
         let same = shared.host.adopt(same.into_std(), path);
         let bytes_read = Arc::clone(&shared.bytes_read);
@@ -309,7 +310,8 @@ impl WasiDir for GuestDir {
             return self.get_filestat().await;
         }
         require_plain(path)?;
-        // After each sync the log checks that its file still has its name. So this fails the sync, as in native code.
+        // Report the file as missing if the directory was moved. The log stats its file after each sync, so the sync
+        // then fails, as it does in the native engine.
         if self.shared.is_moved()? {
             return Err(Errno::Noent.into());
         }
@@ -325,8 +327,8 @@ impl WasiDir for GuestDir {
     }
 }
 
-/// Returns a file's metadata without its timestamps, or `None` on any error. Once timestamps were queried, Linux 6.13
-/// and later updates them with the next write, which makes a synced append 50% slower.
+/// Returns a file's metadata without its timestamps, or `None` on any error. On Linux 6.13 and later, querying
+/// timestamps forces the next write to update them, which makes a synced append 50% slower.
 #[cfg(target_os = "linux")]
 fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
     use rustix::fs::{AtFlags, FileType as Type, StatxFlags, makedev, statx};
@@ -360,7 +362,7 @@ fn require_plain(path: &str) -> Result<(), Error> {
     }
 }
 
-/// Converts an error to an errno. Any other error would trap the guest.
+/// Converts an error to an errno. Returning an error that is not an errno would trap the guest.
 pub(super) fn for_guest(error: Error) -> Error {
     match error.downcast() {
         Ok(errno) => errno.into(),

@@ -1,8 +1,8 @@
 //! A fast path for the guest's positioned reads and writes, and for its syncs.
 //!
 //! wasi-common decides what a guest may do with a file, and handles all other operations. For a small record, its read
-//! and write functions take longer than the system call: they allocate futures and iovec lists, take a lock, and do
-//! two lookups. wasi-common also has only one way to sync, which some file systems do not support.
+//! and write functions take longer than the system call: they allocate futures and iovec lists, take a lock, and do two
+//! lookups. Syncs bypass wasi-common because some file systems do not support its only sync method.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,7 @@ impl OpenFile {
     }
 }
 
-/// Open files by the guest's file descriptors.
+/// The guest's open files, keyed by file descriptor.
 #[derive(Default)]
 pub(super) struct OpenFiles {
     files: BTreeMap<i32, OpenFile>,
@@ -76,8 +76,8 @@ impl OpenFiles {
         self.files.remove(&fd);
     }
 
-    /// Handles `fd_pread` with a single iovec. Returns `None` if anything is unusual;
-    /// wasi-common then handles the call.
+    /// Handles `fd_pread` with a single iovec. Returns `None` for any other or invalid request, which wasi-common then
+    /// handles.
     pub(super) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.reads)?;
         let (part, done) = transfer.ranges(memory)?;
@@ -93,7 +93,7 @@ impl OpenFiles {
         Some(finish(memory, done, written))
     }
 
-    /// Handles `fd_datasync` and `fd_sync`. Returns `None` if the file is not in this list.
+    /// Handles `fd_datasync` and `fd_sync`. Returns `None` if `fd` is not a known open file.
     pub(super) fn sync(&self, fd: i32) -> Option<i32> {
         Some(errno_of(self.files.get(&fd)?.file.sync()))
     }
@@ -105,7 +105,7 @@ impl Transfer {
     fn ranges(self, memory: &[u8]) -> Option<(Range<usize>, Range<usize>)> {
         let place = |ptr: i32, len| {
             let ptr = ptr.cast_unsigned();
-            // For invalid addresses, wasi-common returns the right error.
+            // Return `None` for an invalid address, so that wasi-common reports the error.
             let range = range_of(Span { ptr, len })?;
             (ptr.is_multiple_of(4) && range.end <= memory.len()).then_some(range)
         };
@@ -172,7 +172,7 @@ mod tests {
         (directory, files)
     }
 
-    /// Returns 64 bytes: a list of one part at 0, the number of bytes at 8, and `x` from 16 on.
+    /// Returns 64 bytes of guest memory: one iovec at address 0, the byte count at 8, and `x` bytes from 16 on.
     fn memory(ptr: u32, len: u32) -> Vec<u8> {
         let mut memory = [ptr.to_le_bytes(), len.to_le_bytes(), [0xff; 4], [0; 4]].concat();
         memory.resize(64, b'x');

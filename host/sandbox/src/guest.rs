@@ -30,10 +30,11 @@ use crate::{Error, ErrorKind, Mode};
 
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
-/// Assumed minimum speed of a disk, in bytes per second. Calls that read the whole directory get that much more time.
+/// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
+/// directory.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
 
-/// A compaction may use one part in this many of the guest's memory for keys.
+/// Compaction keys may use 1/N of the guest's memory, where N is this value.
 const COMPACT_MEMORY_PART: u64 = 4;
 
 /// The reason why a call failed.
@@ -75,7 +76,7 @@ pub(super) struct Guest {
     options: Options,
     /// The size of the memory right after instantiation.
     initial_bytes: usize,
-    /// A buffer from the guest's `alloc`, reused for requests. Empty until it is allocated.
+    /// A buffer from the guest's `alloc`, reused for requests. Empty until first needed.
     request: Span,
     /// The path of the guest's directory on the host.
     directory: PathBuf,
@@ -129,7 +130,7 @@ impl Guest {
             .get_memory(&mut store, "memory")
             .ok_or_else(|| Fault::Broken("it exports no memory".to_owned()))?;
         store.data_mut().memory = Some(memory);
-        // If the module has `_initialize`, it prepares the C library.
+        // Initialize the module's C library, if the module exports `_initialize`.
         if let Ok(initialize) = instance.get_typed_func::<(), ()>(&mut store, "_initialize") {
             initialize.call(&mut store, ()).map_err(broken)?;
         }
@@ -162,7 +163,7 @@ impl Guest {
 
     fn open_log(&mut self, mode: Mode) -> Result<i32> {
         let (ptr, len) = self.put(GUEST_PATH.as_bytes())?;
-        // Clamp: the ABI takes an `i64`. Valid options contain no 0, which would select the guest's default.
+        // Clamp: the ABI takes an `i64`. The guest reads 0 as "use the default", but validated limits are never 0.
         let limit = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         let options = &self.options;
         let flags = Flags {
@@ -210,7 +211,7 @@ impl Guest {
             && let [timestamp_ms, 0] = abi::times(record, now_ms)
             && let Ok(timestamp_ms) = i64::try_from(timestamp_ms)
         {
-            // A bare value has a shorter call.
+            // Use the simpler `append` export for a single record without key, headers or producer.
             let (ptr, len) = self.put(record.value)?;
             let params = (self.handle, ptr, len, timestamp_ms, promise, expected);
             self.call(|exports| &exports.append, params)?
@@ -251,7 +252,8 @@ impl Guest {
         }
     }
 
-    /// Returns whether the log is poisoned. The ABI has no call for that, but a poisoned log refuses an empty append.
+    /// Returns whether the log is poisoned. The ABI has no such query, so this tries an empty append, which a poisoned
+    /// log refuses.
     pub(super) fn is_poisoned(&mut self) -> Result<bool> {
         match self.append_batch(&[], Durability::Buffered.into()) {
             Ok(_) => Ok(false),
@@ -273,7 +275,7 @@ impl Guest {
         }
     }
 
-    /// Returns how much the guest's memory has grown since instantiation. It never shrinks.
+    /// Returns how many bytes the guest's memory has grown since instantiation. Wasm memory never shrinks.
     pub(super) fn grown_bytes(&self) -> u64 {
         (self.memory.data_size(&self.store) - self.initial_bytes) as u64
     }
@@ -310,7 +312,7 @@ impl Guest {
         let frames = self.read_unchecked(from, bytes_max)?;
         let mut expected = from;
         for record in frames.clone() {
-            // There may be gaps between records, but their offsets must increase.
+            // Record offsets must increase, though they may skip gaps.
             let Some(record) = record.ok().filter(|record| record.offset() >= expected) else {
                 let message = format!("it returned an invalid record at offset {expected}");
                 return Err(Fault::Broken(message));
@@ -322,7 +324,8 @@ impl Guest {
 
     pub(super) fn truncate_before(&mut self, offset: Offset) -> Result<()> {
         if i64::try_from(offset.0).is_err() {
-            // Report `ReadOnly` before `OffsetOutOfRange`, as the native log does. This call removes nothing.
+            // Truncate before offset 0, which removes nothing, so that `ReadOnly` is reported ahead of
+            // `OffsetOutOfRange`, as in the native engine.
             self.done(|exports| &exports.truncate_before, (self.handle, 0))?;
         }
         let at = self.offset_arg(offset)?;
@@ -362,7 +365,7 @@ impl Guest {
     }
 
     pub(super) fn compact(&mut self, compaction: &Compaction) -> Result<Compacted> {
-        // Pass at least 1, because the guest takes 0 for the default.
+        // Pass at least 1, because the guest reads 0 as "use the default".
         let memory_bytes_max = compaction
             .memory_bytes_max
             .min(self.limits.memory_bytes_max / COMPACT_MEMORY_PART)
@@ -397,7 +400,7 @@ impl Guest {
         self.nothing(result)
     }
 
-    /// Erases a record. Returns whether a hard-linked copy of its file still has it.
+    /// Erases a record. Returns whether a hard-linked copy of its file still contains the record.
     pub(super) fn redact(&mut self, offset: Offset) -> Result<bool> {
         let at = self.offset_arg(offset)?;
         // Allow extra time: this rewrites a segment.
@@ -459,9 +462,9 @@ impl Guest {
     }
 
     fn retention_args(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
-        // To the guest 0 means no limit, so pass 1 instead, which removes the same segments: no store has only one
-        // byte, and every segment is soon older than a millisecond. A limit that is too large for the guest would never
-        // be reached, so pass 0 for it.
+        // The guest reads 0 as "no limit". Pass a real limit of 0 as 1, which removes the same segments: no store is
+        // one byte long, and every segment is soon older than a millisecond. Pass a limit above `i64::MAX` as 0,
+        // because it could never be reached.
         let bound = |bound: Option<u128>| match bound {
             Some(bound) => i64::try_from(bound.max(1)).unwrap_or(0),
             None => 0,
@@ -474,7 +477,7 @@ impl Guest {
         )
     }
 
-    /// Encodes the given time, or else the clock's. 0 means unknown.
+    /// Encodes `now_ms` for the guest, defaulting to the clock's time. 0 means unknown.
     fn time_arg(&self, now_ms: Option<u64>) -> i64 {
         let now_ms = now_ms.or_else(|| self.options.clock.now_ms());
         i64::try_from(now_ms.unwrap_or(0)).unwrap_or(i64::MAX)
@@ -537,9 +540,9 @@ impl Guest {
     }
 }
 
-/// Returns how many times, at most, a compaction of a log of `bytes` bytes reads or writes that many bytes. Each pass
-/// handles at least as many keys as fit into half of the memory. A key takes at most four times the bytes of its record
-/// and index entry.
+/// Returns the maximum number of passes that a compaction makes over a log of `bytes` bytes. Each pass handles enough
+/// keys to fill at least half of `memory_bytes_max`. In memory, a key takes at most four times the size of its record
+/// plus index entry.
 pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
     /// Memory that the smallest key needs, in bytes. One key always fits.
     const KEY_BYTES_MIN: u64 = 128;

@@ -39,9 +39,9 @@ pub(super) struct GuestLog {
     pub(super) runner: Arc<Runner>,
 }
 
-/// Runs calls in the guest, for the log's callers and its timer.
+/// Runs calls in the guest. Shared by the log and its sync timer.
 pub(super) struct Runner {
-    /// `None` if the last guest broke and no new one could be started.
+    /// `None` if the last guest broke and a replacement could not be started.
     pub(super) guest: Mutex<Option<Box<Guest>>>,
     pub(super) directory: GuestDir,
     opener: GuestOpener,
@@ -151,7 +151,8 @@ impl OpenLog for GuestLog {
         self.runner.poison.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Closes the log in its guest, so that the next opening needs no recovery. Starts a guest if the last one broke.
+    /// Closes the log in its guest, so that the next opening needs no recovery. Starts a new guest first if the
+    /// previous guest broke.
     fn close(self) -> Result<()> {
         let Self { timer, runner } = self;
         drop(timer);
@@ -190,7 +191,7 @@ impl Runner {
         result
     }
 
-    /// Makes a call that may poison the log, and records whether it did.
+    /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`.
     fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         self.call(|guest| {
             let result = call(guest);
@@ -204,7 +205,8 @@ impl Runner {
         })
     }
 
-    /// Makes a call that has no caller to receive its error. Later calls report a broken guest or a poisoned log.
+    /// Runs a background call and returns no error. If the guest breaks or the log is poisoned, a later call reports
+    /// the failure.
     fn in_background(&self, call: impl FnOnce(&mut Guest) -> Result<(), Fault>) {
         if let Err(error) = self.change(call)
             && error.kind() == ErrorKind::Trapped
@@ -223,7 +225,7 @@ impl Runner {
     }
 
     /// Replaces a broken guest, and describes the outcome. Only buffered records can be lost, since all others are in
-    /// the files. Their offsets become a gap.
+    /// the files. The offsets of lost records become a gap.
     fn restart(&self, slot: &mut Option<Box<Guest>>, buffered_end: Option<Offset>) -> String {
         RESTARTS.fetch_add(1, Relaxed);
         self.opener.restarts.fetch_add(1, Relaxed);

@@ -51,10 +51,10 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// no environment and no network, and its memory and time are limited.
 ///
 /// It is `Send` and `Sync`; calls run one at a time. A module that traps, returns invalid data or exceeds its time is
-/// discarded, and the log is opened again in a new one. That call then fails with [`ErrorKind::Trapped`]. Opening a
-/// log, even again, takes milliseconds.
+/// discarded, and the log is opened again in a new one. The interrupted call fails with [`ErrorKind::Trapped`]. Opening
+/// or reopening a log takes milliseconds.
 ///
-/// After a failed write or sync the next call that changes the log opens it again first; see `proglog_host::open`.
+/// After a failed write or sync, the log is reopened before its next change; see `proglog_host::open`.
 ///
 /// ```
 /// use proglog::{NewRecord, Offset, Options};
@@ -77,7 +77,7 @@ pub struct WasmLog {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Maximum size of the module's memory in bytes, at most 4 GiB. An append needs a few times the bytes of its
+    /// Maximum size of the module's memory in bytes, at most 4 GiB. An append needs a few times the size of its
     /// records.
     pub memory_bytes_max: u64,
     /// Maximum duration of a call. Opening, verifying, compacting and enforcing retention may take longer, in
@@ -86,8 +86,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the default limits for these options: memory for four of the largest records, but at least 1
-    /// GiB and at most 4 GiB, and one minute for a call.
+    /// Returns the default limits for these options. The memory limit is four times the maximum record size, clamped to
+    /// between 1 and 4 GiB. The call timeout is one minute.
     #[must_use]
     pub fn of(options: &Options) -> Self {
         let records_bytes = options.record_bytes_max.saturating_mul(4);
@@ -104,7 +104,8 @@ impl WasmLog {
     ///
     /// A thread named `proglog-sync` implements [`Options::sync_interval`]; it starts on first use.
     /// [`Options::retention`] is enforced by each append that begins a new segment, before it returns.
-    /// [`Options::verify`] has no effect, because it concerns mapped files, and a module maps none.
+    /// [`Options::verify`] has no effect, because it applies only to memory-mapped files, which the module does not
+    /// use.
     ///
     /// # Errors
     ///
@@ -199,7 +200,8 @@ impl Engine for WasmLog {
 
 impl Drop for WasmLog {
     fn drop(&mut self) {
-        // Never start a new guest here. Callers who need the error use `close`.
+        // Close only a healthy log, so that dropping never starts a new guest. Ignore errors: callers who need them use
+        // `close`.
         if let Some(log) = self.inner.take().filter(GuestLog::is_healthy) {
             let _ = log.close();
         }

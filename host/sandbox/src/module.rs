@@ -38,7 +38,7 @@ pub(super) struct GuestModule {
 }
 
 impl GuestModule {
-    /// Returns the log's own guest, compiled for the most recent instructions that the processor supports.
+    /// Returns the proglog module, in the most optimized build that this processor supports.
     pub(super) fn log() -> Result<&'static Self, String> {
         static MODULE: OnceLock<Result<GuestModule, String>> = OnceLock::new();
         /// Loads one of the files that build.rs created.
@@ -49,8 +49,8 @@ impl GuestModule {
             };
         }
         let load = || {
-            // wasmtime refuses a module that the processor cannot run. On other architectures, and in a build
-            // for one processor, the first two files are empty, and refused too.
+            // Try the most optimized build first. wasmtime rejects builds that the processor cannot run, and the empty
+            // placeholders that build.rs writes for builds it skips.
             load!("proglog-v3.cwasm")
                 .or_else(|_| load!("proglog-v2.cwasm"))
                 .or_else(|_| load!("proglog.cwasm"))

@@ -8,18 +8,18 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result};
 
-/// Number of bytes requested at a time. Small enough that the guest's and the host's copy both fit in the CPU
-/// cache.
+/// Number of bytes requested at a time. Small enough that both copies of the data, the guest's and the host's, fit in
+/// the CPU cache.
 const SCAN_BYTES: usize = 256 << 10;
 
-/// How many consecutive truncations a scan follows before it fails.
+/// How many times in a row a scan retries after a concurrent truncation.
 const TRUNCATIONS_MAX: u32 = 8;
 
 /// An iterator over the records of a [`WasmLog`].
 pub(super) struct WasmScan<'a> {
     log: &'a WasmLog,
     next: Offset,
-    /// Frames returned by the guest, which verified their checksums. The scan checks each frame when it reaches it.
+    /// Frames from the guest, which has verified their checksums. The scan validates each frame as it reads it.
     frames: Frames,
     began: bool,
     ended: bool,
@@ -39,8 +39,9 @@ impl<'a> WasmScan<'a> {
     /// Returns the frames from the next record on, or no frames at the end of the log.
     fn read_on(&mut self) -> Result<Frames> {
         let log = self.log;
-        // The log may have been truncated since the last read. Then the scan continues where the log now begins, or
-        // ends. The number of attempts is limited, because a faulty guest might always report a truncation.
+        // The log may have been truncated since the last read. If so, continue at the new lowest offset, or stop if the
+        // scan is past the new end. The number of attempts is limited, because a faulty guest might always report a
+        // truncation.
         for _ in 0..TRUNCATIONS_MAX {
             let next = self.next;
             match log.call(|guest| guest.read_unchecked(next, SCAN_BYTES)) {
@@ -59,7 +60,7 @@ impl<'a> WasmScan<'a> {
         log.call(|guest| guest.read_unchecked(next, SCAN_BYTES))
     }
 
-    /// Discards the guest, because it did not return the next record.
+    /// Discards the guest after it returned an invalid record, and returns the error to report.
     #[cold]
     fn broke(&self) -> Error {
         let next = self.next;
@@ -88,7 +89,7 @@ impl Iterator for WasmScan<'_> {
             }
         }
         let record = match self.frames.next() {
-            // There may be gaps between records, but their offsets must increase.
+            // Record offsets must increase, though they may skip gaps.
             Some(Ok(record)) if record.offset() >= self.next => {
                 self.next = record.offset().next();
                 Ok(record)

@@ -1,4 +1,4 @@
-//! Follows a log that runs in a guest.
+//! Implements subscriptions for the wasm engine by polling the guest.
 
 use std::{
     thread,
@@ -14,7 +14,7 @@ use crate::{Engine, ErrorKind, Result, Subscription};
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Follows a [`WasmLog`] from some offset on.
+/// A subscription that reads a [`WasmLog`] from a given offset and polls for new records.
 pub(super) struct WasmSubscription<'a> {
     log: &'a WasmLog,
     next: Offset,
@@ -24,7 +24,7 @@ pub(super) struct WasmSubscription<'a> {
     ended: bool,
     /// Whether the last poll found no new record.
     at_end: bool,
-    /// When a record was last found after waiting for it.
+    /// When a poll last found a record. The polling interval grows with the time since then.
     found: Instant,
     due: Instant,
 }
@@ -58,7 +58,7 @@ impl<'a> WasmSubscription<'a> {
                 self.end = self.end.max(self.next);
                 Ok(Next::Record(record))
             }
-            // Either there is a gap before this record, or the log now begins later.
+            // The scan skipped offsets. Read `next` to find out whether they are a gap or were truncated.
             Some(Ok(record)) => match log.read(next) {
                 Err(e) if e.kind() == ErrorKind::Gap => {
                     self.next = record.offset().next();
@@ -90,10 +90,11 @@ impl<'a> WasmSubscription<'a> {
         }
     }
 
-    /// Returns [`Next::NotYet`], or an error if the log was truncated below the next offset.
+    /// Returns [`Next::NotYet`], or an error if the log was truncated below this subscription's next offset.
     fn at_end(&mut self) -> Result<Next> {
         let end = match self.log.inner.writable() {
-            // While the log is reopened it may seem shorter: lost offsets become a gap only afterwards.
+            // Keep the known end while the log is being reopened: the log looks shorter until its lost offsets are
+            // marked as a gap.
             Err(e) if e.kind() == ErrorKind::Poisoned => self.end,
             log => log?.call(Guest::next_offset)?,
         };

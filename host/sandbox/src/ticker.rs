@@ -1,4 +1,4 @@
-//! Stops a guest that does not return.
+//! Advances wasmtime's epoch, so that a guest call that exceeds its time limit is interrupted.
 
 use std::{
     sync::{
@@ -13,7 +13,8 @@ use wasmtime::EngineWeak;
 
 /// The interval at which the engine's epoch increases while calls are running.
 const TICK: Duration = Duration::from_millis(10);
-/// After more idle ticks than this the thread sleeps. Calls in quick succession thus need not wake it.
+/// The ticker thread parks after more than this many idle ticks. The delay saves frequent calls from having to wake the
+/// thread.
 const IDLE_TICKS: u32 = 1;
 
 /// Increases an engine's epoch while calls are running. After two ticks without a call its thread sleeps until the next
@@ -31,7 +32,7 @@ struct Shared {
     asleep: AtomicBool,
 }
 
-/// A running call. It ends when this is dropped.
+/// A guard that marks a call as running until the guard is dropped.
 pub(super) struct Call<'a> {
     shared: &'a Shared,
 }
@@ -51,7 +52,7 @@ impl Ticker {
     pub(super) fn call(&self) -> Call<'_> {
         let shared = &*self.shared;
         shared.begun.fetch_add(1, SeqCst);
-        // Either this thread sees that the ticker sleeps, or the ticker sees the new call before it falls asleep.
+        // No wakeup is lost: either this thread sees `asleep`, or the ticker sees the new `begun` before it parks.
         if shared.asleep.load(SeqCst) {
             self.thread.unpark();
         }

@@ -13,12 +13,13 @@ use std::{
 
 use proglog_engine::lock;
 
-/// Syncs a fixed time after it is armed. Its thread starts on first use. Dropping the timer waits for a running sync.
+/// A timer that syncs the log a fixed interval after being armed. Its thread starts on first use. Dropping the timer
+/// waits for a running sync.
 pub(super) struct SyncTimer {
     interval: Duration,
     sync: Arc<dyn Fn() + Send + Sync>,
     is_armed: Arc<AtomicBool>,
-    /// The thread starts an interval for each message, and ends when the sender is dropped.
+    /// The timer thread and its channel. Each message starts one interval. The thread exits when the sender is dropped.
     thread: Mutex<Option<(Sender<()>, JoinHandle<()>)>>,
 }
 
@@ -32,7 +33,7 @@ impl SyncTimer {
         }
     }
 
-    /// Starts the interval, unless it is running. Syncs at once if no thread can be started.
+    /// Starts the interval, unless the timer is already armed. Syncs at once if no thread can be started.
     pub(super) fn arm(&self) {
         if self.is_armed.swap(true, SeqCst) {
             return;
@@ -52,7 +53,7 @@ impl SyncTimer {
             while armed.recv().is_ok()
                 && armed.recv_timeout(interval) == Err(RecvTimeoutError::Timeout)
             {
-                // Disarm first: records appended during the sync need another one.
+                // Disarm first: records appended during the sync need another sync.
                 is_armed.store(false, SeqCst);
                 sync();
             }
@@ -66,7 +67,7 @@ impl Drop for SyncTimer {
     fn drop(&mut self) {
         if let Some((arm, thread)) = lock(&self.thread).take() {
             drop(arm);
-            // A panic in the thread only discards the guest.
+            // Ignore a panic in the thread: its only effect is that the guest was discarded.
             let _ = thread.join();
         }
     }

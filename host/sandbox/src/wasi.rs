@@ -1,8 +1,8 @@
-//! The functions that a guest can call. They are a part of wasip1.
+//! The subset of wasip1 functions that a guest can call.
 //!
-//! A guest has no clocks and no sockets, and can neither wait, nor create links, nor set times. wasi-common implements
-//! the functions; this file selects them, and limits the memory that they allocate. Simple reads and writes at a
-//! position, and syncs, go directly to the file.
+//! A guest has no clocks and no sockets, and cannot sleep, create links or set file times. wasi-common implements the
+//! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
+//! writes bypass wasi-common.
 
 use std::ops::Range;
 
@@ -23,12 +23,12 @@ use super::{
 };
 
 /// Maximum number of iovecs in a read or write, as in POSIX. The limit matters because the host allocates memory for
-/// each.
+/// each iovec.
 const PARTS_MAX: u32 = 1024;
 /// Maximum number of files that a guest may have open. A log needs fewer.
 pub(super) const OPEN_FILES_MAX: u32 = 256;
 
-/// The host's data for a guest.
+/// The host-side state of one guest.
 pub(super) struct State {
     wasi: WasiCtx,
     files: OpenFiles,
@@ -43,12 +43,12 @@ pub(super) struct State {
     pub(super) memory: Option<Memory>,
 }
 
-/// The path of the directory inside the guest, which must not learn the host's path. It is unusual, so that it can be
-/// replaced in messages.
+/// The path at which the guest sees the log's directory, which hides the host's path. The name is distinctive, so that
+/// the host can safely replace it in error messages.
 pub(super) const GUEST_PATH: &str = "/directory-of-this-log";
 
 impl State {
-    /// Returns the data for a guest with one directory, [`GUEST_PATH`]. The guest has no arguments, environment or
+    /// Creates the state for a guest with one directory, [`GUEST_PATH`]. The guest has no arguments, environment or
     /// clocks. Its standard error is captured for the host's messages.
     pub(super) fn new(
         directory: GuestDir,
@@ -122,7 +122,7 @@ macro_rules! link_transfer {
     };
 }
 
-/// Returns the guest's memory, and the other data for the guest.
+/// Returns the guest's memory, and its host-side state.
 fn memory<'a>(caller: &'a mut Caller<'_, State>) -> anyhow::Result<(&'a mut [u8], &'a mut State)> {
     match caller.data().memory {
         Some(memory) => Ok(memory.data_and_store_mut(caller)),
@@ -203,7 +203,7 @@ fn path_open(
 }
 
 fn fd_close(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
-    // Forget the file before it is closed: afterwards its number may belong to another file.
+    // Remove the file from the fast path before closing it, because its descriptor may then be reused.
     caller.data_mut().files.closed(fd);
     let errno = call!(caller, fd_close(fd))?;
     if errno == Errno::Success as i32 {

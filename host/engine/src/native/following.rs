@@ -12,7 +12,7 @@ use crate::{
     reopening::{Opener, POLL_INTERVAL, Reopening},
 };
 
-/// Reads the records from an offset on. If the log is reopened, continues in the new one.
+/// Reads the records from an offset on. If the log is reopened, reading continues in the reopened log.
 pub(super) struct Following<'a, B: Backend, O: Opener> {
     log: &'a Reopening<O>,
     generation: u64,
@@ -83,7 +83,7 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
     }
 }
 
-/// Returns the existing records up to the first error. Skips records that are truncated meanwhile.
+/// Yields the existing records, and stops after the first error. Skips records that are truncated during the scan.
 impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
     type Item = Result<Record>;
 

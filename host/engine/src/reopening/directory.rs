@@ -11,7 +11,7 @@ use std::{
 
 use crate::{Error, ErrorKind, Result};
 
-/// How long the files must stay unchanged, so that a half-restored backup is not opened.
+/// How long the log's files must stay unchanged before reopening. Avoids opening a half-restored backup.
 const QUIET: Duration = Duration::from_millis(300);
 const PROBE_BYTES: usize = 64 << 10;
 
@@ -41,7 +41,8 @@ pub(super) fn require_quiet(directory: &Path) -> Result<()> {
     )))
 }
 
-/// Writes and syncs a file. It is unlinked first, so that a crash leaves nothing behind.
+/// Tests the disk by writing and syncing a temporary file. The file is unlinked first, so that a crash leaves nothing
+/// behind.
 pub(super) fn probe(directory: &Path) -> Result<()> {
     let path = directory.join("probe.tmp");
     let write = || -> io::Result<()> {

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::ErrorKind;
 
-/// The numbers of a conflict, with the names that they have in the JSON of the server and of the command line.
+/// The offsets or sequence of a conflict, as they appear in the JSON output of the server and the command line.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(untagged)]
 pub enum ConflictJson {
@@ -17,7 +17,7 @@ pub enum ConflictJson {
         /// The offset that the next record would get.
         next_offset: Offset,
     },
-    /// The producer's sequence is not higher than that of its last record.
+    /// The record's sequence is not higher than the producer's last sequence.
     Sequence {
         /// The sequence of the producer's last record.
         last_sequence: u64,

@@ -1,4 +1,4 @@
-//! Reads records from JSON: from requests to append, and from exports.
+//! Parses JSON records in append requests and in exports.
 //!
 //! Requests are read as Go's `encoding/json` would read them. Exports are read strictly, because they have no
 //! checksums. The parameter `EXPORT` selects the rules.
@@ -17,8 +17,8 @@ use serde::{
 
 use super::posted::{Fields, Object, PostedRecord, WholeNumber};
 
-/// Declares a struct with the fields of a record and some more. `serde(flatten)` would buffer the input and lose the
-/// position of an error.
+/// Declares a struct with the fields of a record plus the given extra fields. This is a macro because `serde(flatten)`
+/// would buffer the input and lose the position of a parse error.
 macro_rules! record_fields {
     ($name:ident, EXPORT = $export:literal, value: $value:ty, $($field:ident: $type:ty,)*) => {
         #[derive(Deserialize)]
@@ -166,7 +166,7 @@ impl<const EXPORT: bool> Fields for ProducerFields<EXPORT> {
     const EXPECTED: &'static str = "a producer: an object with `id` and `sequence`";
 }
 
-/// An object. In an export, it may also be an array of the values of its fields.
+/// A nested JSON object. An export may also give it as an array of field values.
 struct Nested<T, const EXPORT: bool>(T);
 
 impl<'de, T: Deserialize<'de> + Fields, const EXPORT: bool> Deserialize<'de> for Nested<T, EXPORT> {
@@ -219,7 +219,7 @@ impl<const EXPORT: bool> Visitor<'_> for Base64<EXPORT> {
     }
 }
 
-/// Decodes padded base64. Unless `is_strict`, ignores spare bits at the end and line breaks, like Go's
+/// Decodes padded base64. Unless `is_strict`, ignores line breaks and unused trailing bits, like Go's
 /// `base64.StdEncoding`.
 fn decode<E: de::Error>(text: &str, is_strict: bool) -> Result<Vec<u8>, E> {
     const GO_STANDARD: GeneralPurpose = GeneralPurpose::new(
@@ -240,7 +240,7 @@ fn decode<E: de::Error>(text: &str, is_strict: bool) -> Result<Vec<u8>, E> {
             }
             DecodeError::InvalidPadding => "the = padding is missing or wrong".to_owned(),
             DecodeError::InvalidLength(length) => {
-                format!("a length of {length} characters is not possible")
+                format!("invalid length of {length} characters")
             }
             DecodeError::InvalidLastSymbol { .. } => error.to_string(),
         };

@@ -1,4 +1,4 @@
-//! A record read from JSON, and the types with which requests are parsed.
+//! A record read from JSON, and helper types for parsing requests.
 
 use std::{fmt, marker::PhantomData};
 
@@ -16,7 +16,7 @@ pub struct PostedRecord {
     pub headers: Vec<Header>,
     pub timestamp_ms: Option<u64>,
     pub producer: Option<(Vec<u8>, u64)>,
-    /// For a copy: the time when the original was appended.
+    /// For a copied record: when the original was appended, in milliseconds since 1970.
     pub appended_ms: Option<u64>,
 }
 
@@ -48,7 +48,7 @@ pub trait Fields {
     const EXPECTED: &'static str;
 }
 
-/// Reads `T` only from an object. The code that serde derives also accepts an array of the fields' values.
+/// Deserializes `T` only from a JSON object. Serde's derived code would also accept an array of field values.
 pub struct Object<T>(pub T);
 
 impl<'de, T: Deserialize<'de> + Fields> Deserialize<'de> for Object<T> {
@@ -89,7 +89,7 @@ impl<'de> Deserialize<'de> for WholeNumber {
                 Ok(WholeNumber(number))
             }
 
-            /// Some programs write whole numbers as `7.0`.
+            /// Accepts floats without a fraction, because some programs write whole numbers as `7.0`.
             fn visit_f64<E: de::Error>(self, number: f64) -> Result<WholeNumber, E> {
                 const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
                 if number.fract() != 0.0 || !(0.0..=EXACT_MAX).contains(&number) {

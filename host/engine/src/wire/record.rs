@@ -1,11 +1,11 @@
-//! Writes records as JSON: in responses, in exports and in requests to append.
+//! Writes records as JSON: in responses, in exports and in append requests.
 
 use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use proglog::{NewRecord, Offset, Producer, Record};
 use serde::{Serialize, Serializer};
 
-/// A record as the REST server returns it and `proglog read --json` prints it: the book's `value` and `offset`, then
-/// the other fields of the record that are set. Bytes are in standard base64.
+/// A record as the REST server returns it and `proglog read --json` prints it. `value` and `offset` come first, as in
+/// the book *Distributed Services with Go*, followed by any other fields that are set. Bytes are in standard base64.
 #[derive(Clone, Debug)]
 pub struct RecordJson(Box<Record>);
 
@@ -24,7 +24,7 @@ impl Serialize for RecordJson {
 /// The JSON form of a borrowed record. Fields that are not set are omitted.
 #[derive(Default, Serialize)]
 pub struct RecordView<'a> {
-    /// The value comes first, as in the book, except in exports.
+    /// Serialized first, as in the book's Go program. Exports use `exported_value` instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<Base64<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -48,7 +48,7 @@ pub struct RecordView<'a> {
 }
 
 impl<'a> RecordView<'a> {
-    /// Returns the form of [`RecordJson`]. `appended_ms` is omitted if it equals the timestamp.
+    /// Returns the view that [`RecordJson`] serializes. `appended_ms` is omitted if it equals the timestamp.
     pub fn served(record: &'a Record) -> Self {
         let timestamp_ms = record.timestamp_ms();
         Self {
@@ -63,7 +63,7 @@ impl<'a> RecordView<'a> {
         }
     }
 
-    /// Returns the form of a line of `proglog export`, which adds the record's place in its batch.
+    /// Returns the view for a line of `proglog export`, which includes the record's place in its batch.
     pub fn exported(record: &'a Record) -> Self {
         Self {
             value: None,
@@ -74,7 +74,7 @@ impl<'a> RecordView<'a> {
         }
     }
 
-    /// Returns the form of a request to append.
+    /// Returns the view for an append request.
     pub fn posted(record: &NewRecord<'a>) -> Self {
         let headers = record.headers.iter();
         Self {

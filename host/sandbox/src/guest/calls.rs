@@ -1,4 +1,4 @@
-//! Calls of the module's exports. Checks their results, and passes bytes through the module's memory.
+//! Calls the module's exports, checks their results, and passes bytes through the module's memory.
 
 use proglog::Offset;
 use proglog_wasm::abi::{self, Conflict, Span, Status};
@@ -15,14 +15,14 @@ use crate::{
     },
 };
 
-/// The request buffer's minimum size, and the maximum size at which it is reused.
+/// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.
 const REQUEST_BYTES_MIN: u32 = 64 << 10;
 pub(super) const REQUEST_BYTES_KEPT: u32 = 16 << 20;
 /// Maximum size in bytes of a message from a guest.
 const MESSAGE_BYTES_MAX: u32 = 64 << 10;
 
 impl Guest {
-    /// Calls an export that may read the whole log once, and gives it extra time for that.
+    /// Calls an export that may read the whole log once, with an extended time limit.
     pub(super) fn scan<P: WasmParams, R: WasmResults>(
         &mut self,
         export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
@@ -31,7 +31,7 @@ impl Guest {
         self.scans(1, export, params)
     }
 
-    /// Calls an export that may read or write the whole log up to `scans` times, and gives it extra time for that.
+    /// Calls an export that may read or write the whole log up to `scans` times, with an extended time limit.
     pub(super) fn scans<P: WasmParams, R: WasmResults>(
         &mut self,
         scans: u64,
@@ -71,7 +71,7 @@ impl Guest {
             })
     }
 
-    /// Calls an export that returns 0 or a status.
+    /// Calls an export that returns 0 on success, or a negative error status.
     pub(super) fn done<P: WasmParams>(
         &mut self,
         export: impl FnOnce(&Exports) -> &TypedFunc<P, i32>,
@@ -81,7 +81,7 @@ impl Guest {
         self.nothing(result)
     }
 
-    /// Checks a result that must be 0 or a status.
+    /// Checks a result that must be 0 (success) or a negative error status.
     pub(super) fn nothing(&mut self, result: i32) -> Result<()> {
         match self.checked(result.into())? {
             0 => Ok(()),
@@ -91,7 +91,8 @@ impl Guest {
         }
     }
 
-    /// Returns the result, or the log's error if the result is a status.
+    /// Returns a non-negative result unchanged. Converts a negative result, which is an error status, to the log's
+    /// error.
     pub(super) fn checked(&mut self, result: i64) -> Result<i64> {
         if result >= 0 {
             return Ok(result);
@@ -126,7 +127,7 @@ impl Guest {
         ))
     }
 
-    /// Replaces the guest's path of the directory in a message with the host's.
+    /// Replaces [`GUEST_PATH`] in a message with the directory's path on the host.
     pub(super) fn with_real_path(&self, message: &str) -> String {
         message.replace(GUEST_PATH, &self.directory.display().to_string())
     }
@@ -145,7 +146,7 @@ impl Guest {
         Ok(Offset(self.checked(result)?.cast_unsigned()))
     }
 
-    /// Returns the bytes that a packed result refers to.
+    /// Returns the guest memory whose address and length are packed in `result`.
     pub(super) fn bytes(&mut self, result: i64) -> Result<&[u8]> {
         let result = self.checked(result)?;
         Span::unpack(result)
@@ -158,7 +159,8 @@ impl Guest {
             .map_err(|e| Fault::Broken(format!("it returned a report that cannot be read: {e}")))
     }
 
-    /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. A higher one is out of range.
+    /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. A higher offset fails with
+    /// `OffsetOutOfRange`.
     pub(super) fn offset_arg(&mut self, offset: Offset) -> Result<i64> {
         match i64::try_from(offset.0) {
             Ok(offset) => Ok(offset),
