@@ -13,7 +13,7 @@ pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 pub use self::open::{EngineKind, open, open_telling};
 use crate::{Engine, Mode, Result};
 
-/// The location of a log. For a server, it also has the positions of readers and the streams.
+/// The location of a log. A server's home also holds its streams and the positions of its named readers.
 #[derive(Clone)]
 pub struct Home {
     pub(crate) backend: Arc<dyn HomeBackend>,
@@ -58,8 +58,8 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// Those of [`open`](crate::open). On NATS also `NotFound`, `Unavailable`, and `Unsupported` if the cluster's
-    /// settings cannot give the requested durability.
+    /// Returns the errors of [`open`](crate::open). On NATS, also returns `NotFound`, `Unavailable`, or `Unsupported`
+    /// if the cluster's settings cannot provide the requested durability.
     pub fn open(&self, mode: Mode, options: Options) -> Result<Box<dyn Engine>> {
         self.open_telling(mode, options, |_| ())
     }
@@ -68,7 +68,7 @@ impl Home {
     ///
     /// # Errors
     ///
-    /// Those of [`Home::open`].
+    /// Returns the errors of [`Home::open`].
     pub fn open_telling(
         &self,
         mode: Mode,

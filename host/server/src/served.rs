@@ -1,7 +1,8 @@
-//! A log as a server offers it: its queue of appends, its shared sync, its visible end and its waiting readers. The log at
-//! `/` and every stream are a [`ServedLog`]. This layer knows no protocol and no streams.
+//! A log with what a server adds to it: a queue of appends that share syncs, the end that is visible to readers, and
+//! the readers that wait for records. The log at `/` and every stream are a [`ServedLog`]. This layer knows nothing
+//! about protocols or streams.
 //!
-//! Take locks in this order: `maintenance`, `writer`, then those of the readers and the view.
+//! Take locks in this order: `maintenance`, `writer`, then the locks of `readers` and `view`.
 
 mod blocking_permit;
 mod lives;
@@ -39,14 +40,15 @@ use crate::{Engine, Error, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
 const STREAM_CALLS_MAX: usize = 16;
-/// The same limit for the log at `/`. It exceeds the number of processors, because most calls wait for the disk.
+/// How many calls may use the log at `/` at the same time. This exceeds the number of processors, because most calls
+/// wait for the disk.
 const SHARED_CALLS_MAX: usize = 64;
 
 pub(crate) struct ServedLog {
     this: Weak<Self>,
-    /// How the server's log names it.
+    /// The name of this log in diagnostic messages.
     label: String,
-    /// Whether the program around the server owns the engine, and may change the log behind the server's back.
+    /// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
     queue: Queue<writer::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
@@ -54,8 +56,8 @@ pub(crate) struct ServedLog {
     /// Held during a removal or a fork. Appends continue meanwhile.
     maintenance: Mutex<()>,
     view: watch::Sender<View>,
-    /// The first record whose sender waits for a shared sync, or `u64::MAX`. Readers must not get such records, because
-    /// a crash would give their offsets to others.
+    /// The offset of the first record that waits for a shared sync, or `u64::MAX`. Records from there on are hidden
+    /// from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
     pub(crate) readers: Readers,
     calls: Arc<Semaphore>,
@@ -64,12 +66,12 @@ pub(crate) struct ServedLog {
     /// The offset of the damaged record that was last reported.
     reported_damage: AtomicU64,
     created: Instant,
-    /// The time of the last use, since `created`.
+    /// The time of the last use, in milliseconds since `created`.
     used_ms: AtomicU64,
     users: AtomicUsize,
 }
 
-/// What readers see of the log. Each commit publishes it, so reading it waits for no sync.
+/// The state of the log that readers see. Each commit publishes a new view, so readers never wait for a sync.
 #[derive(Default)]
 struct View {
     bounds: Bounds,
@@ -87,14 +89,14 @@ pub(crate) struct Bounds {
     pub(crate) lowest: Offset,
     /// The offset after the last visible record.
     pub(crate) next: Offset,
-    /// The offset after the last message of a closed stream. The record that closes a stream may be no message.
+    /// The offset after the last message of a closed stream. This excludes a final record that only marks the closure.
     pub(crate) closed_at: Option<Offset>,
     /// The records below this offset came from the source of a fork.
     pub(crate) inherited_below: Offset,
     pub(crate) lives: Arc<Lives>,
-    /// Changes whenever records that were served may have been removed.
+    /// Changes whenever records may have been removed, which invalidates cached responses.
     pub(crate) revision: u64,
-    /// Changes before offsets are given to other records.
+    /// Incremented before offsets are reused for new records.
     cuts: u64,
     is_deleted: bool,
 }
@@ -106,7 +108,7 @@ impl Bounds {
     }
 }
 
-/// A request that is using a log. The log does not expire meanwhile.
+/// A guard that marks a log as in use by a request. The stream's time to live does not run while the guard exists.
 pub(crate) struct InUse(Arc<ServedLog>);
 
 impl Drop for InUse {
@@ -123,7 +125,7 @@ impl ServedLog {
         Self::with("the log at /".to_owned(), writer, home, true)
     }
 
-    /// Serves a log that `policy` opens when it is needed. `is_new` says that no client has seen its offsets yet.
+    /// Serves a log that `policy` opens on demand. Set `is_new` if no client has seen any offset of the log yet.
     pub(crate) fn new(
         label: String,
         policy: Box<dyn Policy>,
@@ -161,7 +163,7 @@ impl ServedLog {
         })
     }
 
-    /// Runs `work`, which may block, on another thread. The methods that are not `async` must be called in this way.
+    /// Runs `work`, which may block, on another thread. Use this to call the methods that are not `async`.
     pub(crate) async fn call<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> Outcome<T> + Send + 'static,
@@ -188,7 +190,8 @@ impl ServedLog {
         }
     }
 
-    /// Calls the engine to read. Opens the log if necessary, but waits for no commit of an open one.
+    /// Runs a read-only `call` on the engine, and opens the log first if necessary. If the log is already open, this
+    /// does not wait for a running commit.
     pub(crate) fn inspect<T>(
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
@@ -208,7 +211,7 @@ impl ServedLog {
         call(open.engine(), bounds)
     }
 
-    /// Keeps records from being cut, redacted or compacted until the result is dropped.
+    /// Blocks cuts, redactions and compactions until the returned guard is dropped.
     pub(crate) fn pause_maintenance(&self) -> MutexGuard<'_, ()> {
         lock(&self.maintenance)
     }

@@ -18,7 +18,7 @@ use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 /// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
 const UNFINISHED: &str = ".unfinished-";
 const REMOVED: &str = ".removed-";
-/// The file that holds the space that is set aside.
+/// The file that reserves disk space for removals on a full disk.
 const SPARE_FILE: &str = "streams.spare";
 
 struct Directory {
@@ -27,15 +27,15 @@ struct Directory {
     server: Arc<ServerDirectory>,
 }
 
-/// The directory of the server, which the homes of its streams share.
+/// The server's top-level directory. The homes of all its streams share this value.
 struct ServerDirectory {
     path: PathBuf,
-    /// Set when a server has taken over, and the directory exists.
+    /// The directory's device and inode numbers. Set by `take_over` if the directory exists.
     identity: OnceLock<Identity>,
 }
 
 impl Home {
-    /// Returns the home of a log in a directory, which this engine runs.
+    /// Returns the home of the log in the directory `path`. The log is opened with the engine `kind`.
     pub fn directory(kind: EngineKind, path: impl Into<PathBuf>) -> Self {
         Self::on_disk(Arc::new(FileSystem(kind)), path.into())
     }
@@ -69,7 +69,7 @@ impl Directory {
         self.sync_name(to)
     }
 
-    /// Renames like [`Directory::rename`], also if an earlier call has failed after the rename.
+    /// Renames like [`Directory::rename`], but only syncs if an earlier, failed call has already done the rename.
     fn rename_once(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self.exists(to) && !self.exists(from) {
             true => self.sync_name(to),
@@ -77,7 +77,7 @@ impl Directory {
         }
     }
 
-    /// Makes the name of a file or directory durable.
+    /// Syncs the parent directory, so that the entry for `path` is durable.
     fn sync_name(&self, path: &Path) -> io::Result<()> {
         path.parent()
             .map_or(Ok(()), |parent| self.disk.sync_directory(parent))
@@ -102,7 +102,7 @@ impl HomeBackend for Directory {
         if let Some(identity) = self.disk.identity(&self.path) {
             self.server.identity.get_or_init(|| identity);
         }
-        // A server that was killed may have left names that a power cut would still undo.
+        // Sync the directories: a killed server may have left entries that are not durable yet.
         let all = self.path.join(STREAMS);
         if self.exists(&all) {
             let synced = self
@@ -131,7 +131,7 @@ impl HomeBackend for Directory {
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
         let file = self.path.join(file);
         match self.disk.read(&file) {
-            // A file that was moved away with the server's directory is not missing.
+            // Report the file as missing only if the server's directory is still in place.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.check_in_charge().map(|()| None)
             }

@@ -1,4 +1,4 @@
-//! The file system below a server's directory. The simulator puts one that fails in its place.
+//! The file system operations on a server's directory. The simulator substitutes a version that injects failures.
 
 use std::{
     fs::{self, File},
@@ -43,7 +43,7 @@ pub(crate) trait Disk: Send + Sync {
     fn free_bytes(&self, path: &Path) -> Option<u64>;
 }
 
-/// The machine's file system, whose logs this engine runs.
+/// The real file system. Logs on it are opened with the given engine.
 pub(super) struct FileSystem(pub(super) EngineKind);
 
 impl Disk for FileSystem {
@@ -85,7 +85,7 @@ impl Disk for FileSystem {
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
-        // Other systems cannot open a directory as a file, and need not.
+        // Only Unix needs this sync. Other systems cannot open a directory as a file.
         match cfg!(unix) {
             true => File::open(path)?.sync_all(),
             false => Ok(()),
@@ -108,7 +108,7 @@ impl Disk for FileSystem {
         use std::os::unix::fs::MetadataExt;
         #[cfg(unix)]
         return fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        // On other systems a directory that is in use cannot be renamed.
+        // A constant is enough outside Unix, where a directory that is in use cannot be renamed.
         #[cfg(not(unix))]
         path.exists().then_some((0, 0))
     }

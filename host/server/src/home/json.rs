@@ -1,7 +1,8 @@
 //! The metadata files beside a log: JSON with a checksum.
 //!
-//! The checksum is the member `"checksum"` before the file's closing braces, where readers that do not know it ignore
-//! it. It has the first 16 hexadecimal digits of the SHA-256 of all bytes before it. A file without one is accepted.
+//! The checksum is the JSON member `"checksum"`, placed just before the file's closing braces. Older readers ignore it.
+//! Its value is the first 16 hexadecimal digits of the SHA-256 of all preceding bytes. A file without a checksum is
+//! accepted.
 
 use std::fmt::Display;
 
@@ -28,7 +29,8 @@ impl Home {
             .inspect_err(|error| METRICS.report_damage("metadata", error))
     }
 
-    /// Replaces a metadata file durably. The last member of `content` must not be a map, unless its values are structs.
+    /// Replaces a metadata file durably, and returns its size. The checksum goes into the innermost object at the end
+    /// of `content`, so that object must be a struct: a map would read the checksum as an entry.
     pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<u64> {
         let json = serde_json::to_vec(content).map_err(|error| self.damaged(file, &error))?;
         let (covered, braces) = split_braces(&json);

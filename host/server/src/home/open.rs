@@ -20,12 +20,12 @@ pub enum EngineKind {
 
 /// Opens the log in `directory` with the given engine.
 ///
-/// A log opened for writing recovers from a failed write or sync: the failed call returns the error, and the next call
-/// that changes the log opens it again first. If that is not possible, the call fails with
-/// [`ErrorKind::Poisoned`](crate::ErrorKind::Poisoned) and the reason, and reads still work. If records were lost
-/// because they had not been synced, their offsets become a gap, so that no other record gets them.
+/// A log opened for writing recovers from a failed write or sync. The failed call returns the error, and the next call
+/// that changes the log reopens the log first. If reopening fails, that call returns
+/// [`ErrorKind::Poisoned`](crate::ErrorKind::Poisoned) with the reason, and reads still work. If unsynced records were
+/// lost, their offsets become a gap and are never reused.
 ///
-/// The native engine does not map files. A failing disk therefore causes an error, not a signal.
+/// The native engine does not memory-map files. A failing disk therefore causes an error, not a signal.
 ///
 /// # Errors
 ///

@@ -33,8 +33,8 @@ thread_local! {
     };
 }
 
-/// The right to block a runtime thread without handing its tasks to another. That saves about 30 µs of an append. Only
-/// one thread has the permit at a time.
+/// Permission to block a runtime thread without first moving its tasks to another thread. This saves about 30 µs per
+/// append. Only one thread has the permit at a time.
 pub(super) struct BlockingPermit(());
 
 impl BlockingPermit {
@@ -54,8 +54,8 @@ impl Drop for BlockingPermit {
     }
 }
 
-/// The blocked thread may be the one that was polling all sockets and timers, while the others sleep. An empty task wakes
-/// one of them, which then takes over.
+/// While the permit is held, wakes another runtime thread by spawning an empty task. The blocked thread may have been
+/// polling all sockets and timers, so another thread must take that over.
 fn watch() {
     loop {
         thread::sleep(WAKE_EVERY);

@@ -1,12 +1,12 @@
-//! Distinguishes the records that have had the same offset in a stream.
+//! Tracks a stream's lives. A life is a generation number that distinguishes records that have had the same offset.
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
-/// How many lives a stream lists. Older ones are merged into the first.
+/// The maximum number of lives stored for a stream. Beyond that, the oldest lives are merged into the first.
 const LIVES_MAX: usize = 256;
 
-/// A reader's place in a stream: the next offset that it needs, and the life of the record before that.
+/// A reader's place in a stream: the next offset to read, and the life of the preceding record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
     /// 0 matches any life.
@@ -20,24 +20,25 @@ impl From<Offset> for Cursor {
     }
 }
 
-/// The lives of a stream. One begins wherever clients may have seen other records at the offsets that follow: at its
-/// creation, at a fork, at a cut, and at the first append after the server's start. Numbers and starts both increase.
+/// The lives of a stream. A new life begins wherever offsets that clients have seen may be reused: at the stream's
+/// creation, at a fork, at a cut, and at the first append after the server starts. Each life has a higher number and a
+/// higher start offset than the previous life.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lives {
     begun: Vec<Life>,
-    /// The lives between the first and this one were merged into the first.
+    /// The highest life number that was merged into the first life.
     merged_to: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Life {
     number: u64,
-    /// The offset of its first record.
+    /// The offset of the first record in this life.
     start: Offset,
 }
 
 impl Lives {
-    /// Begins a life whose number is higher than all earlier ones. The first one also covers the records before it.
+    /// Begins a life at `start`. `number` must exceed all earlier numbers. A stream's first life always starts at 0.
     pub(crate) fn begin(&mut self, number: u64, start: Offset) {
         self.begun.retain(|life| life.start < start);
         let start = if self.begun.is_empty() {
@@ -64,7 +65,7 @@ impl Lives {
         Cursor { life, offset }
     }
 
-    /// Returns whether the records below a cursor are still those that its reader got.
+    /// Returns whether a cursor is still valid: no offset below it has been reused since its reader saw that offset.
     pub(crate) fn has(&self, cursor: Cursor) -> bool {
         let Cursor { life, offset } = cursor;
         let current = self.cursor(offset).life;

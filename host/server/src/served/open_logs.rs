@@ -20,15 +20,15 @@ use crate::{
     metrics::METRICS,
 };
 
-/// The descriptors of an open log, including two for a new segment or a metadata file.
+/// The file descriptors reserved for each open log, including two for a new segment or a metadata file.
 const DESCRIPTORS: usize = 10;
 /// How many sealed segments an engine keeps open for readers, with two descriptors each.
 const SEALED_OPEN_MAX: usize = 32;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
-/// The logs that can be closed, by their address.
+/// The open logs that may be closed to free resources, keyed by their memory address.
 static OPEN: Mutex<BTreeMap<usize, Weak<ServedLog>>> = Mutex::new(BTreeMap::new());
-/// The memory that their engines keep between calls.
+/// The total memory that the engines of the logs in [`OPEN`] retain between calls.
 static ENGINE_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// An engine, with its share of the budgets.
@@ -36,7 +36,7 @@ pub(super) struct OpenLog {
     engine: Arc<Box<dyn Engine>>,
     /// `None` for the log at `/`, which is never closed.
     descriptors: Option<Share>,
-    /// Its part of [`ENGINE_BYTES`].
+    /// Bytes that this engine adds to [`ENGINE_BYTES`].
     bytes: AtomicU64,
 }
 
@@ -67,7 +67,7 @@ impl OpenLog {
                 descriptors.merge(more);
                 break (Arc::new(engine), descriptors);
             }
-            // Waiting for more while holding some could deadlock with other logs that are being opened.
+            // Release the descriptors and retry. Waiting while holding them could deadlock with another opening log.
             engine.close()?;
             wanted = needed;
         };
@@ -115,7 +115,7 @@ impl ServedLog {
         }
     }
 
-    /// Closes the log for good. Running calls finish first.
+    /// Closes the log permanently. Running calls finish first.
     pub(crate) fn close(&self) -> Result<()> {
         let writer = &mut *lock(&self.writer);
         let closed = self.close_engine(writer);
@@ -124,7 +124,7 @@ impl ServedLog {
         closed
     }
 
-    /// Ends the requests that wait, and refuses all later appends and reads. Records can still be redacted.
+    /// Wakes waiting requests, and refuses all later appends and reads. Records can still be redacted.
     pub(crate) fn mark_deleted(&self) {
         lock(&self.writer).is_deleted = true;
         self.view.send_modify(|view| view.bounds.is_deleted = true);
@@ -149,7 +149,7 @@ impl ServedLog {
         closed
     }
 
-    /// Counts the memory that the engine keeps, and closes the logs that were used longest ago while all keep too much.
+    /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.
     pub(super) fn limit_engine_memory(&self) {
         if let Some(open) = self.view.borrow().open.as_ref().filter(|_| !self.is_shared) {
             let bytes = open.engine.memory_bytes();
@@ -173,7 +173,7 @@ impl ServedLog {
     }
 }
 
-/// Waits for the descriptor of a new connection. Closes idle streams if they have all.
+/// Reserves a file descriptor for a new connection. If none is free, closes idle streams or waits.
 pub(crate) async fn descriptor_for_connection() -> Share {
     loop {
         if let Some(share) = BUDGET.descriptors.try_take(1) {
@@ -185,7 +185,7 @@ pub(crate) async fn descriptor_for_connection() -> Share {
     }
 }
 
-/// Takes descriptors from the budget. If too few are free, closes the logs that were used longest ago, or waits.
+/// Takes descriptors from the budget. If too few are free, closes the least recently used logs, or waits.
 fn take_descriptors(count: usize) -> Outcome<Share> {
     let began = Instant::now();
     let mut logs = Vec::new().into_iter();

@@ -18,51 +18,51 @@ pub(crate) enum Change {
     Compact,
     /// Moves the end forward, and leaves a gap.
     Skip,
-    /// Replaces the policy's stored state, which is then recovered.
+    /// Replaces the policy's stored state. The policy then reloads that state.
     ReplaceState,
 }
 
-/// Decides which appends a log takes, and derives state from its records. All methods are called under the writer's lock.
-/// The defaults are those of a plain log.
+/// Decides which appends a log accepts, and derives state from the log's records. All methods are called under the
+/// writer's lock. The default methods implement a plain log.
 pub(crate) trait Policy: Send {
     fn open(&mut self) -> Outcome<Box<dyn Engine>> {
         Err(ServerError::NoSuchStream)
     }
 
-    /// Returns the durability of appends that ask for none.
+    /// Returns the durability for appends that do not specify one.
     fn durability(&self, engine: &dyn Engine) -> Durability {
         engine.durability()
     }
 
-    /// Derives the state from the log: after it was opened or cut, and after a failure.
+    /// Rebuilds the policy's state from the log. Called after the log is opened or cut, and after a failure.
     fn recover(&mut self, _engine: &dyn Engine) -> Outcome<()> {
         Ok(())
     }
 
-    /// Records durably that the offsets from `end` on, which clients may have seen, are about to get other records.
+    /// Durably notes that the offsets from `end` on, which clients may have seen, are about to be reused.
     fn begin_life(&mut self, _engine: &dyn Engine, _end: Offset) -> Outcome<()> {
         Ok(())
     }
 
-    /// Called before the requests that share a sync are checked.
+    /// Called once per commit, before any of its requests is checked.
     fn begin_commit(&mut self) {}
 
-    /// Refuses a request, or returns its answer if it is a retry. Returns `None` if it must be appended.
+    /// Checks a request. Returns `None` if it must be appended, its answer if it is a retry, or an error to refuse it.
     fn check(&mut self, _engine: &dyn Engine, _request: &Append) -> Outcome<Option<Appended>> {
         Ok(None)
     }
 
-    /// Applies a request that was appended, and returns its answer.
+    /// Updates the state after a request was appended, and returns the request's answer.
     fn apply(&mut self, _request: &Append, offsets: Range<Offset>) -> Appended {
         Appended::at(offsets)
     }
 
-    /// Stores whatever must survive a change. Returns `false` if the change must be left out.
+    /// Stores the state that must survive a change. Returns `false` if the change must be skipped.
     fn prepare(&mut self, _engine: &dyn Engine, _change: Change) -> Outcome<bool> {
         Ok(true)
     }
 
-    /// Notes that a change was made.
+    /// Updates the policy's state after a change.
     fn changed(&mut self, _engine: &dyn Engine) -> Outcome<()> {
         Ok(())
     }
@@ -77,7 +77,7 @@ pub(crate) trait Policy: Send {
         Ok(())
     }
 
-    /// Adds the policy's part to bounds whose offsets are set.
+    /// Fills in the fields of `bounds` that depend on the policy. The caller has already set `lowest` and `next`.
     fn describe(&self, _bounds: &mut Bounds) {}
 
     /// Writes a checkpoint, so that the next opening is fast.

@@ -1,4 +1,4 @@
-//! A queue whose jobs one thread at a time carries out in batches.
+//! A job queue. One thread at a time runs the waiting jobs as a batch.
 
 use std::{
     mem,
@@ -19,7 +19,8 @@ const SHORT: Duration = Duration::from_millis(1);
 
 /// How long to wait for clients that were just answered.
 const GATHER: Duration = Duration::from_micros(120);
-/// The smallest batch after which gathering pays: below it, the wait costs as much as the shared sync saves.
+/// Wait for more jobs only after a batch of at least this size. After a smaller batch, the wait costs as much time as
+/// the shared sync saves.
 const GATHERED_MIN: usize = 8;
 
 /// Carries out the jobs of a queue.
@@ -31,8 +32,8 @@ pub(crate) trait Worker: Send + Sync + 'static {
     fn carry_out(&self, jobs: Vec<Self::Job>);
 }
 
-/// Queues a job. If no thread is working and the caller `may_block`, the caller carries it out: a handover to another
-/// thread and back takes longer than a fast disk's sync.
+/// Queues a job. If no thread is working and `may_block` is set, runs the job on the calling thread, because switching
+/// to another thread and back takes longer than a sync on a fast disk.
 pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
     if !worker.queue().add(job) {
         return;
@@ -63,10 +64,10 @@ fn spawn_worker<W: Worker>(worker: &Arc<W>) {
     });
 }
 
-/// Waiting jobs. Those that arrive during a batch form the next one, so that they share a sync.
+/// The waiting jobs. Jobs that arrive while a batch runs form the next batch, and so share a sync.
 pub(crate) struct Queue<J> {
     jobs: Mutex<Jobs<J>>,
-    /// Notified when [`Jobs::enough`] are waiting.
+    /// Notified when the number of waiting jobs reaches [`Jobs::enough`].
     are_enough: Condvar,
 }
 
@@ -75,11 +76,11 @@ struct Jobs<J> {
     waiting: Vec<(J, Instant)>,
     /// Whether a thread is working.
     is_working: bool,
-    /// Whether the last job came alone and took less time than [`SHORT`].
+    /// Whether the last batch had a single job and took less time than [`SHORT`].
     was_short: bool,
-    /// The size of the last batch, if more jobs arrived during it.
+    /// The size of the last batch if more jobs arrived while it ran, otherwise 0.
     done: usize,
-    /// The number of waiting jobs at which the worker stops gathering.
+    /// The number of waiting jobs at which [`Queue::gather`] stops waiting for more.
     enough: Option<usize>,
 }
 
@@ -115,14 +116,14 @@ impl<J> Queue<J> {
         !mem::replace(&mut jobs.is_working, true)
     }
 
-    /// Returns a permit if this runtime thread may carry out the jobs without handing its tasks to another.
+    /// Returns a permit if this runtime thread may run the jobs without first moving its tasks to another thread.
     fn blocking_permit(&self, runtime: &Handle) -> Option<BlockingPermit> {
         let may = self.lock().was_short && runtime.metrics().num_workers() > 1;
         may.then(BlockingPermit::take)?
     }
 
-    /// Waits a moment for the clients that were just answered. They often send more at once, which then shares the next
-    /// sync.
+    /// Waits briefly for more jobs. Clients that were just answered often send another request at once, and those
+    /// requests can then share the next sync.
     fn gather(&self) {
         let mut jobs = self.lock();
         if jobs.done < GATHERED_MIN {
@@ -137,7 +138,7 @@ impl<J> Queue<J> {
 
     /// Carries out the waiting jobs. Returns whether the queue is empty afterwards; if not, the caller must continue.
     fn work_once(&self, carry_out: impl FnOnce(Vec<J>)) -> bool {
-        /// Lets another thread work if this one panics. The jobs that waited are dropped.
+        /// Resets the queue on a panic, so that another thread can become the worker. Waiting jobs are dropped.
         struct Working<'a, J>(&'a Queue<J>);
         impl<J> Drop for Working<'_, J> {
             fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! The one read loop: finds where to begin, reads up to the visible end, and waits for new records or for memory.
+//! The read loop of all protocols: finds the start, reads up to the visible end, and waits for new records or memory.
 
 use std::{
     ops::Range,
@@ -20,7 +20,7 @@ use crate::{
     metrics::{Counted, METRICS},
 };
 
-/// How often to poll for records that the program around the server has appended itself.
+/// How often to poll for records that the embedding program has appended directly to the engine.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// A request for records.
@@ -28,7 +28,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 pub(crate) struct Read {
     pub(crate) start: Start,
     pub(crate) scope: Scope,
-    /// The most bytes of frames to read, unless the first one is larger.
+    /// The maximum total size of the frames to read. The first frame is returned even if it is larger.
     pub(crate) bytes_max: usize,
     /// How long to wait at the end of the log.
     pub(crate) wait: Duration,
@@ -55,10 +55,10 @@ pub(crate) enum Start {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The record at the start. It is an error if that has none.
+    /// Only the record at the start offset. The read fails if that offset has no record.
     OneRecord,
     Records,
-    /// The messages of a stream: its records, except for one that only closes it.
+    /// The messages of a stream: all records except a final record that only marks the closure.
     Messages,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Chunk {
     pub(crate) from: Offset,
     /// Where the next read begins.
     pub(crate) next: Cursor,
-    /// How many offsets were removed that a named reader had not read.
+    /// The number of offsets that were removed before the named reader read them.
     pub(crate) skipped: u64,
     pub(crate) bounds: Bounds,
 }
@@ -115,8 +115,8 @@ impl Scope {
 }
 
 impl ServedLog {
-    /// Reads a chunk and renders it. The rendered bytes hold their share of memory until they are dropped. Waiting
-    /// takes no thread, and ends early when the server is `stopping`.
+    /// Reads a chunk and renders it. The rendered bytes count against the memory budget until they are dropped. Waiting
+    /// for records blocks no thread, and ends early when `stopping` becomes true.
     pub(crate) async fn read(
         self: &Arc<Self>,
         mut read: Read,
@@ -145,13 +145,13 @@ impl ServedLog {
                     chunk.skipped += skipped;
                     return Ok((chunk, body));
                 }
-                // The records were dropped: reading them again costs less than keeping them while waiting.
+                // Wait for memory, then read again. That is cheaper than holding the records during the wait.
                 Err(bytes) => reserved = Some(BUDGET.responses(bytes).take(bytes).await?),
             }
         }
     }
 
-    /// Answers a read at the end of a stream without a thread, and without opening the log.
+    /// Returns an empty chunk if the read starts at the end of a stream. Needs no blocking thread and no open log.
     fn empty_at_end(&self, read: &Read) -> Option<Chunk> {
         let bounds = self
             .known_bounds()
@@ -165,14 +165,14 @@ impl ServedLog {
         is_at_end.then(|| Chunk::empty(end, bounds))
     }
 
-    /// Reads a chunk without waiting. It never mixes records from before and after a cut.
+    /// Reads a chunk without waiting for new records. A chunk never mixes records from before and after a cut.
     pub(crate) fn read_chunk(&self, read: &Read) -> Outcome<Chunk> {
         loop {
             let chunk = self.inspect(|engine, mut bounds| {
                 let (cuts, lowest) = (bounds.cuts, engine.lowest_offset()?);
                 bounds.lowest = lowest;
                 let chunk = self.try_read(engine, read, bounds);
-                // Retention may have removed the beginning meanwhile.
+                // Retry if retention removed the first records during the read.
                 let is_outrun = chunk.is_err() && engine.lowest_offset()? > lowest;
                 Ok((!is_outrun && self.view.borrow().bounds.cuts == cuts).then_some(chunk))
             })?;
@@ -250,7 +250,7 @@ impl ServedLog {
         })
     }
 
-    /// Adds the log's visible offsets to an error about an offset that it lacks.
+    /// Adds the log's range of visible offsets to an `OffsetOutOfRange` error.
     pub(crate) fn with_bounds(&self, error: Error, engine: &dyn Engine) -> ServerError {
         match (error.kind(), self.visible(engine)) {
             (ErrorKind::OffsetOutOfRange, Ok((lowest, next))) => ServerError::NoSuchRecord {
@@ -283,11 +283,11 @@ impl ServedLog {
                 Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
             }
         };
-        // Whatever ends the wait, the caller reads again.
+        // Ignore the timeout: the caller reads again in either case.
         let _ = timeout(wait, changed).await;
     }
 
-    /// Publishes the end of a shared engine at intervals, as long as a request waits.
+    /// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
     async fn poll(self: Arc<Self>) {
         loop {
             sleep(POLL_EVERY).await;
@@ -302,7 +302,8 @@ impl ServedLog {
     }
 }
 
-/// Renders a chunk within a `reserved` share of memory, or one that is free now. Otherwise returns the bytes to wait for.
+/// Renders a chunk, and charges the result to the `reserved` memory or to memory that is free now. If neither is
+/// enough, returns the number of bytes that the caller must wait for.
 fn rendered(
     mut chunk: Chunk,
     render: impl Fn(&Chunk) -> Outcome<Vec<u8>>,
@@ -320,15 +321,15 @@ fn rendered(
     ))
 }
 
-/// Returns the frames at the beginning of a range of offsets, and the offset after them. They end before a damaged
-/// record, which is an error only if it comes first.
+/// Returns the first frames in a range of offsets, and the offset after them. Stops before a damaged record, and fails
+/// only if the very first record is damaged.
 fn read_frames(
     engine: &dyn Engine,
     offsets: Range<Offset>,
     bytes_max: usize,
 ) -> Result<(Vec<Frame>, Offset)> {
     let (mut frames, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
-    // An engine stops at the end of a segment. If the batch is nearly full, it has stopped because of its size.
+    // An engine's read stops at the end of a segment, so keep reading until `bytes_max` is nearly reached.
     while next < offsets.end && (bytes == 0 || bytes < bytes_max - bytes_max / 8) {
         let mut batch = match engine.read_batch(next, bytes_max.saturating_sub(bytes)) {
             Ok(batch) if bytes == 0 || bytes + batch.as_bytes().len() <= bytes_max => batch,
@@ -352,7 +353,7 @@ fn read_frames(
     Ok((frames, next))
 }
 
-/// Returns the first offset from this one on that is in no gap.
+/// Returns the first offset at or after `offset` that is not in a gap.
 fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
     while let Some(gap) = engine.locate(offset).ok().and_then(|it| it.gap) {
         offset = gap.next().max(offset.next());
@@ -360,7 +361,8 @@ fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
     offset
 }
 
-/// Calls `visit` for each sound record in a range of offsets. Returns the first damage that it skipped.
+/// Calls `visit` for each undamaged record in a range of offsets. Returns the error of the first damaged record, if
+/// any.
 pub(crate) fn sound_records(
     engine: &dyn Engine,
     offsets: Range<Offset>,

@@ -17,17 +17,19 @@ use crate::{ErrorKind, Home, Outcome, Result, ServerError, lock};
 pub(crate) const FILE: &str = "readers.json";
 /// The longest name of a stream or a reader.
 pub(crate) const NAME_CHARS_MAX: usize = 200;
-/// The most readers of one log. Each change writes the whole file.
+/// The maximum number of named readers per log. It is limited because each change rewrites the whole file.
 const READERS_MAX: usize = 1000;
 
-/// The readers of a log. No stored position is beyond the log's durable records, so a crash cannot make one skip any.
+/// The named readers of a log. A stored position is never beyond the log's durable records, so a crash cannot make a
+/// reader skip records.
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
     home: Option<Home>,
     is_closed: AtomicBool,
     /// `None` until the file was read.
     table: Mutex<Option<Table>>,
-    /// The table's version in the file. Held while the file is written, so that changes that wait share the next write.
+    /// The version of the table that was last written. This lock is held during a write, so that the changes that
+    /// arrive meanwhile share the next write.
     stored_version: Mutex<u64>,
 }
 
@@ -40,7 +42,7 @@ struct Table {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub(crate) offset: Offset,
-    /// When the reader stored it, in milliseconds since 1970.
+    /// When the position was stored, in milliseconds since 1970.
     #[serde(rename = "told_ms")]
     pub(crate) stored_ms: u64,
 }
@@ -71,7 +73,7 @@ impl Readers {
         Ok(self.store()?)
     }
 
-    /// Moves the readers that are beyond the log's end back to it.
+    /// Lowers each position that is beyond `end` to `end`.
     pub(super) fn move_back_to(&self, end: Offset) -> Result<()> {
         let moved = self.with_table(|table| {
             for position in table.positions.values_mut().filter(|it| it.offset > end) {
@@ -80,13 +82,13 @@ impl Readers {
             }
         });
         match moved {
-            // A damaged file stops no append. It gives no reader a position either.
+            // Ignore a damaged file: it must not block appends, and no reader can get a position from it.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
             moved => moved.and_then(|()| self.store()),
         }
     }
 
-    /// Refuses all later writes, because another stream may get the home.
+    /// Refuses all later writes, because a new stream may reuse the same home.
     pub(super) fn close(&self) {
         let _written = lock(&self.stored_version);
         self.is_closed.store(true, Relaxed);
@@ -127,7 +129,7 @@ impl Readers {
 }
 
 impl ServedLog {
-    /// Stores a reader's position durably, after the records before it.
+    /// Stores a reader's position durably. First makes the records below that position durable.
     pub(crate) fn store_position(
         &self,
         reader: String,

@@ -24,14 +24,14 @@ use crate::{
 pub(crate) struct Append {
     pub(crate) records: Vec<PostedRecord>,
     pub(crate) options: AppendOptions,
-    /// Where a stream must end.
+    /// If set, the append fails unless the stream currently ends at this cursor.
     pub(crate) expected_end: Option<Cursor>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Appended {
     pub(crate) first: Offset,
-    /// The place after the request's last message, or the stream's end for a retry.
+    /// The cursor after the request's last message. For a retry, the end of the stream.
     pub(crate) next: Cursor,
     pub(crate) is_retry: bool,
     pub(crate) is_closed: bool,
@@ -60,7 +60,7 @@ pub(super) struct Writer {
     pub(super) open: Option<Arc<OpenLog>>,
     /// The engine's generation from which the policy's state was derived. `None` if it must be derived again.
     pub(super) generation: Option<u64>,
-    /// Whether no client has seen an offset beyond the end. If one may have, a life begins before the next append.
+    /// `false` if a client may have seen an offset beyond the log's end. A new life then begins before the next append.
     is_settled: bool,
     pub(super) is_deleted: bool,
     /// The error of the last append, if the log itself failed.
@@ -83,7 +83,7 @@ impl Writer {
         }
     }
 
-    /// Notes an error after which it is unknown what the log holds.
+    /// If an error leaves the log's content uncertain, stores the error and marks the policy's state for recovery.
     fn note<T>(&mut self, outcome: &Outcome<T>) {
         if let Err(ServerError::Log(error)) = outcome
             && error.kind().leaves_outcome_unknown()
@@ -98,7 +98,8 @@ pub(crate) struct Commit<'a> {
     log: &'a ServedLog,
     writer: &'a mut Writer,
     is_shared: bool,
-    /// The durability that answers still wait for, and the engine's generation when the first of them was decided.
+    /// The durability that the commit must reach before it answers, and the engine's generation when a request first
+    /// needed that.
     owed: Option<(Durability, u64)>,
     has_appended: bool,
 }
@@ -118,7 +119,7 @@ impl Commit<'_> {
             .durability
             .get_or_insert_with(|| self.writer.policy.durability(engine));
         if let Some(answer) = self.writer.policy.check(engine, request)? {
-            // The first attempt may have asked for less.
+            // This is a retry, and the first attempt may have asked for weaker durability.
             self.owe(wanted, engine);
             return Ok(answer);
         }
@@ -137,7 +138,7 @@ impl Commit<'_> {
             .collect();
         let offsets = engine.append_batch_with(&records, options)?;
         if !log.is_shared && self.writer.generation != Some(engine.generation()) {
-            // The request was checked against records that may be lost.
+            // The log was reopened after the check, so the records that the check relied on may be lost.
             return Err(reopened().into());
         }
         if defers_sync {
@@ -148,7 +149,7 @@ impl Commit<'_> {
         Ok(self.writer.policy.apply(request, offsets))
     }
 
-    /// Makes the commit end with everything in the log at least this durable.
+    /// Requires all records in the log to have at least this durability when the commit finishes.
     pub(crate) fn owe(&mut self, durability: Durability, engine: &dyn Engine) {
         let (owed, _) = self.owed.get_or_insert((durability, engine.generation()));
         if durability == Durability::Synced {
@@ -189,7 +190,7 @@ impl Commit<'_> {
 }
 
 impl ServedLog {
-    /// Appends a request, which holds `memory` until it is answered. Requests that arrive during a sync share the next.
+    /// Appends a request, and holds `memory` until the answer. Requests that arrive during a sync share the next sync.
     pub(crate) async fn append(
         self: &Arc<Self>,
         request: Append,
@@ -199,7 +200,8 @@ impl ServedLog {
         self.enqueue(request, memory, true).await
     }
 
-    /// Queues a request at once, and returns its future answer. With `may_block`, this thread may commit it right away.
+    /// Queues a request at once, and returns a future for its answer. With `may_block`, the calling thread may run the
+    /// commit before this returns.
     pub(crate) fn enqueue(
         self: &Arc<Self>,
         request: Append,
@@ -219,7 +221,8 @@ impl ServedLog {
         async { answered.await.unwrap_or(Err(ServerError::Bug)) }
     }
 
-    /// Runs the appends of `requests` requests, and makes them durable together. After an error, any may be missing.
+    /// Runs `appends`, and makes its records durable with one sync. `requests` is the number of requests in the commit.
+    /// After an error, any of the records may be missing.
     pub(crate) fn commit<T>(
         &self,
         requests: usize,
@@ -230,7 +233,7 @@ impl ServedLog {
         if writer.is_deleted {
             return Err(ServerError::NoSuchStream);
         }
-        // One failed attempt to open the log is enough for all requests.
+        // Open the log here, so that a failure ends the whole commit instead of recurring for each request.
         self.ready(writer)?;
         writer.policy.begin_commit();
         let mut commit = Commit {
@@ -251,7 +254,7 @@ impl ServedLog {
         finished.map(|()| answers)
     }
 
-    /// Makes a change, which `apply` carries out on the engine. Returns `None` if the policy leaves it out.
+    /// Prepares `change`, then calls `apply` to make it on the engine. Returns `None` if the policy skips the change.
     pub(crate) fn mutate<T>(
         &self,
         change: Change,
@@ -264,13 +267,13 @@ impl ServedLog {
         let is_cut = matches!(change, Change::CutAfter(_));
         match change {
             Change::Skip => self.settle(&mut writer, engine)?,
-            // Even a cut that fails may have left its intent behind, which the next life clears.
+            // Begin a new life even after a failed cut: that clears any intent that the cut has stored.
             _ => writer.is_settled &= !is_cut,
         }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
         if is_cut && prepared.is_err() {
-            // Clear an intent that was stored in spite of the error, or else leave that to the next append.
+            // The intent to cut may be stored despite the error, so clear it. If that fails, the next append clears it.
             let settled = self
                 .ready(&mut writer)
                 .and_then(|_| self.settle(&mut writer, engine));
@@ -294,7 +297,7 @@ impl ServedLog {
         writer.note(&applied);
         self.view
             .send_modify(|view| view.bounds.revision = view.bounds.revision.wrapping_add(1));
-        // The outcome is decided. If one of the following steps fails, the next request repeats it.
+        // The following steps do not affect the result. If one of them fails, the next request repeats it.
         let followed = self.ready(&mut writer).and_then(|_| {
             self.publish(&writer)?;
             writer.policy.changed(engine)?;
@@ -318,7 +321,7 @@ impl ServedLog {
         flushed
     }
 
-    /// Lets the policy enforce retention and write checkpoints. Unless `is_due`, only if it asks for that.
+    /// Lets the policy enforce retention and write checkpoints, if `is_due` is set or the policy needs maintenance.
     pub(crate) fn maintain(&self, is_due: bool) {
         let writer = &mut *lock(&self.writer);
         if is_due || writer.policy.needs_maintenance() {
@@ -336,7 +339,7 @@ impl ServedLog {
         self.view.borrow().failure.clone()
     }
 
-    /// Logs the failure of work that no client waits for.
+    /// Logs an error from background work, which no client would see.
     fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
         writer.note(outcome);
         if let Err(ServerError::Log(error)) = outcome {
@@ -344,7 +347,7 @@ impl ServedLog {
         }
     }
 
-    /// Returns the open log, with the policy's state matching its records.
+    /// Returns the open log. If necessary, first opens the log and rebuilds the policy's state from the records.
     pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
         let open = match &writer.open {
             Some(open) if writer.generation == Some(open.engine().generation()) => {
@@ -362,7 +365,8 @@ impl ServedLog {
         };
         let engine = open.engine();
         writer.generation = None;
-        // This opens a failed log again. Its test write fails on a full disk, where records must still be removable.
+        // `check` reopens a failed log. Ignore its I/O errors: its test write fails on a full disk, and removing
+        // records must still work then.
         if (!self.is_shared || writer.failure.is_some())
             && let Some(Err(error)) = engine.check()
             && error.kind() != ErrorKind::Io
@@ -378,7 +382,7 @@ impl ServedLog {
         Ok(open)
     }
 
-    /// Makes sure that no reader can take the next records for others that had their offsets.
+    /// Begins a new life if offsets may be reused, so that no reader mistakes new records for those it has seen.
     fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
         if !writer.is_settled {
             let end = engine.next_offset()?;
@@ -390,7 +394,7 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Shows readers the log as it is now, and wakes those that wait.
+    /// Publishes the log's current bounds, and wakes waiting readers.
     pub(super) fn publish(&self, writer: &Writer) -> Result<()> {
         let Some(open) = writer
             .open
@@ -412,7 +416,8 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Makes readers wait for the writer and recover the log, and makes running reads begin again.
+    /// Invalidates the readers' view. Running reads restart, and the next read takes the writer's lock and recovers the
+    /// log.
     fn unpublish(&self, writer: &mut Writer) {
         writer.generation = None;
         self.view.send_modify(|view| {
@@ -421,10 +426,10 @@ impl ServedLog {
         });
     }
 
-    /// Returns the lowest offset, and the one after the last record that readers may get.
+    /// Returns the lowest offset, and the offset after the last record that is visible to readers.
     pub(super) fn visible(&self, engine: &dyn Engine) -> Result<(Offset, Offset)> {
         let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
-        // Load this after the end: records are hidden before they are appended.
+        // Load `hidden_from` after `next`, because an append sets `hidden_from` before it advances `next`.
         match Offset(self.hidden_from.load(SeqCst)) {
             hidden if hidden >= next => Ok((lowest, next)),
             hidden => Ok((lowest, hidden.max(engine.durable_offset()?).min(next))),
@@ -449,7 +454,7 @@ impl Worker for ServedLog {
         for job in jobs {
             let answer = match (&committed, answers.next()) {
                 (Ok(_), Some(answer)) | (_, Some(answer @ Err(ServerError::Log(_)))) => answer,
-                // A refusal may rest on an append that was lost.
+                // Fail refused requests too: they were checked against appends that may be lost.
                 (Err(error), _) => Err(error.clone()),
                 (Ok(_), None) => Err(ServerError::Bug),
             };
