@@ -1,4 +1,4 @@
-//! Logs with names, in homes of their own. The server offers them at `/v1/stream/{name}`.
+//! Streams: named logs, each in its own home. The server offers them at `/v1/stream/{name}`.
 
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
@@ -45,12 +45,14 @@ pub(crate) const FILES: [&str; 2] = [checkpoint::FILE, READERS_FILE];
 pub struct Streams {
     settings: Arc<Settings>,
     named: Mutex<BTreeMap<String, Arc<Stream>>>,
-    /// The homes whose stream could not be read, by their description, with the reason.
+    /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
     hasher: RandomState,
-    /// Held while a stream is created, removed or redacted. Has the last outage that such a change met, and its time.
+    /// Held while a stream is created, removed or redacted. Holds the time and error of the last cluster outage during
+    /// such a change.
     changing: Mutex<Option<(Instant, Error)>>,
-    /// The files of removed streams, and the time of their removal, or of the server's start.
+    /// The homes of removed streams that still have files, each with the time of its removal. Streams removed before
+    /// this run have the server's start time.
     removed: Mutex<Vec<(Instant, Home)>>,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
@@ -61,7 +63,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Opens the streams below a server's directory. Nothing is created there before the first stream is.
+    /// Opens the streams below a server's directory. Writes nothing there until the first stream is created.
     #[must_use]
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
         let home = Home::directory(kind, server);
@@ -84,7 +86,7 @@ impl Streams {
         outage.map_or(Ok(streams), Err)
     }
 
-    /// Finds the streams. Stops at an outage of the cluster, and returns it too.
+    /// Loads the streams. If the cluster is unavailable, stops early and also returns that error.
     fn load(home: Home, options: Options, limits: StreamLimits) -> (Self, Option<Error>) {
         let (homes, clock) = (home.streams(), ServerClock::load(&home, options.clock));
         let mut streams = Self {
@@ -126,11 +128,11 @@ impl Streams {
         (streams, None)
     }
 
-    /// Takes charge of the stream in a home, and returns its configuration. Notes the remains of a removed stream, and
-    /// leaves anything else alone.
+    /// Registers the stream in `home`, and returns its configuration. If the stream was removed, schedules its files
+    /// for deletion instead. Ignores a home that has no stream.
     fn adopt(&self, home: &Home) -> Result<Option<Config>> {
         if home.backend.is_discarded()? {
-            // A new stream of the same name must not get one of its lives.
+            // Note the last life, so that a new stream of the same name does not reuse a life number.
             if let Ok(Some(config)) = Config::read(home) {
                 self.settings.clock.note_life(config.lives.latest());
             }
@@ -148,20 +150,20 @@ impl Streams {
         Ok(Some(config))
     }
 
-    /// Returns whether a stream keeps its state in record headers of this name: its producers, and whether it is closed.
-    /// Leave them out of records that join another stream.
+    /// Returns whether a record header of this name holds stream state, such as a producer or the closure. Remove such
+    /// headers from records that you append to another stream.
     #[must_use]
     pub fn is_state_header(name: &str) -> bool {
         state::HEADERS.contains(&name)
     }
 
-    /// Returns the reason for each stream that could not be read at the start. The others work all the same.
+    /// Returns an error message for each stream that could not be read at startup. The other streams still work.
     #[must_use]
     pub fn unreadable(&self) -> &[String] {
         &self.unreadable
     }
 
-    /// Checks that these streams are still this server's. On NATS, another takes over if this one does not answer.
+    /// Checks that this server still owns the streams. On NATS, another server takes over if this one stops answering.
     ///
     /// # Errors
     ///
@@ -215,7 +217,7 @@ impl Streams {
         }
     }
 
-    /// Returns why the stream of this name cannot be read, if it may exist.
+    /// Returns the error that keeps a stream of this name from being read, including a failure to list the streams.
     fn damage_of(&self, name: &str) -> Option<Error> {
         let home = home_of(self.home(), name).ok()?;
         let damaged = lock(&self.damaged);
@@ -234,7 +236,7 @@ impl Streams {
                 }
                 (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                     let home = home_of(self.home(), name)?;
-                    // The stream's id is unknown. Use the same one again if an attempt fails after the rename.
+                    // The stream's id is unknown. Derive one from the name, so that a retry finds the renamed home.
                     self.discard(&home, self.hasher.hash_one(name))?;
                     lock(&self.damaged).remove(&home.to_string());
                     Ok(())
@@ -244,8 +246,8 @@ impl Streams {
         })
     }
 
-    /// Makes one change at a time. Changes that wait behind one that meets an outage fail with it, so that waits do not
-    /// add up.
+    /// Runs one change at a time. If a change fails because the cluster is unavailable, the changes queued behind it
+    /// fail with the same error, instead of each waiting for its own timeout.
     fn change<T>(&self, change: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         let arrived = Instant::now();
         let mut outage = self.changing();
@@ -261,8 +263,8 @@ impl Streams {
         changed
     }
 
-    /// Removes a stream, or only marks it as deleted while it has forks. Then also removes its source, if that was
-    /// deleted before and has no other fork.
+    /// Removes a stream. A stream that still has forks is only marked as deleted. Removing the last fork of a deleted
+    /// source also removes that source.
     fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
         stream.is_leaving.store(true, SeqCst);
         stream.log.mark_deleted();
@@ -278,7 +280,7 @@ impl Streams {
         self.discard(&stream.file.home, stream.config.id)?;
         self.named().remove(&stream.config.name);
         if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
-            // Ignore errors: `tidy` tries again, and so does a request for the name.
+            // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.
             let _ = self.remove(&source);
         }
         Ok(())

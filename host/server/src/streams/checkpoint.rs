@@ -1,7 +1,7 @@
 //! `state.json`: a checkpoint of a stream's state, and the effects of the records that were removed.
 //!
-//! The state is the replay of all effects in the order of their offsets, whether their records still exist or not. The
-//! checkpoint only saves reading the records before it.
+//! The state results from replaying all effects in offset order, including the effects of removed records. With a
+//! checkpoint, only the records after it need to be read.
 
 use std::ops::Range;
 
@@ -25,15 +25,16 @@ const VERSION: u32 = 1;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     version: u32,
-    /// In the file, the state covers the records below this offset.
+    /// The stored state covers the records below this offset.
     pub(super) end: Offset,
-    /// The fingerprint of the last of them. It shows whether the log still has the same records.
+    /// The fingerprint of the record before `end`. It shows whether the log still has the same records.
     last: Option<String>,
-    /// In ascending order. Missing in files of the first release.
+    /// The effects of removed records, in offset order. Missing in files written by the first release.
     removed: Option<Vec<Effect>>,
     #[serde(rename = "memory")]
     pub(super) state: State,
-    /// Whether the file describes records that the log no longer has. It must be replaced before others get their offsets.
+    /// Whether the file describes records that the log no longer has. If so, the file must be rewritten before their
+    /// offsets are reused.
     #[serde(skip)]
     pub(super) is_stale: bool,
     /// The size of the file when it was last written.
@@ -42,11 +43,11 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Reads the file alone.
+    /// Reads the file, without replaying any records.
     fn read(home: &Home) -> Result<Self> {
         let mut this = match home.read_json::<Self>(FILE) {
             Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
-            // The damage was reported. The records have all but the effects of removed ones.
+            // `read_json` has reported the damage. A replay restores all but the effects of removed records.
             Err(error) if error.kind() == ErrorKind::Corrupt => Self {
                 is_stale: true,
                 ..Self::default()
@@ -58,8 +59,8 @@ impl Checkpoint {
         Ok(this)
     }
 
-    /// Reads the file, and replays the records after it. Records below `own` belong to a fork's source and do not count.
-    /// `adopted` are the effects of more removed records.
+    /// Reads the file, and replays the records after the checkpoint. Skips the records below `own`, which a fork
+    /// inherited from its source. `adopted` lists additional effects of removed records.
     pub(super) fn load(
         engine: &dyn Engine,
         home: &Home,
@@ -74,7 +75,7 @@ impl Checkpoint {
                 .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
         let mut earlier = Vec::new();
         if was_cut || was_replaced || !adopted.is_empty() {
-            // If the log has other records than before, only the effects of those that it lacks can still be true.
+            // If records were replaced, keep only the effects at offsets where the log has no record now.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
             this.state.rewind(stays);
             removed.retain(|it| stays(it.offset));
@@ -95,8 +96,9 @@ impl Checkpoint {
         Ok(this)
     }
 
-    /// Notes the effects of the records in a range that are about to be removed. With `whole`, all of them go in one
-    /// step, so that only the last effect for each producer is needed. Returns whether the file must be written.
+    /// Saves the effects of the records in `offsets` that are about to be removed, as selected by `goes`. Set `whole`
+    /// if they are removed atomically: only each producer's last effect is then saved. Returns whether the file must be
+    /// written.
     pub(super) fn note_removal(
         &mut self,
         engine: &dyn Engine,
@@ -118,7 +120,7 @@ impl Checkpoint {
         Ok(has_effects)
     }
 
-    /// Writes the file durably, after the records that it covers.
+    /// Makes the log's records durable, then writes the file durably.
     pub(super) fn store(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
         let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
         if engine.durable_offset()? < end {
@@ -128,7 +130,7 @@ impl Checkpoint {
         let removed = self.removed.get_or_insert_default();
         removed.sort_by_key(|it| it.offset);
         removed.dedup();
-        // No cut can reach below the lowest offset.
+        // Below the lowest offset, keep only the latest effects: no cut can undo them.
         let mut above = removed.split_off(removed.partition_point(|it| it.offset < lowest));
         drop_overridden(removed);
         removed.retain(|it| {
@@ -155,7 +157,7 @@ impl Stream {
             .unwrap_or_default())
     }
 
-    /// Takes over the removed effects of the stream that this one is a copy of, at the offsets where it has no record.
+    /// Stores the source's removed effects in a copied stream. Ignores effects at offsets where the copy has a record.
     pub(crate) fn adopt_effects(&self, mut effects: Vec<Effect>) -> Outcome<()> {
         let adopt = |engine: &dyn Engine| {
             let (home, own, next) = (

@@ -1,4 +1,4 @@
-//! The one clock by which a server's streams age and expire.
+//! The clock that all streams of a server use for retention by age and for expiry.
 
 use std::{mem, sync::Mutex};
 
@@ -10,14 +10,14 @@ use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// Lives count hundredths of a second since 2020, so that they also increase from one start of the server to the next.
+/// The start of 2020. Life numbers count hundredths of a second since then, so that they increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
-/// Leaves room below 10¹², the most that an offset can carry.
+/// The highest life number derived from the time. It stays well below 10¹², the limit for a life in an offset's text.
 const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
 const LEAP_MAX: u64 = 1_000_003;
 
-/// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` carries the trusted time over a
-/// restart.
+/// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` preserves the trusted time
+/// across restarts.
 pub(super) struct ServerClock {
     wall: proglog::Clock,
     started: Instant,
@@ -28,8 +28,8 @@ struct Readings {
     guard: AgeClock,
     stored: Option<Stored>,
     last_life: u64,
-    /// Added to the first life if the clock is behind the stored ones. Otherwise a server that was restored from a
-    /// snapshot would repeat the lives that followed the snapshot.
+    /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
+    /// restored from a snapshot would reuse the numbers that were issued after the snapshot.
     leap: u64,
 }
 
@@ -45,7 +45,7 @@ impl ServerClock {
         // Without the file, the first reading is trusted.
         let stored: Option<Stored> = server.read_json(FILE).ok().flatten();
         let wall_ms = wall.now_ms().unwrap_or_default();
-        // A doubted time that has continued for an hour is trusted, even if the server was stopped meanwhile.
+        // Trust the stored wall time once the clock is an hour past it, even if the server was stopped for that hour.
         let trusted_ms = stored.map(|it| {
             if wall_ms > it.wall_ms.saturating_add(HOUR_MS) {
                 it.wall_ms
@@ -82,7 +82,7 @@ impl ServerClock {
             .now_ms(self.wall_ms(), self.started.elapsed())
     }
 
-    /// Returns the retention to enforce, with the time to enforce it at: see [`AgeClock::guard`].
+    /// Returns the retention limits that are safe to enforce now, and the current wall time: see [`AgeClock::guard`].
     pub(super) fn guard(&self, retention: &Retention) -> (Retention, u64) {
         let (guard, wall_ms) = (&mut lock(&self.readings).guard, self.wall_ms());
         (
@@ -95,7 +95,7 @@ impl ServerClock {
         lock(&self.readings).stored.is_some()
     }
 
-    /// Writes `clock.json` if it is missing, or if the wall clock has moved by an hour since.
+    /// Writes `clock.json` if it is missing, or if its wall time differs from the current one by more than an hour.
     pub(super) fn store(&self, server: &Home) -> Result<()> {
         let now = Stored {
             trusted_ms: self.now_ms(),
@@ -109,7 +109,7 @@ impl ServerClock {
         Ok(())
     }
 
-    /// Returns the number of a new life, which is higher than `after` and than all that this clock has returned.
+    /// Returns a new life number, which is higher than `after` and than every number returned before.
     pub(super) fn next_life(&self, after: u64) -> u64 {
         let by_time = (self.wall_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
         let readings = &mut *lock(&self.readings);
@@ -122,7 +122,7 @@ impl ServerClock {
         readings.last_life
     }
 
-    /// Notes a life that an earlier run of the server has begun.
+    /// Notes a life number from an earlier run of the server, so that new numbers are higher.
     pub(super) fn note_life(&self, life: u64) {
         let last = &mut lock(&self.readings).last_life;
         *last = life.max(*last);

@@ -36,16 +36,17 @@ pub(crate) struct Config {
     pub(crate) retention: StreamRetention,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fork: Option<Fork>,
-    /// Whether the stream was deleted while it had forks. Its name is free again once they are deleted too.
+    /// Whether the stream was deleted while it had forks. Its name can be reused once the forks are deleted too.
     #[serde(default)]
     pub(crate) is_deleted: bool,
-    /// Whether a repair has rebuilt this file, so that `id` and `fork` may not link the stream to its relatives.
+    /// Whether a repair has rebuilt this file. If so, `id` and `fork` may no longer link the stream to its source and
+    /// its forks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) was_repaired: bool,
-    /// Where the stream's own records begin, if a fork was cut below its offset.
+    /// Where a fork's own records begin. Set only if the fork was cut below the offset at which it was forked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_start: Option<Offset>,
-    /// The first record that a cut removes.
+    /// The first record that an unfinished cut removes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cutting: Option<Intent>,
     /// The record that is being redacted in the stream and its forks.
@@ -55,11 +56,13 @@ pub(crate) struct Config {
     pub(super) lives: Lives,
 }
 
-/// An operation of several steps. It has happened once its intent is stored: after a crash, it is finished.
+/// The stored intent to run an operation of several steps. Once the intent is stored, the operation is committed:
+/// recovery finishes it after a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Intent {
     pub(super) offset: Offset,
-    /// The fingerprint of the record there. If it differs, the operation was finished and the offset was used again.
+    /// The fingerprint of the record at `offset`. If the log has a different record there, the operation has finished
+    /// and the offset was reused.
     pub(super) record: Option<String>,
 }
 
@@ -79,7 +82,7 @@ impl ConfigFile {
         lock(&self.stored).clone()
     }
 
-    /// Changes the file durably. After an error it may have either content, until the next change.
+    /// Changes the file durably. After an error, the file may have the old or the new content.
     pub(super) fn update(&self, change: impl FnOnce(&mut Config)) -> Result<()> {
         let mut stored = lock(&self.stored);
         let mut config = stored.clone();
@@ -89,7 +92,8 @@ impl ConfigFile {
         Ok(())
     }
 
-    /// Fails unless the home still has this stream. Otherwise opening the log would create an empty one.
+    /// Fails unless the home still has this stream. Without this check, opening a missing log would create an empty
+    /// log.
     pub(super) fn check_in_place(&self) -> Result<()> {
         let home = &self.home;
         if home.backend.path().is_none() {
@@ -114,7 +118,7 @@ impl ConfigFile {
 /// When a stream expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expiry {
-    /// Seconds after its last use.
+    /// The stream expires this many seconds after its last use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ttl_seconds: Option<u64>,
     /// A time in RFC 3339, as the client wrote it.
@@ -148,7 +152,8 @@ pub(crate) struct Fork {
     pub(crate) id: u64,
     /// The records of the source below this offset are in the fork.
     pub(crate) offset: Offset,
-    /// How many more bytes the fork has of the next message, or how many more values for a JSON stream.
+    /// How much the fork inherits beyond `offset`: a number of bytes of the next message or, for a JSON stream, a
+    /// number of values.
     pub(crate) sub_offset: u64,
 }
 
@@ -186,7 +191,8 @@ impl Config {
                 Err(Error::new(ErrorKind::Io, message))
             }
             Some(mut config) if config.lives.latest() == 0 => {
-                // The file is older than lives, or was repaired. Derive a life that is lower than any from the clock.
+                // A file from an older version or from a repair has no lives. Derive a life number from the id, lower
+                // than any number from the clock.
                 config.lives.begin(1 + config.id % 1_000_000_000, Offset(0));
                 Ok(Some(config))
             }
@@ -220,14 +226,14 @@ impl Config {
         home.write_json(CONFIG_FILE, self).map(drop)
     }
 
-    /// Returns the offset at which the stream's own records begin. A fork has those of its source before it.
+    /// Returns the offset at which the stream's own records begin. In a fork, earlier records came from the source.
     pub(super) fn own_start(&self) -> Offset {
         self.own_start
             .or(self.fork.as_ref().map(|fork| fork.offset))
             .unwrap_or_default()
     }
 
-    /// Returns the offsets of the messages that a fork has because of its sub-offset.
+    /// Returns the offsets of the messages that a fork inherited through [`Fork::sub_offset`].
     pub(crate) fn sub_offsets(&self) -> Range<Offset> {
         let Some(fork) = &self.fork else {
             return Offset(0)..Offset(0);

@@ -25,7 +25,7 @@ const ANY_BYTES: &str = "application/octet-stream";
 
 /// A request to create a stream.
 pub(crate) struct Create {
-    /// `None` for the type of the fork's source, or for arbitrary bytes.
+    /// If `None`, a fork gets the type of its source, and any other stream gets `application/octet-stream`.
     pub(crate) content_type: Option<String>,
     pub(crate) expiry: Expiry,
     pub(crate) retention: StreamRetention,
@@ -42,7 +42,8 @@ pub(crate) struct ForkFrom {
 }
 
 impl Streams {
-    /// Creates a stream, or finds one that was created in the same way. Also returns its bounds, and whether it is new.
+    /// Creates a stream, or finds an existing stream with the same name and settings. Returns the stream, its bounds,
+    /// and whether it is new.
     pub(crate) fn create(
         &self,
         name: &str,
@@ -71,7 +72,8 @@ impl Streams {
         Ok((stream, bounds, is_new))
     }
 
-    /// Returns the stream that has this name, unless it is expired or deleted and can be removed now.
+    /// Returns the stream of this name. If that stream is expired or deleted, removes it and returns `None`, or fails
+    /// if it still has forks.
     fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
         if !self.named().contains_key(name)
             && let Some(config) = self.adopt(home)?
@@ -94,7 +96,7 @@ impl Streams {
         }
     }
 
-    /// Builds a stream in an unfinished home, which gets the stream's name when it is complete.
+    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
     fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
         let source = create
             .fork
@@ -151,13 +153,14 @@ impl Streams {
         let built = filled.and_then(|()| {
             self.store_precautions();
             home.backend.finish(config.id).map_err(|error| {
-                // The stream may have its name already. If this fails too, the next request for the name finds it.
+                // The rename may have happened despite the error, so discard the stream. If that fails too, the next
+                // request to create the stream finds it.
                 let _ = home.backend.path().map(|_| self.discard(&home, config.id));
                 error.into()
             })
         });
         if built.is_err() && unfinished.backend.delete().is_err() {
-            // A redaction must find the records that were copied.
+            // Remember the leftover files, so that a redaction can delete the records copied into them.
             lock(&self.removed).push((Instant::now(), unfinished));
         }
         built?;
@@ -186,7 +189,8 @@ impl Streams {
         Ok(config.write(home)?)
     }
 
-    /// Copies the records below a fork's offset into its home. Directories share the stores of sealed segments.
+    /// Copies the source's records below the fork offset into the fork's home. On a file system, both logs share the
+    /// store files of sealed segments.
     fn copy(
         &self,
         source: &Stream,
@@ -195,7 +199,7 @@ impl Streams {
         config: &Config,
     ) -> Outcome<()> {
         let (lowest, end) = (engine.lowest_offset()?, config.own_start());
-        // Readers get buffered records, which are in no file yet.
+        // Flush first: the fork may include buffered records, which are not in any file yet.
         if engine.durable_offset()? < end {
             source.log.flush()?;
         }
@@ -241,8 +245,8 @@ fn is_like(config: &Config, create: &Create) -> bool {
             == media_type(&config.content_type)
 }
 
-/// Makes `config` that of a fork. Returns the messages that it has beyond its offset: the beginning of the next one, or
-/// the first values of the next request to a JSON stream.
+/// Turns `config` into the configuration of a fork of `source`. Returns the messages that the sub-offset selects: a
+/// prefix of the message at the fork offset or, for a JSON stream, the first values of the request at that offset.
 fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<Vec<u8>>> {
     let bounds = source.log.inspect(|_, bounds| Ok(bounds))?;
     let ForkFrom {
@@ -300,8 +304,8 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
     Ok(messages)
 }
 
-/// Removes the state headers from a record that a fork has inherited. They describe the source, so a copy of the fork
-/// must not get them.
+/// Returns an inherited record without its state headers, or `None` if it has none. The headers describe the fork's
+/// source, so a copy of the fork must not get them.
 pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
     if Effect::of(record).is_none() {
         return Ok(None);
@@ -316,7 +320,7 @@ pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
         .headers(&headers);
     plain.timestamp_ms = Some(record.timestamp_ms().unwrap_or_default());
     (plain.appended_ms, plain.producer) = (record.appended_ms(), record.producer());
-    // Encode the rest of the batch too, so that the frame counts it as the original does.
+    // Pad the batch with empty records, so that the new frame has the same `batch_remaining` as the original.
     let batch = iter::once(plain).chain((0..record.batch_remaining()).map(|_| NewRecord::new("")));
     let mut options = AppendOptions::new();
     options.copied = true;

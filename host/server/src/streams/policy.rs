@@ -1,4 +1,4 @@
-//! A stream as a policy on a served log: its producers and closure, its limits, and its retention.
+//! The [`Policy`] of a stream: tracks its producers and closure, and enforces its limits and retention.
 
 use std::{
     ops::Range,
@@ -18,7 +18,7 @@ use crate::{
     served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy},
 };
 
-/// The bytes after which a checkpoint is written, so that opening a stream after a crash is fast.
+/// A checkpoint is written after this many appended bytes, so that opening a stream after a crash is fast.
 const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
 /// The approximate size of a record without its value, key and headers.
 const RECORD_BYTES: u64 = 40;
@@ -28,7 +28,7 @@ const PRODUCER_BYTES: u64 = 200;
 pub(super) struct StreamPolicy {
     settings: Arc<Settings>,
     file: Arc<ConfigFile>,
-    /// A copy of the file's content, as of the last recovery or life.
+    /// A copy of `stream.json`, refreshed at each recovery and whenever a life begins.
     config: Config,
     lives: Arc<Lives>,
     checkpoint: Checkpoint,
@@ -38,7 +38,7 @@ pub(super) struct StreamPolicy {
     store_bytes: u64,
     bytes_since_checkpoint: u64,
     bytes_since_retention: u64,
-    /// As of the beginning of the commit.
+    /// Whether the disk was full when the current commit began.
     is_disk_full: bool,
 }
 
@@ -77,7 +77,7 @@ impl StreamPolicy {
         }
     }
 
-    /// Refuses an append if the stream or the disk is full. Removes old segments first.
+    /// Fails if the disk is full, or if `bytes` more do not fit in the stream even after enforcing retention.
     fn make_space(&mut self, engine: &dyn Engine, bytes: u64) -> Outcome<()> {
         if self.is_disk_full {
             return Err(ServerError::DiskFull);
@@ -85,7 +85,7 @@ impl StreamPolicy {
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
         if self.store_bytes.saturating_add(bytes) > bytes_max {
             let mut retention = self.config.retention.of_log();
-            // A stream that drops old messages drops some more for this append, unless that may never fit.
+            // With retention by size, remove enough extra to fit this append, unless it exceeds half the limit.
             if bytes <= bytes_max / 2 {
                 retention.bytes_max = retention.bytes_max.map(|it| it.min(bytes_max - bytes));
             }
@@ -124,9 +124,9 @@ impl StreamPolicy {
         Ok(())
     }
 
-    /// Stores the intent to cut, so that a cut that a crash interrupts is finished by the next recovery.
+    /// Stores the intent to cut, so that recovery can finish the cut after a crash.
     fn begin_cut(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
-        // The engine copies the segment in which the log will end. Without space for that, the cut could not be finished.
+        // Check for space first: to cut, the engine must copy the segment in which the log will end.
         let segments = engine.segments()?;
         let copied = segments
             .iter()
@@ -174,7 +174,7 @@ impl Policy for StreamPolicy {
             {
                 engine.truncate_after(Offset(end.0.saturating_sub(1)))?;
             } else if engine.next_offset()? < *end {
-                // The cut was interrupted within a gap.
+                // An interrupted cut inside a gap left the log too short. Restore the gap up to `end`.
                 engine.skip_to_because(*end, GapCause::Skipped)?;
             }
         }
@@ -183,7 +183,8 @@ impl Policy for StreamPolicy {
             Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
         self.changed(engine)?;
         self.note_state_size();
-        // Enforce retention at the next append, however little was appended each time the log was open.
+        // Count all stored bytes toward the next retention run. Otherwise a stream that gets only a few appends each
+        // time it is opened would never reach the threshold.
         self.bytes_since_retention = self.store_bytes;
         Ok(())
     }
@@ -211,7 +212,7 @@ impl Policy for StreamPolicy {
     }
 
     fn check(&mut self, engine: &dyn Engine, request: &Append) -> Outcome<Option<Appended>> {
-        // A copy takes over the effects of its source's records, whatever they are.
+        // Do not check copied records: their effects are accepted as they are.
         let last = request.records.last().filter(|_| !request.options.copied);
         let effect = last
             .map(|it| Effect::of_posted(self.next, it))
@@ -233,7 +234,8 @@ impl Policy for StreamPolicy {
         {
             return Err(ServerError::NotAtEnd { next: self.end() });
         }
-        // A full stream can still be closed. Remove no messages for an append that the engine will refuse.
+        // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the
+        // engine will refuse the append, so that no messages are removed in vain.
         if !effect.is_marker
             && request
                 .options
@@ -247,7 +249,7 @@ impl Policy for StreamPolicy {
 
     fn apply(&mut self, request: &Append, offsets: Range<Offset>) -> Appended {
         let mut last = Effect::default();
-        // The engine returns earlier offsets for a retry of its own producers.
+        // Skip a retry that the engine itself has deduplicated: it returns the offsets of the first attempt.
         if offsets.end > self.next {
             let without_effect = if request.options.copied {
                 0
@@ -284,7 +286,7 @@ impl Policy for StreamPolicy {
         let mut must_store = false;
         match change {
             Change::RemoveBefore(offset) => {
-                // A crash may leave any of the segments.
+                // A crash may interrupt the removal, so note each segment's effects separately.
                 for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
                     must_store |= checkpoint.note_removal(
                         engine,
@@ -306,7 +308,7 @@ impl Policy for StreamPolicy {
                 must_store = checkpoint
                     .note_removal(engine, own..self.next, false, |it| it.key().is_some())?
             }
-            // The record that closes a stream is no message, so a cut of that alone is left out.
+            // Skip a cut that would remove no message. A record that only marks the closure is not a message.
             Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
             Change::CutAfter(offset) if offset.next() >= engine.lowest_offset()? => {
                 self.begin_cut(engine, offset.next())?
@@ -329,7 +331,7 @@ impl Policy for StreamPolicy {
     fn needs_maintenance(&self) -> bool {
         let segment_bytes = self.settings.options.segment_bytes_max;
         let step_bytes = segment_bytes.min(self.config.retention.retain_bytes.unwrap_or(u64::MAX));
-        // Retention may write the checkpoint, which must not cost more than the appends since the last time.
+        // Retention may rewrite the checkpoint, so wait until at least the checkpoint's size has been appended.
         self.bytes_since_retention >= step_bytes.max(self.checkpoint.file_bytes)
             || self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES
     }
@@ -343,7 +345,7 @@ impl Policy for StreamPolicy {
     }
 
     fn describe(&self, bounds: &mut Bounds) {
-        // The record that closes the stream may still wait for its sync.
+        // Report the closure only once its record is visible: the record may still be waiting for its sync.
         bounds.closed_at = self
             .checkpoint
             .state

@@ -13,21 +13,22 @@ use crate::{
 };
 
 impl Streams {
-    /// Removes one record for good, also from the forks that have it and from deleted streams. The stream's source, and
-    /// its other forks, keep their copies. Only streams that are `visible` to the client are named.
+    /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. The
+    /// stream's source and the source's other forks keep their copies. The result names only streams that `visible`
+    /// accepts.
     pub(crate) fn redact(
         &self,
         stream: &Arc<Stream>,
         offset: Offset,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
-        // No fork may begin meanwhile.
+        // Hold the lock, so that no fork is created during the redaction.
         let _changing = self.changing();
         let family = self.family(stream);
         let Some(record) = record_at(stream, offset)? else {
             return Err(self.missing(&family, offset, visible));
         };
-        // A stream that cannot be read may be a fork.
+        // Any unreadable stream may be a fork that still has a copy.
         let mut are_left = !lock(&self.damaged).is_empty();
         let (mut dependents, mut holders) = (Vec::new(), Vec::new());
         for member in &family[1..] {
@@ -63,10 +64,10 @@ impl Streams {
         }
         are_left |= !self.delete_remains(&family) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, &record));
-        // A store that another log shares counts as a copy, so this stream comes last.
+        // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
         are_left |= redact_in(stream, offset)?;
         if stream.file.get().redacting.is_some() {
-            // Ignore errors: the intent names a record that is gone.
+            // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
         }
         let mut names: Vec<_> = holders
@@ -83,7 +84,7 @@ impl Streams {
         let Some(intent) = stream.file.get().redacting else {
             return Ok(());
         };
-        // Keep the stream's name from passing to another while its file is written.
+        // Hold the lock, so that no new stream takes this name while `stream.json` is written.
         let changing = self.changing();
         if stream
             .log
@@ -100,7 +101,7 @@ impl Streams {
 
     /// Returns whether two streams have the same message at an offset. After a cut they may have different ones.
     fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
-        // A fork that begins within a request has appended the first part of it as records of its own.
+        // A fork with a sub-offset has appended the inherited part as new records, so compare values, not frames.
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
             let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
             line.any(|it| it.config.sub_offsets().contains(&part.offset()))
@@ -119,7 +120,8 @@ impl Streams {
         let mut family: Vec<_> = iter::once(Arc::clone(stream))
             .chain(self.sources(stream))
             .collect();
-        // A repair may have lost the link between a fork and its source, so streams with such a gap may be related.
+        // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
+        // source is missing, as related to every stream.
         let is_unlinked = |it: &Arc<Stream>| {
             it.config.was_repaired || it.config.fork.is_some() && self.source_of(it).is_none()
         };
@@ -140,7 +142,8 @@ impl Streams {
         family
     }
 
-    /// Returns the error for a record that the family's first stream lacks. It names the forks that have one there.
+    /// Returns the error for a record that is missing in `family[0]`. The error names the forks that still have a
+    /// record at that offset.
     fn missing(
         &self,
         family: &[Arc<Stream>],
@@ -174,7 +177,7 @@ impl Streams {
         }
     }
 
-    /// Deletes the files of removed streams that were related to this family. Returns whether none can be left.
+    /// Deletes the files of removed streams that were related to `family`. Returns whether every deletion succeeded.
     fn delete_remains(&self, family: &[Arc<Stream>]) -> bool {
         let ids_of = |config: &Config| {
             config
@@ -191,7 +194,7 @@ impl Streams {
             .map(|it| (Config::read(&it.1).ok().flatten(), it))
             .collect();
         let mut is_clean = true;
-        // Remains that cannot be read may be related.
+        // Treat a deleted stream with an unreadable config as related.
         while let Some(at) = remains.iter().position(|(config, _)| {
             config
                 .as_ref()
@@ -219,7 +222,7 @@ fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
     })
 }
 
-/// Returns whether a store that a repair has set aside may have this record.
+/// Returns whether this record may remain in a damaged store file that a repair has kept (`*.store.damaged-*`).
 fn has_set_aside(stream: &Stream, record: &Record) -> bool {
     let is_set_aside = |path: &PathBuf| {
         path.file_name()
@@ -244,7 +247,7 @@ fn has_set_aside(stream: &Stream, record: &Record) -> bool {
     })
 }
 
-/// Fails if the segment of a record is damaged, so that it could not be rewritten.
+/// Fails if the segment that holds `offset` is damaged, because a redaction could not rewrite that segment.
 fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
     stream.log.inspect(|engine, _| {
         let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
@@ -253,7 +256,7 @@ fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
     })
 }
 
-/// Returns whether another log shares the file that had the record.
+/// Redacts a record in one stream. Returns whether another log shares the file that held the record.
 fn redact_in(stream: &Stream, offset: Offset) -> Outcome<bool> {
     Ok(stream
         .log

@@ -7,7 +7,8 @@ use proglog::{Offset, Options};
 use super::{clock::ServerClock, config::Config};
 use crate::{Engine, Home, Mode, Result};
 
-/// The smallest segment of a stream with a size limit. Retention removes whole segments.
+/// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
+/// removes only whole segments.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 
 /// Limits on the space that the streams of a server take, so that no stream can fill the disk.
@@ -30,7 +31,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// Opens a stream's log. If it is missing, it is created with this first offset.
+    /// Opens a stream's log. A missing log is created, starting at `initial_offset`.
     pub(super) fn open(
         &self,
         home: &Home,

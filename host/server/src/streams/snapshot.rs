@@ -5,22 +5,22 @@ use std::path::Path;
 use super::{Config, checkpoint, clock, home_of};
 use crate::{EngineKind, Error, ErrorKind, Home, Result, served::READERS_FILE};
 
-/// How often a stream is copied again because it was cut meanwhile.
+/// The maximum number of attempts to copy a stream. An attempt is repeated if the stream was cut meanwhile.
 const ATTEMPTS: usize = 5;
 
-/// Copies all streams of a server's directory, as each is at one moment, to another directory that has none. Returns
-/// how many there are. The server may run meanwhile.
+/// Copies all streams from a server's directory to `copy`, which must have no streams. Each stream is copied as of one
+/// moment, so the server may keep running. Returns the number of streams copied.
 ///
 /// # Errors
 ///
-/// Returns an error if a stream cannot be read or copied. The others are complete.
+/// Returns an error if a stream cannot be read or copied. The other streams are still copied completely.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     let [from, to] = [server, copy].map(|path| Home::directory(EngineKind::Native, path));
     snapshot_home(&from, &to)
 }
 
 pub(crate) fn snapshot_home(from: &Home, to: &Home) -> Result<u64> {
-    // The log at `/` has readers too. The server moves back those that are beyond the end of its copy.
+    // Copy the readers of the log at `/`. A server that opens the copy lowers any position beyond the copy's end.
     from.copy_file(READERS_FILE, to)?;
     from.copy_file(clock::FILE, to)?;
     let streams = from.streams()?;
@@ -48,7 +48,8 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         };
         let to = home_of(server, &config.name)?;
         let unfinished = Home::of(to.backend.begin(config.id)?);
-        // Copy the readers before the records, and the state after them: it must cover every removed record.
+        // Read the readers' positions before copying the records. Copy the checkpoint after the records, so that it
+        // covers every record removed meanwhile.
         let readers = from.backend.read(READERS_FILE)?;
         let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
         let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
@@ -60,7 +61,7 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
             config.write(&unfinished)?;
             return to.backend.finish(config.id).map(|()| true);
         }
-        // Ignore errors: a failed copy leaves nothing to delete.
+        // Ignore errors: a failed attempt may have left nothing to delete.
         let _ = unfinished.backend.delete();
     }
     Err(Error::new(

@@ -1,7 +1,8 @@
-//! The state of a stream, as a machine without I/O: how far each producer got, and whether the stream is closed.
+//! The state machine of a stream, without I/O. It tracks each producer's last request, and whether the stream is
+//! closed.
 //!
-//! A request's [`Effect`] on the state is in reserved headers of its last record, so it is as durable as its messages.
-//! An append, a replay and an import all pass it to [`State::apply`].
+//! A request's [`Effect`] on the state is stored in reserved headers of the request's last record, so the effect is as
+//! durable as the messages. Appends, replays and imports all pass effects to [`State::apply`].
 
 use std::collections::{HashMap, HashSet};
 
@@ -24,7 +25,7 @@ pub(super) const HEADERS: [&str; 5] = [
     STREAM_SEQ,
     STREAM_CLOSED,
 ];
-/// How many producers a stream remembers at least. It forgets those that appended longest ago.
+/// A stream remembers at least this many producers. Beyond that, it forgets the least recently active producers.
 const PRODUCERS_MAX: usize = 100_000;
 
 /// A producer's number for a request. Each epoch begins with sequence 0.
@@ -43,12 +44,13 @@ pub(crate) struct Effect {
     pub(crate) offset: Offset,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) producer: Option<ProducerSeq>,
-    /// Orders the requests of several writers: each must be higher than the last one, compared as text.
+    /// The request's `Stream-Seq`, which orders the requests of several writers. Each value must be higher than the
+    /// previous value, compared as text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stream_seq: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) closes: bool,
-    /// Whether the record only closes the stream, and is no message.
+    /// Whether the record only marks the closure, and carries no message.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_marker: bool,
 }
@@ -141,7 +143,7 @@ impl Effect {
     }
 }
 
-/// Drops the effects that later ones in this ascending list override completely.
+/// Drops each effect that later effects override completely. `effects` must be in offset order.
 pub(super) fn drop_overridden(effects: &mut Vec<Effect>) {
     let (mut producers, mut has_stream_seq) = (HashSet::new(), false);
     effects.reverse();
@@ -158,7 +160,7 @@ pub(super) fn drop_overridden(effects: &mut Vec<Effect>) {
 }
 
 impl State {
-    /// Refuses a request, or returns whether it is a retry of one that was applied.
+    /// Returns `true` if a request is a retry of an applied request, `false` if it is new, or an error to refuse it.
     pub(super) fn check(
         &self,
         effect: &Effect,
@@ -199,7 +201,7 @@ impl State {
         }
     }
 
-    /// Applies the effect of the next record. Only the last record of a log can close it.
+    /// Applies the effect of the next record. The stream counts as closed only if its last record closes it.
     pub(super) fn apply(&mut self, effect: Effect) {
         let Effect {
             offset,
@@ -217,20 +219,20 @@ impl State {
         if let Some(ProducerSeq { id, epoch, seq }) = producer {
             let progress = Progress { epoch, seq, offset };
             let last = self.producers.entry(id).or_insert(progress);
-            // A replay after a cut also passes the earlier requests of producers that the cut left alone.
+            // Never move a producer back: a replay after a cut also visits requests that were already applied.
             if last.offset <= offset {
                 *last = progress;
             }
         }
     }
 
-    /// Prepares a replay from the beginning. Keeps only the producers whose last request `stays`.
+    /// Prepares a replay from the beginning. Keeps a producer only if `stays` accepts the offset of its last request.
     pub(super) fn rewind(&mut self, mut stays: impl FnMut(Offset) -> bool) {
         self.producers.retain(|_, last| stays(last.offset));
         (self.closed, self.stream_seq) = (None, None);
     }
 
-    /// Returns effects that lead to this state, if it covers the records below `end`.
+    /// Returns effects whose replay reproduces this state. `end` is the offset after the last record that was applied.
     pub(super) fn effects(&self, end: Offset) -> Vec<Effect> {
         let of_producer = |(id, &Progress { epoch, seq, offset }): (&String, _)| Effect {
             offset,
@@ -255,7 +257,7 @@ impl State {
         effects
     }
 
-    /// Forgets the producers that appended longest ago, if there are too many.
+    /// Forgets the least recently active producers, if there are more than [`PRODUCERS_MAX`].
     pub(super) fn limit_producers(&mut self) {
         if let Some(excess @ 1..) = self.producers.len().checked_sub(PRODUCERS_MAX) {
             let mut offsets: Vec<_> = self.producers.values().map(|it| it.offset).collect();

@@ -13,12 +13,12 @@ use super::{
 use crate::{Home, served::ServedLog};
 
 pub(crate) struct Stream {
-    /// The configuration when the stream was found or created. The parts that change are current in `file` only.
+    /// The configuration at the time when the stream was loaded or created. Read fields that can change from `file`.
     pub(crate) config: Config,
     pub(crate) is_json: bool,
     pub(crate) log: Arc<ServedLog>,
     pub(super) file: Arc<ConfigFile>,
-    /// Whether its deletion has begun. If that failed, it is repeated.
+    /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
     settings: Arc<Settings>,
 }

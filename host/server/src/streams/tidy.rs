@@ -19,14 +19,14 @@ const REMAINS_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 const IDLE: Duration = Duration::from_secs(30);
 /// How often retention by age is enforced.
 const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// How many streams are closed at the same time when the server stops. Their syncs share the disk's flushes.
+/// How many streams are closed in parallel when the server stops, so that their syncs can share disk flushes.
 const CLOSED_AT_ONCE: usize = 32;
 /// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
 const SPARE_BYTES_MIN: u64 = 1 << 20;
 
 impl Streams {
-    /// Closes streams that are not used, enforces their retention, and removes those that are expired. Deletes the files
-    /// of streams that were removed long ago, or whose space is needed. Call this every few seconds.
+    /// Closes idle streams, enforces retention by age, and removes expired streams. Deletes the files of removed
+    /// streams after a day, or sooner if disk space is low. Call this every few seconds.
     pub fn tidy(&self) {
         self.finish_operations();
         let must_retain = lock(&self.retained).elapsed() > RETAIN_EVERY;
@@ -49,14 +49,14 @@ impl Streams {
             }
         }
         let needs_space = self.settings.is_disk_full() || self.lacks_space();
-        // On NATS, a new stream of the same name is built in the same home.
+        // Hold the lock while deleting: on NATS, a new stream of the same name would be built in the same home.
         let _changing = self.changing();
         self.delete_remains_older_than(if needs_space {
             Duration::ZERO
         } else {
             REMAINS_KEPT
         });
-        // An old `clock.json` would make the next start doubt the time.
+        // Keep `clock.json` current even without streams, or the next start would suspect a clock jump.
         if !streams.is_empty() || self.settings.clock.is_stored() {
             self.store_precautions();
         }
@@ -68,7 +68,7 @@ impl Streams {
     ///
     /// Returns the first error. The other streams are closed all the same.
     pub fn close(&self) -> Result<()> {
-        // The next start would begin the time to live of expired streams again.
+        // Remove expired streams now, because a restart would reset their time to live.
         self.finish_operations();
         let streams: Vec<_> = mem::take(&mut *self.named()).into_values().collect();
         let threads = if blocking::is_simulated() {
@@ -122,17 +122,18 @@ impl Streams {
         }
     }
 
-    /// Runs a removal. On a full disk it gets the space that was set aside, because it must first store metadata.
+    /// Runs a removal. On a full disk, first frees the spare file so that metadata can be written.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         let release = || {
             self.spare_bytes.store(0, SeqCst);
-            // Ignore errors: the removal reports its own.
+            // Ignore errors: if space is still lacking, the removal itself fails.
             let _ = self.home().backend.set_aside(0);
         };
         if self.lacks_space() {
             release();
         }
-        // A quota does not show in the disk's free space, so a failure prepares the next attempt.
+        // Also free the spare file after an I/O error, so that a retry can succeed. The cause may be a quota, which
+        // does not show in the disk's free space.
         remove().inspect_err(|error| {
             if error.log_kind() == Some(ErrorKind::Io) {
                 release();
@@ -140,7 +141,8 @@ impl Streams {
         })
     }
 
-    /// Stores the trusted time for the next start, and sets disk space aside. Failures only cost that protection.
+    /// Stores the trusted time for the next start, and reserves disk space in the spare file. Ignores errors, because
+    /// the server works without either.
     pub(super) fn store_precautions(&self) {
         let _ = self.settings.clock.store(self.home());
         let wanted = self.spare_bytes_wanted();
