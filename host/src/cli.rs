@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
-//! Imports point down this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`, `signals`, `skip_damaged`;
-//! `failure`; `offsets`, `options`, `text`.
+//! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`,
+//! `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `text`.
 
 mod exchange;
 mod failure;
@@ -87,8 +87,8 @@ fn refuse_unused_nats_url(matches: ArgMatches) -> Result<ArgMatches, clap::Error
     Ok(matches)
 }
 
-/// Describes the command line to clap. `--help` of a verb prints a summary that fits on a screen; `proglog help VERB`
-/// and the manual page have the details.
+/// Builds the clap definition of the command line. `--help` of a verb prints a summary that fits on a screen;
+/// `proglog help VERB` and the manual page have the details.
 fn command() -> Command {
     Cli::command().mut_subcommands(|verb| {
         let more = format!("see more with 'proglog help {}'", verb.get_name());
@@ -102,7 +102,7 @@ fn command() -> Command {
         let verb = verb.disable_help_flag(true).arg(help);
         let is_server = verb.get_name() == "serve";
         verb.mut_args(|option| {
-            // `-1` is an invalid value, not an unknown option.
+            // Make clap report `-1` as an invalid value, not as an unknown option.
             let value_name = option.get_value_names().and_then(<[_]>::first);
             let option = match value_name.map(|name| name.as_str()) {
                 Some("N" | "MS" | "OFFSET" | "BASE") => option.allow_negative_numbers(true),

@@ -30,9 +30,10 @@ pub(crate) type Done = Result<ExitCode, Failure>;
 /// Why a verb failed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// 0 if the reader of standard output has exited, as in `proglog tail ./log | head -1`. Nothing is printed then.
+    /// The exit code. It is 0 for a broken pipe, as in `proglog tail ./log | head -1`; no message is printed in that
+    /// case.
     exit: u8,
-    /// The `kind` in JSON.
+    /// The value of the `kind` field when the error is printed as JSON.
     pub(crate) kind: &'static str,
     pub(crate) message: String,
     conflict: Option<ConflictJson>,
@@ -53,12 +54,12 @@ impl Failure {
         Self::with_exit(exit::FAILED, kind, message)
     }
 
-    /// Returns the failure of an invalid command line.
+    /// Returns a failure for an invalid command line.
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::with_exit(exit::USAGE, "invalid_argument", message)
     }
 
-    /// Converts an error of opening a log. If the library refused an option, the command line was invalid.
+    /// Converts an error from opening a log. An option that the library rejected becomes a usage error.
     pub(crate) fn of_options(error: Error) -> Self {
         match error.kind() {
             ErrorKind::InvalidArgument => Self::usage(in_flags(&error)),
@@ -66,14 +67,15 @@ impl Failure {
         }
     }
 
-    /// Returns the failure of a verb that reads a log, if the directory has no log.
+    /// Returns a "not found" failure for a directory that contains no log.
     pub(crate) fn no_log(directory: &Path) -> Self {
         let name = directory.display();
         let message = format!("there is no log in {name}; `proglog append {name}` creates one");
         Self::new("not_found", message)
     }
 
-    /// Replaces the advice to create a log, for verbs that need an existing one. Returns other failures unchanged.
+    /// Rewords a "not found" failure to ask for an existing log, instead of suggesting to create one. Returns other
+    /// failures unchanged.
     pub(crate) fn needing_log(mut self, directory: &Path) -> Self {
         if self.is_not_found() {
             let name = directory.display();
@@ -93,12 +95,12 @@ impl Failure {
         Self::new("io", format!("could not {action} {path}: {error}{advice}"))
     }
 
-    /// Returns the failure of reading an offset that the log no longer has.
+    /// Returns a failure for an offset that the log does not have.
     pub(crate) fn out_of_range(message: impl Into<String>) -> Self {
         Self::with_exit(exit::OFFSET_OUT_OF_RANGE, "offset_out_of_range", message)
     }
 
-    /// Converts an error of writing to standard output.
+    /// Converts an error from writing to standard output.
     pub(crate) fn of_output(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::with_exit(0, "output_closed", "the output was closed");
@@ -134,15 +136,14 @@ impl Failure {
             format!("proglog: {}", message.replace('\n', "\\n"))
         };
         if self.exit != 0 {
-            // If standard error is closed, only the exit code remains.
+            // Ignore a failed write: the exit code still reports the failure.
             let _ = writeln!(io::stderr(), "{line}");
         }
         ExitCode::from(self.exit)
     }
 }
 
-/// Returns the message of a library error in the terms of the command line: with flags instead of option names, and
-/// commands instead of function calls.
+/// Rewords a library error for the command line: flags replace option names, and commands replace function calls.
 pub(crate) fn in_flags(error: &Error) -> String {
     let mut message = error.to_string();
     let (library, command_line) = match error.kind() {
@@ -217,7 +218,7 @@ impl From<proglog::Error> for Failure {
     }
 }
 
-/// Converts an error of writing to standard output. Verbs must not use `?` on any other I/O error.
+/// Converts an error from writing to standard output. Verbs must not use `?` on any other I/O error.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Self::of_output(&error)

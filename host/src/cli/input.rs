@@ -27,8 +27,8 @@ const BLOCKS_WAITING: usize = 4;
 /// If no input arrives for this long, the records read so far are appended.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The files of the command line, one after the other, or standard input. A separate thread reads them, so that
-/// [`Input::next`] can stop waiting for more.
+/// Reads the input files in order, or standard input. Reading runs on a separate thread, so that [`Input::next`] can
+/// time out or be interrupted.
 pub(crate) struct Input {
     pieces: Receiver<Piece>,
     stop: SyncSender<Piece>,
@@ -49,14 +49,14 @@ pub(crate) enum Piece {
     /// A file has ended, and another one follows.
     NextFile,
     End,
-    /// A signal asked to stop.
+    /// Ctrl-C or SIGTERM was received.
     Stop,
     Failed(Failure),
 }
 
 impl Input {
     /// Opens files. `-` or an empty list means standard input. With `decode`, decompresses the files and converts
-    /// UTF-16. Otherwise prints a note about such files.
+    /// UTF-16. Without `decode`, only prints a note if a file is compressed or UTF-16.
     pub(crate) fn open(paths: &[PathBuf], decode: bool) -> Result<Self, Failure> {
         let stdin = [PathBuf::from(STDIN)];
         let paths = if paths.is_empty() { &stdin } else { paths };
@@ -111,7 +111,7 @@ impl Input {
     /// Starts to listen for signals. A signal also ends a wait in [`Input::next`].
     pub(crate) fn listen_for_stop(&self) -> Result<Stopped, Failure> {
         let stop = self.stop.clone();
-        // If the channel is full, `next` is not waiting.
+        // Ignore a full channel: `next` is not blocked then, so it needs no wake-up.
         Stopped::listen(move || drop(stop.try_send(Piece::Stop)))
     }
 }
@@ -119,9 +119,9 @@ impl Input {
 /// A file to read, or standard input.
 struct Source {
     path: PathBuf,
-    /// `None` for a regular file. It is reopened when its turn comes, to stay below the limit on open files.
+    /// `None` for a regular file, which is reopened just before it is read, to stay below the limit on open files.
     reader: Option<Box<dyn Read + Send>>,
-    /// How many bytes there are to read, if it is a regular file.
+    /// The number of bytes to read. `None` unless the source is a regular file.
     bytes: Option<u64>,
 }
 
@@ -137,7 +137,7 @@ impl Source {
         }
         let failed = |error| Failure::io("open", path, &error);
         let file = File::open(path).map_err(|error| match error.kind() {
-            // The user may have typed a record in place of a file.
+            // Add advice, because the user may have passed a record's text instead of a file name.
             io::ErrorKind::NotFound => {
                 failed(error).context("give an existing file, or none for standard input")
             }
@@ -168,15 +168,15 @@ impl Source {
             (Some(coding), true) => {
                 decoded.get_or_init(|| coding);
                 match recognize(coding.decode(reader)?)? {
-                    // Compressed text may be UTF-16.
+                    // Decode a second time, because the decompressed text may be UTF-16.
                     (Some(inner), reader) => inner.decode(reader)?,
                     (None, reader) => Box::new(reader),
                 }
             }
             (Some(coding), false) => {
                 let other = match coding {
-                    Coding::Other(program) => format!("`{program}` gives its text"),
-                    _ => "--decompress appends its lines".to_owned(),
+                    Coding::Other(program) => format!("decode it with `{program}` first"),
+                    _ => "use --decompress to decode it".to_owned(),
                 };
                 let (name, what) = (self.path.display(), coding.describe());
                 note(&format!(
@@ -227,7 +227,7 @@ fn send_blocks(mut source: impl Read, sender: &SyncSender<Piece>) -> io::Result<
 /// Returns how many bytes are left to read if standard input is a regular file (`< file`).
 #[cfg(unix)]
 fn file_bytes_left(stdin: &impl std::os::fd::AsFd) -> Option<u64> {
-    // The duplicate shares the position in the file. Closing it does not close standard input.
+    // Duplicate the descriptor, so that dropping `file` does not close standard input. Both share one file position.
     let mut file = File::from(stdin.as_fd().try_clone_to_owned().ok()?);
     let found = file.metadata().ok()?;
     let read = file.stream_position();
@@ -250,7 +250,7 @@ pub(crate) fn read_at(mut file: &File, position: u64, bytes_max: u64) -> io::Res
 /// Splits bytes into records at each delimiter.
 pub(crate) struct Records {
     delimiter: u8,
-    /// Whole records, one after the other, then the beginning of the next.
+    /// The complete records, concatenated, followed by the unfinished record.
     bytes: Vec<u8>,
     /// The position in `bytes` where each whole record ends.
     ends: Vec<usize>,

@@ -5,7 +5,7 @@ use std::{fmt, ops::Range};
 use proglog::Offset;
 use serde::Serialize;
 
-/// Offsets from `first` to `last`.
+/// An inclusive range of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Stretch {
     pub(crate) first: Offset,
@@ -30,7 +30,7 @@ impl fmt::Display for Stretch {
     }
 }
 
-/// The records that were appended so far. Other writers may have records between them.
+/// The count and offset range of the records appended so far. The range may also contain other writers' records.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Appended {
     /// The first and the last offset.

@@ -21,7 +21,7 @@ use crate::cli::{
     text::count,
 };
 
-/// Fails unless the log is in a directory, for verbs that work on its files.
+/// Fails unless the log is in a local directory. Called by verbs that access the log's files directly.
 pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
     let advice = match url_in(directory) {
         Some(_) => "give its directory, on the server's machine",
@@ -77,8 +77,8 @@ pub(crate) fn open_to_read(
         })
 }
 
-/// Returns the base offsets of indexes that have entries but no store. Either a removal was interrupted, or the store
-/// was deleted or not copied.
+/// Returns the base offsets of indexes that have entries but no store. Such an index remains if a segment's removal was
+/// interrupted, or if the store was deleted or not copied.
 pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     let has_entries =
         |base| fs::metadata(directory.join(format!("{base}.index"))).is_ok_and(|it| it.len() > 0);
@@ -90,7 +90,7 @@ pub(crate) fn indexes_without_store(directory: &Path) -> Vec<Offset> {
     alone
 }
 
-/// Lists the files of a directory. Returns none if it cannot be read.
+/// Lists the files of a directory. Returns an empty set if the directory cannot be read.
 fn file_names(directory: &Path) -> BTreeSet<String> {
     let files = FsBackend::open_read_only(directory).ok();
     let names = files.and_then(|files| files.list().ok());
@@ -113,7 +113,7 @@ pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Fails if `directory` has no log, for verbs that do not create one.
+/// Fails if `directory` has no log. Called by verbs that must not create a log.
 pub(crate) fn require_log(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
     match open_to_read(engine, directory) {
         Err(failure) if !engine.is_remote(directory) => Err(failure.needing_log(directory)),
@@ -121,8 +121,8 @@ pub(crate) fn require_log(engine: &EngineArgs, directory: &Path) -> Result<(), F
     }
 }
 
-/// Opens a log for appending, and creates its directory if it is missing. Prints notes on standard error about the
-/// limits of the file system, a torn tail that recovery removed, and damage.
+/// Opens a log for appending, and creates its directory if it is missing. Warns on standard error about file system
+/// limitations, removed torn tails and damage.
 pub(crate) fn open_to_write(
     engine: &EngineArgs,
     directory: &Path,
@@ -149,7 +149,7 @@ fn open_in_home(
     let log = open(&home).map_err(Failure::of_options)?;
     for base in without_store {
         note(&format!(
-            "removed {base}.index, because there is no {base}.store; if that file got lost, its records are missing"
+            "removed {base}.index, because there is no {base}.store; if the store was lost, its records are missing"
         ));
     }
     for limitation in log.limitations() {
@@ -174,7 +174,7 @@ pub(crate) fn open_to_serve(
     Ok((log, home))
 }
 
-/// Opens a log like [`open_to_write`] in order to remove records. This also works on a cluster that does not sync.
+/// Opens a log like [`open_to_write`] in order to remove records. Does not require a NATS cluster to sync its writes.
 pub(crate) fn open_to_remove(
     engine: &EngineArgs,
     directory: &Path,
@@ -186,8 +186,8 @@ pub(crate) fn open_to_remove(
     open_to_write(engine, directory, Options::new().durability(durability))
 }
 
-/// Locks a log for writing and returns its files. They are accessed with system calls and not mapped into memory,
-/// because a disk that fails under a mapped file ends the program with a signal.
+/// Locks a log for writing and returns its files. Uses system calls instead of memory mapping, because a disk error in
+/// a mapped file would kill the process with a signal.
 pub(crate) fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
     Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
 }
@@ -200,7 +200,7 @@ pub(crate) fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
 /// A device number and an inode number.
 pub(crate) type Identity = (u64, u64);
 
-/// Returns a value that changes if another file or directory takes the place of this one.
+/// Returns the identity of a file or directory, used to detect that it was replaced.
 #[cfg(unix)]
 pub(crate) fn identity(found: &fs::Metadata) -> Identity {
     use std::os::unix::fs::MetadataExt;
@@ -216,7 +216,8 @@ pub(crate) fn identity(found: &fs::Metadata) -> Identity {
     })
 }
 
-/// The state of a directory before a log is opened in it, for removing a new, empty log after a failure.
+/// Remembers a directory's state before a log is opened in it, so that a failed command can remove the empty log that
+/// it created.
 pub(crate) struct Rollback {
     directory: PathBuf,
     had_log: bool,
@@ -242,7 +243,7 @@ impl Rollback {
         if self.had_log || !self.directory.is_dir() {
             return;
         }
-        // This locks the log. If another writer has it, the log now belongs to that writer.
+        // Lock the log. If another writer holds the lock, leave the log in place.
         let Ok(files) = FsBackend::open(&self.directory) else {
             return;
         };
@@ -263,7 +264,7 @@ impl Rollback {
     }
 }
 
-/// Returns the base offset in the name of a store or index. It is a decimal number without leading zeros.
+/// Returns the base offset in the name of a store or index. The offset must be decimal, without leading zeros.
 pub(crate) fn base_in_name(name: &str, suffix: &str) -> Option<Offset> {
     let base: u64 = name.strip_suffix(suffix)?.parse().ok()?;
     (name == format!("{base}{suffix}")).then_some(Offset(base))
@@ -274,7 +275,7 @@ fn is_of_segment(name: &str) -> bool {
     base.or_else(|| base_in_name(name, ".index")).is_some()
 }
 
-/// Prints a note if a log is new, in case its name was mistyped. For commands that keep running.
+/// Prints a note if a log is new, in case its name was mistyped. Called by long-running commands.
 pub(crate) fn note_if_new(log: &dyn Engine, directory: &Path) {
     if log.next_offset() == Ok(Offset(0)) {
         note(&format!("{} is a new log", directory.display()));
@@ -304,14 +305,14 @@ fn note_recovery(directory: &Path, report: &Report) {
     }
 }
 
-/// Copies a log, as it is at one moment, to a directory that is missing or empty.
+/// Writes a point-in-time copy of a log to a missing or empty directory.
 pub(crate) fn snapshot(source: &Path, destination: &Path) -> Result<(), Failure> {
     let log = files_to_read(source).and_then(|files| Log::open_read_only_on(files, Options::new()));
     let copied = log.and_then(|log| log.snapshot(destination));
     copied.map(drop).map_err(not_copied)
 }
 
-/// Converts an error of copying a log. If the destination was refused, the failure has the kind `exists`.
+/// Converts an error from copying a log. If the destination was refused, the failure has the kind `exists`.
 pub(crate) fn not_copied(error: proglog::Error) -> Failure {
     match proglog_host::Error::from(error) {
         error if error.kind() == ErrorKind::InvalidArgument => {

@@ -15,7 +15,7 @@ pub(crate) const ENTRY_BYTES: u64 = 12;
 pub(crate) struct SizeArgs {
     /// Start a new segment when the store would exceed this size
     ///
-    /// A batch that is larger gets a segment of its own.
+    /// A batch larger than this size gets its own segment.
     #[arg(long, value_name = "BYTES", default_value = "64M", value_parser = parse_bytes)]
     pub(crate) segment_bytes_max: u64,
     /// Start a new segment when the index would exceed this size
@@ -23,9 +23,9 @@ pub(crate) struct SizeArgs {
     /// An index takes 12 bytes per record.
     #[arg(long, value_name = "BYTES", default_value = "8M", value_parser = parse_bytes)]
     pub(crate) index_bytes_max: u64,
-    /// Reject larger records; at most 1G
+    /// Maximum size of a record; at most 1G
     ///
-    /// The size of a record is that of its value, key and headers, and about 30 bytes more.
+    /// A record's size is the sum of its value, key and headers, plus about 30 bytes. Larger records are rejected.
     #[arg(long, value_name = "BYTES", default_value = "16M", value_parser = parse_bytes)]
     pub(crate) record_bytes_max: u64,
 }
@@ -48,7 +48,7 @@ impl SizeArgs {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Storage")]
 pub(crate) struct StorageArgs {
-    /// Failure that acknowledged records survive: power loss (synced), a killed process (written), neither (buffered)
+    /// What acknowledged records survive: power loss (synced), a killed process (written), or neither (buffered)
     ///
     /// Whichever you choose, all records are on stable storage once the log is closed: at the end of the input, and
     /// after the first Ctrl-C or SIGTERM.
@@ -56,7 +56,7 @@ pub(crate) struct StorageArgs {
     durability: DurabilityArg,
     /// Sync written or buffered records at least this often
     ///
-    /// Without this option, they are synced when a segment is full and when the log is closed.
+    /// Without this option, records are synced when a segment is full and when the log is closed.
     #[arg(long, value_name = "MS", value_parser = parse_number)]
     sync_interval_ms: Option<u64>,
     #[command(flatten)]
@@ -88,7 +88,8 @@ enum DurabilityArg {
     Synced,
     /// Records are in the operating system's cache, and survive a killed process, but not power loss
     Written,
-    /// Records are in memory until the buffer is full or --sync-interval-ms has passed, and survive neither event
+    /// Records are in memory until the buffer is full or --sync-interval-ms has passed, and are lost on power loss or
+    /// if the process is killed
     Buffered,
 }
 
@@ -156,7 +157,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let advice = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
-    // As milliseconds, these numbers are before 1973. The user probably meant seconds, minutes or a date.
+    // Reject numbers that would be timestamps before 1973. The user probably meant seconds, minutes or a date.
     if text
         .parse()
         .is_ok_and(|ms: u64| (1..100_000_000_000).contains(&ms))

@@ -21,7 +21,7 @@ pub(crate) fn note(text: &str) {
 }
 
 /// Prints the result of a command that changed something. Falls back to standard error if standard output fails,
-/// because the command cannot simply be repeated.
+/// because the user cannot rerun the command to see the result.
 pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let written = out.write_all(report.as_bytes()).and_then(|()| out.flush());

@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM: the first asks to stop, the second ends the process at once.
+//! Handles Ctrl-C and SIGTERM. The first signal requests a graceful stop; a second signal ends the process at once.
 
 use std::{
     io,
@@ -23,7 +23,7 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Handles the signals from now on, so that they no longer end the process. Must be called within a tokio runtime.
+    /// Installs handlers, so that the signals no longer end the process. Must be called within a tokio runtime.
     pub(crate) fn take() -> Result<Self, Failure> {
         #[cfg(unix)]
         {
@@ -47,7 +47,7 @@ impl Signals {
         };
         #[cfg(not(unix))]
         {
-            // Without a handler no signal arrives here, so wait forever.
+            // If the handler cannot be installed, no signal will be reported, so wait forever.
             if tokio::signal::ctrl_c().await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -62,7 +62,7 @@ pub(crate) fn take_file_size_signal() {
     #[cfg(unix)]
     {
         use tokio::signal::unix::{SignalKind, signal};
-        // The handler stays after the runtime is dropped. If it cannot be set, everything else still works.
+        // The signal handler outlives this temporary runtime. Ignore errors: the handler is optional.
         if let Ok(runtime) = Builder::new_current_thread().enable_io().build() {
             let _in_runtime = runtime.enter();
             let _ = signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()));
@@ -74,8 +74,8 @@ pub(crate) fn take_file_size_signal() {
 pub(crate) struct Stopped(Arc<AtomicU8>);
 
 impl Stopped {
-    /// Starts to listen for signals. The first one sets the result of [`Stopped::exit`], then calls `wake`. The
-    /// second one ends the process.
+    /// Starts to listen for signals. The first signal sets the code that [`Stopped::exit`] returns, then calls `wake`.
+    /// A second signal ends the process.
     pub(crate) fn listen(wake: impl FnOnce() + Send + 'static) -> Result<Self, Failure> {
         let runtime = Builder::new_current_thread().enable_io().build();
         let runtime = runtime.map_err(|error| unwatched(&error))?;
@@ -90,7 +90,7 @@ impl Stopped {
         Ok(Self(stopped))
     }
 
-    /// Returns the exit code of the signal, or `None` if there was none.
+    /// Returns the exit code of the signal, or `None` if no signal has arrived.
     pub(crate) fn exit(&self) -> Option<ExitCode> {
         let exit = self.0.load(Ordering::Relaxed);
         (exit != 0).then(|| ExitCode::from(exit))

@@ -46,8 +46,7 @@ impl Iterator for SkipDamaged<'_> {
                     return (record.offset() < self.offsets.end).then_some(Ok(record));
                 }
                 Err(error) if error.kind() == ErrorKind::Corrupt => {
-                    // `start` may be in a gap before the damage. Skip only the gap then; the next scan finds the
-                    // damage.
+                    // If `start` is in a gap before the damage, skip only the gap. The next scan finds the damage.
                     let gap = log.locate(start).ok().and_then(|place| place.gap);
                     if gap.is_none() {
                         self.skip(start);

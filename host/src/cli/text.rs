@@ -8,8 +8,8 @@ use std::{
 use indicatif::HumanBytes;
 use proglog::Offset;
 
-/// Makes text safe for a terminal: control characters, which could move the cursor or set the clipboard, and bytes that
-/// are not UTF-8 become visible escapes. Tabs and line breaks stay.
+/// Escapes invalid UTF-8 and control characters, except tabs and newlines. Unescaped, they could move a terminal's
+/// cursor or set the clipboard.
 pub(crate) fn visible(bytes: &[u8]) -> String {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -62,8 +62,8 @@ pub(crate) fn time(timestamp_ms: Option<u64>) -> String {
     }
 }
 
-/// Quotes the beginning of some bytes, at most `chars_max` characters, and escapes control characters for the
-/// terminal. Bytes that are not UTF-8 are shown as a byte string.
+/// Quotes the first `chars_max` characters of `bytes`, and escapes control characters for the terminal. Bytes that are
+/// not UTF-8 are shown as a byte string.
 pub(crate) fn preview(bytes: &[u8], chars_max: usize) -> String {
     let (mut shown, shown_bytes) = match text_prefix(bytes, chars_max) {
         Some(text) => (format!("{text:?}"), text.len()),

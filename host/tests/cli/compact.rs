@@ -304,7 +304,8 @@ fn a_server_whose_clock_is_far_ahead_waits_and_says_so(engine: &str) {
     assert!(served.line().contains("serves"));
     let said = served.error_line();
     assert!(
-        said.contains("the clock is 29 days ahead") || said.contains("the clock is 30 days ahead"),
+        said.contains("the clock jumped 29 days ahead")
+            || said.contains("the clock jumped 30 days ahead"),
         "{said}"
     );
     served.signal(Signal::TERM);

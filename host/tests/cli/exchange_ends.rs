@@ -43,7 +43,7 @@ fn an_export_that_fails_fails_the_import(engine: &str) {
     let (exit, told) = piped(&log, &["--format", "binary"], "binary");
     assert_eq!(exit, Some(4));
     assert!(
-        told.contains("frame 2 of the input, after record 0, is invalid: the input ends within it"),
+        told.contains("frame 2 of the input, after record 0, is invalid: the frame is cut short"),
         "{told}"
     );
     // The import fails too if the export stopped before its first record.

@@ -190,8 +190,8 @@ fn help_says_what_survives_what() {
         for said in [
             "synced: Records are on stable storage, and survive power loss and a killed process",
             "written: Records are in the operating system's cache, and survive a killed process, but not power loss",
-            "buffered: Records are in memory until the buffer is full or --sync-interval-ms has passed, and survive \
-             neither event",
+            "buffered: Records are in memory until the buffer is full or --sync-interval-ms has passed, and are lost \
+             on power loss or if the process is killed",
         ] {
             assert!(
                 help.contains(said),

@@ -19,10 +19,11 @@ pub(crate) struct Decoder {
     searched: usize,
     /// How many lines or frames were read so far.
     taken: u64,
-    /// The highest `export_end` that was read, or 0.
+    /// The highest `export_end` (the offset where an export says it ends) read so far, or 0.
     end: Offset,
     ended: bool,
-    /// The `removed_effects` that were read.
+    /// The `removed_effects` entries read so far: how a stream's removed records changed its producers and closed
+    /// state.
     pub(crate) effects: Vec<serde_json::Value>,
 }
 
@@ -48,7 +49,7 @@ impl Decoder {
         }
     }
 
-    /// Adds more of the input. Call this when [`Decoder::next`] returns `None`.
+    /// Buffers more input bytes. Call this when [`Decoder::next`] returns `None`.
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..self.start);
         self.start = 0;
@@ -89,7 +90,7 @@ impl Decoder {
                     }
                 };
                 self.effects.append(&mut effects);
-                // The input may be several exports in a row.
+                // Keep the highest end, because the input may be several concatenated exports.
                 self.end = self.end.max(end.unwrap_or(Offset(0)));
                 if let Some(item) = item {
                     return Some(Ok(item));
@@ -150,7 +151,7 @@ impl Decoder {
                 }
             }
             Some(Err(bytes)) => Err(self.too_large(&format!("its {bytes} bytes exceed"))),
-            None if self.ended => Err(Rejection::Malformed("the input ends within it".to_owned())),
+            None if self.ended => Err(Rejection::Malformed("the frame is cut short".to_owned())),
             None => return None,
         };
         self.taken += 1;
@@ -180,20 +181,20 @@ fn other_form(line: &[u8]) -> Option<&'static str> {
         ),
         // A line that was cut off may end in half a character.
         line @ [b'{', .., b'}'] if str::from_utf8(line).is_err() => Some(
-            "it is not UTF-8; if the whole file is in a code page of Windows, `iconv -f cp1252 -t utf-8` converts it",
+            "it is not UTF-8; if the whole file uses a Windows code page, `iconv -f cp1252 -t utf-8` converts it",
         ),
         line @ [b'{', ..] => line
             .windows(3)
             .any(|it| it == b"}\r{")
             .then_some("its lines end with CR alone; `tr '\\r' '\\n'` converts them"),
         _ => Some(
-            "it is not a JSON object, as the lines of an export are; `proglog append --decompress` takes lines of any text",
+            "it is not a JSON object; to add plain text lines, use `proglog append --decompress`",
         ),
     }
 }
 
-/// Returns the length of the longest line for a record of `record_bytes_max` bytes. Empty headers grow the most: from 2
-/// bytes in the record to 23 in JSON.
+/// Returns the maximum length of the JSON line for a record of `record_bytes_max` bytes. The worst case is a record of
+/// empty headers: each takes 2 bytes in the record and 23 in JSON.
 fn line_bytes_max(record_bytes_max: u64) -> u64 {
     record_bytes_max.saturating_mul(12).saturating_add(512)
 }

@@ -9,27 +9,28 @@ use serde::Serialize;
 use super::item::Format;
 use crate::cli::{offsets::Stretch, output::write_json};
 
-/// A line that is not a record: an object with one key. Of these, the binary format has only gaps.
+/// An export line that is not a record, written as a JSON object with one key. The binary format supports only `Gap`.
 #[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Marker {
     Gap(Gap),
     /// Damaged records were skipped here.
     Damaged(Stretch),
-    /// The log is empty, and this is its next offset.
+    /// Marks the export of an empty log. Holds the log's next offset.
     ExportBegin(Offset),
 }
 
 /// Writes records and gaps in the chosen format.
 ///
-/// In JSON, the first line has an additional key, `export_end`: the offset after the last one of the export. With it,
-/// an import detects that an export is incomplete. The binary format has no such key. If a binary export fails, it ends
+/// In JSON, the first line has an additional key, `export_end`: the offset after the last exported offset. An import
+/// uses this key to detect an incomplete export. The binary format has no such key. If a binary export fails, it ends
 /// in the middle of a frame instead, which an import rejects.
 pub(crate) struct Encoder {
     format: Format,
-    /// The value of `export_end`, until the first line is written.
+    /// The value of `export_end`. `None` once the first line is written.
     end: Option<Offset>,
-    /// The value of `removed_effects`, which the first line has for some streams.
+    /// JSON for the first line's `removed_effects` key: how a stream's removed records changed its producers and closed
+    /// state.
     effects: Option<String>,
 }
 
@@ -74,7 +75,7 @@ impl Encoder {
             return write_json(out, line);
         };
         let mut first = serde_json::to_string(line)?;
-        // Remove the closing brace, to add the key before it.
+        // Remove the closing brace, so that more keys can be added to the object.
         first.pop();
         let comma = if first == "{" { "" } else { "," };
         let effects = self

@@ -25,7 +25,7 @@ pub(crate) enum Item {
     Gap(Gap),
     /// Offsets whose records were damaged in the exported log.
     Damaged(Stretch),
-    /// The exported log was empty. This is its next offset.
+    /// The exported log was empty. Holds that log's next offset.
     Empty(Offset),
 }
 
@@ -56,8 +56,8 @@ impl CopiedRecord {
         (size_of::<Self>() + record.key.len() + record.value.len() + headers + producer) as u64
     }
 
-    /// Compares the record with one in a log. Returns the name of the first field that differs, or `None`. Ignores
-    /// `appended_ms` and the fields about the batch.
+    /// Compares this record with a stored `record`. Returns the name of the first field that differs, or `None`.
+    /// Ignores `appended_ms` and the batch fields.
     pub(crate) fn difference(&self, record: &Record) -> Option<&'static str> {
         let own = self.to_append();
         let headers = own.headers.iter().map(|h| (&*h.name, &*h.value));
@@ -75,19 +75,18 @@ impl CopiedRecord {
     }
 }
 
-/// Returns whether a record belongs to the same batch as the records in `batch`, and follows them. Any record can
-/// follow an empty `batch`.
+/// Returns whether `record` is the next record of `batch`. Always true if `batch` is empty.
 pub(crate) fn continues_batch(batch: &[CopiedRecord], record: &CopiedRecord) -> bool {
     let before = batch.last();
     before.is_none_or(|before| continues(before, batch.len() as u64, record))
 }
 
-/// Returns whether a record belongs to the same batch as `before`, and follows it. `records` is the number of records
-/// of the batch so far, including `before`.
+/// Returns whether `record` follows `before` in the same batch. `records` is the size of the batch so far, including
+/// `before`.
 pub(crate) fn continues(before: &CopiedRecord, records: u64, record: &CopiedRecord) -> bool {
     before.batch_remaining.checked_sub(1) == Some(record.batch_remaining)
-        // The last record of a batch states the batch's size. Without that, this is a single record after an incomplete
-        // batch.
+        // The last record of a batch must declare a size above the count so far. Otherwise `record` is a standalone
+        // record that follows an incomplete batch.
         && (record.batch_remaining > 0 || u64::from(record.batch_records) > records)
         && match (&before.fields.producer, &record.fields.producer) {
             (None, None) => true,
@@ -123,7 +122,7 @@ impl From<&Record> for CopiedRecord {
 }
 
 impl Format {
-    /// Returns the word for an item of this format in messages.
+    /// Returns the noun that messages use for one item of this format.
     pub(crate) fn noun(self) -> &'static str {
         match self {
             Self::Ndjson => "line",

@@ -6,8 +6,8 @@ use proglog_engine::wire::fields::{DamagedFields, ExportFields, GapFields};
 use super::item::{CopiedRecord, Item};
 use crate::cli::offsets::Stretch;
 
-/// Reads a line. Returns its item, if it has one, and the value of `export_end`. Adds its `removed_effects` to
-/// `effects`. The error says what is wrong.
+/// Parses a line into an optional item and an optional `export_end`. Adds the line's `removed_effects` to `effects`.
+/// Returns an error message if the line is invalid.
 pub(super) fn read_line(
     line: &[u8],
     effects: &mut Vec<serde_json::Value>,
@@ -27,7 +27,7 @@ pub(super) fn read_line(
         && line.gap.is_none()
         && line.damaged.is_none();
     let item = if is_end_alone {
-        // Without `export_begin`, the export failed before its first record.
+        // A line with only `export_end` has no item: the export failed before its first record.
         let begin = line.export_begin.filter(|&begin| begin > Offset(0));
         begin.map(Item::Empty)
     } else {
@@ -40,7 +40,7 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
     let has_other_keys = line.is_record() || line.export_begin.is_some();
     if let Some(GapFields { first, last, cause }) = line.gap {
         if has_other_keys || line.damaged.is_some() {
-            return Err("a line with `gap` has no other keys".to_owned());
+            return Err("a line with `gap` must have no other keys".to_owned());
         }
         return Gap::of(first..=last, cause).map(Item::Gap).ok_or_else(|| {
             "the `last` offset of a `gap` must be at least `first` and below 2^64-1".to_owned()
@@ -49,11 +49,14 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
     if let Some(DamagedFields { first, last }) = line.damaged {
         let damaged = (!has_other_keys && first <= last).then_some(Stretch { first, last });
         return damaged.map(Item::Damaged).ok_or_else(|| {
-            "a line with `damaged` has no other keys, and `last` is not below `first`".to_owned()
+            "a line with `damaged` must have no other keys, and `last` must be at least `first`"
+                .to_owned()
         });
     }
     if line.export_begin.is_some() {
-        return Err("a line with `export_begin` has only `export_end` as its other key".to_owned());
+        return Err(
+            "a line with `export_begin` may have only `export_end` as its other key".to_owned(),
+        );
     }
     Ok(Item::Record(CopiedRecord {
         offset: line.offset().ok_or("it has no `offset`")?,
@@ -116,23 +119,23 @@ mod tests {
             ),
             (
                 r#"{"damaged":{"first":2,"last":1}}"#,
-                "a line with `damaged` has no other keys",
+                "a line with `damaged` must have no other keys",
             ),
             (
                 r#"{"offset":1,"value":"","damaged":{"first":1,"last":1}}"#,
-                "a line with `damaged` has no other keys",
+                "a line with `damaged` must have no other keys",
             ),
             (
                 r#"{"damaged":{"first":1,"last":1},"key":""}"#,
-                "a line with `damaged` has no other keys",
+                "a line with `damaged` must have no other keys",
             ),
             (
                 r#"{"gap":{"first":1,"last":1,"cause":"lost"},"headers":[]}"#,
-                "a line with `gap` has no other keys",
+                "a line with `gap` must have no other keys",
             ),
             (
                 r#"{"export_begin":1,"offset":1,"value":""}"#,
-                "a line with `export_begin` has only `export_end`",
+                "a line with `export_begin` may have only `export_end`",
             ),
             (
                 r#"{"offset":1,"value":"","producer":{"id":"","sequence":1}}"#,

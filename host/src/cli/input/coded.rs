@@ -17,7 +17,7 @@ pub(crate) enum Coding {
     Xz,
     Utf16Le,
     Utf16Be,
-    /// An unsupported encoding, with a command that decodes it.
+    /// An unsupported encoding. Holds a shell command that can decode it.
     Other(&'static str),
 }
 
@@ -31,7 +31,7 @@ const SIGNATURES: [(&[u8], Coding); 10] = [
     (b"PK\x03\x04", Coding::Other("unzip -p")),
     (b"\x1f\x8b\x08", Coding::Gzip),
     (b"\x28\xb5\x2f\xfd", Coding::Zstd),
-    // pzstd begins with a frame that decoders skip.
+    // Files written by pzstd begin with a skippable zstd frame.
     (b"\x50\x2a\x4d\x18", Coding::Zstd),
     (b"\xfd7zXZ\0", Coding::Xz),
     (b"\xff\xfe", Coding::Utf16Le),
@@ -81,16 +81,16 @@ impl Coding {
     }
 }
 
-/// Returns whether an input matches one of the [`SIGNATURES`], up to the length of the shorter one.
+/// Returns whether `input` matches `pattern`, an entry of [`SIGNATURES`]. Compares only as many bytes as both have.
 fn matches_signature(pattern: &[u8], input: &[u8]) -> bool {
     let mut pairs = pattern.iter().zip(input);
     pairs.all(|(wanted, byte)| wanted == byte || *wanted == b'?')
 }
 
-/// An input with its first bytes, which were already read, put back in front.
+/// A reader that replays the bytes read to detect the encoding, then continues with the rest of the input.
 type Whole<R> = io::Chain<Cursor<Vec<u8>>, R>;
 
-/// Reads the first bytes of an input, as few as are needed to detect its encoding. Returns a reader of the whole input.
+/// Detects the encoding of an input, reading as few bytes as possible. Also returns a reader of the whole input.
 pub(crate) fn recognize<R: Read>(mut source: R) -> io::Result<(Option<Coding>, Whole<R>)> {
     let mut beginning = Vec::new();
     let may_be_coded = |read: &[u8]| {
@@ -211,7 +211,8 @@ impl<R: Read> Read for Utf16<R> {
                 return Ok(read);
             }
             let text = self.next_text()?;
-            // Empty text means the end, except at the start, where only the byte-order mark may have arrived.
+            // Empty text means end of input, except on the first read, which may have returned only the byte-order
+            // mark.
             if text.is_empty() && self.is_begun {
                 return Ok(0);
             }

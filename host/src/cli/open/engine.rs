@@ -16,7 +16,7 @@ use crate::cli::{
 pub(crate) struct EngineArgs {
     /// Engine that runs the log
     ///
-    /// wasm and native read and write the same files. With nats, a name takes the place of the directory.
+    /// The wasm and native engines use the same files. With nats, give a log name instead of a directory.
     #[arg(long, value_enum, default_value_t)]
     engine: EngineArg,
     #[command(flatten)]
@@ -29,7 +29,7 @@ enum EngineArg {
     /// The wasm module under wasmtime, with access to the log's directory and nothing else
     #[default]
     Wasm,
-    /// The core as native code
+    /// Native code, without a sandbox
     Native,
     /// NATS JetStream, at --nats-url
     Nats,
@@ -64,12 +64,13 @@ impl EngineArgs {
         }
     }
 
-    /// Returns the home of a log that is in a directory or on NATS.
+    /// Returns where the log is stored: in a directory or on NATS.
     pub(crate) fn home(&self, log: &Path) -> Result<Home, Failure> {
         match (log.to_str().and_then(split_url), self.engine) {
-            // Messages repeat the log's argument, so it must not have a password.
+            // Reject credentials in the log's URL, because messages print that URL.
             (Some((servers, _)), _) if servers.contains('@') => Err(Failure::usage(
-                "a log's URL takes no password; give its name, --engine nats, and the URL in PROGLOG_NATS_URL",
+                "a log's URL must not contain a password; put the URL in PROGLOG_NATS_URL, and give the log's name \
+                 with --engine nats",
             )),
             (Some((servers, name)), _) => self.nats.home(servers, name),
             (None, EngineArg::Wasm) => Ok(Home::directory(EngineKind::Wasm, log)),

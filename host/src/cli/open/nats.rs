@@ -51,7 +51,7 @@ pub(crate) struct NatsArgs {
 }
 
 impl NatsArgs {
-    /// Connects to NATS, and returns the home of a log there.
+    /// Connects to NATS, and returns the storage location of the log `name`.
     #[cfg(feature = "nats")]
     pub(crate) fn home(&self, servers: &str, name: &str) -> Result<Home, Failure> {
         let mut options = proglog_host::NatsOptions::default();

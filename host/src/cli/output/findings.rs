@@ -46,7 +46,7 @@ fn index_note(state: IndexState) -> Option<&'static str> {
         IndexState::Sound => None,
         IndexState::Unfinished => Some("is incomplete; the next append will complete it"),
         IndexState::Missing => Some("is missing; the next append will rebuild it"),
-        // Do not promise a rebuild: a sealed segment keeps its index if the index proves that records are missing.
+        // The message promises no rebuild, because a sealed segment keeps an index that shows missing records.
         IndexState::Disagrees => Some("does not match its store; records are read from the store"),
         _ => Some("is in a state unknown to this version"),
     }
@@ -61,9 +61,9 @@ pub(crate) fn tail_note(tail: &TornTail) -> String {
         note.push_str(", all zeros");
     }
     if tail.records > 0 {
-        note.push_str(", ");
+        note.push_str(", including ");
         note.push_str(&count(tail.records, "record"));
-        note.push_str(" of an unfinished batch or after space that was never written");
+        note.push_str(" from an unfinished batch or beyond an unwritten region");
     }
     note + if tail.sealed {
         "); they stay in the file"

@@ -30,8 +30,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Returns the progress of an operation on `bytes_total` bytes, if that number is known. Without `is_wanted`, no
-    /// bar is shown.
+    /// Creates a progress tracker. `bytes_total` is the size of the work, if known. No bar is shown unless `is_wanted`.
     pub(crate) fn new(is_wanted: bool, bytes_total: Option<u64>) -> Self {
         Self {
             bytes_total,
@@ -51,8 +50,8 @@ impl Progress {
         done
     }
 
-    /// Returns the progress of reading a log. Calls `bytes_total` only if the bar may be shown. There is no bar if the
-    /// operation `prints` to standard output and that is a terminal.
+    /// Creates a progress tracker for reading a log. Calls `bytes_total` only if the bar may be shown. The bar is
+    /// hidden if `prints` is set and standard output is a terminal.
     pub(crate) fn of_log(prints: bool, bytes_total: impl FnOnce() -> Option<u64>) -> Self {
         let mut progress = Self::new(!(prints && io::stdout().is_terminal()), None);
         progress.bytes_total = progress.is_wanted.then(bytes_total).flatten();
@@ -115,7 +114,7 @@ fn bytes_read() -> u64 {
     read.and_then(|bytes| bytes.parse().ok()).unwrap_or(0)
 }
 
-/// Creates the bar. The operation `started` before the bar appears, so the bar cannot compute the rate itself.
+/// Creates the bar. Computes the rate from `started`, because the operation begins before the bar appears.
 fn new_bar(bytes_total: Option<u64>, started: Instant) -> ProgressBar {
     let rate = move |bytes: u64| bytes as f64 / started.elapsed().as_secs_f64().max(0.001);
     let (bar, template) = match bytes_total {

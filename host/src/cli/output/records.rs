@@ -61,8 +61,8 @@ impl RecordWriter {
         }
     }
 
-    /// Prints the records from `next` on, at most `records_max` of them, and sets `next` to the offset after the last
-    /// one. If a record is damaged, prints those before it and returns the error.
+    /// Prints up to `records_max` records starting at `next`, and advances `next` past them. At a damaged record,
+    /// flushes the earlier records and returns the error.
     pub(crate) fn copy(
         &mut self,
         log: &dyn Engine,
@@ -157,7 +157,7 @@ pub(crate) fn note_removed(from: Offset, lowest: Offset) {
     ));
 }
 
-/// Adds advice to the failure of reading a damaged record. Returns other failures unchanged.
+/// Adds the advice to run `proglog verify` if the failure is a damaged record. Returns other failures unchanged.
 pub(crate) fn with_advice(failure: Failure, log: &std::path::Path) -> Failure {
     match failure.kind {
         "corrupt" => failure.context(&verify_advice(log)),

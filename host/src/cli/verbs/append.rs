@@ -53,11 +53,11 @@ impl Append {
         printed.map(|()| exit)
     }
 
-    /// After a failure, removes records that are not in the log from the summary. With `--durability buffered`, some
-    /// may not have been written.
+    /// Corrects the summary after a failure, so that it counts only records that reached the log. With
+    /// `--durability buffered`, acknowledged records may not have been written.
     fn subtract_lost(&self, appended: &mut Appended) {
         let log = open_to_read(&self.engine, &self.dir).ok();
-        // If the log cannot be read either, assume that it has all of them. The error message asks the user to check.
+        // If the log cannot be read, leave the summary unchanged. The error message asks the user to check the log.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())
             && let Some(Stretch { first, last }) = appended.offsets
             && next <= last

@@ -15,15 +15,15 @@ use crate::cli::{
 
 /// Keep only the latest record of each key
 ///
-/// A record with a key and an empty value is a tombstone: it deletes the key, and is removed later itself. Records
-/// without a key are kept, and so are all records in the active segment, which takes appends. Offsets do not change.
-/// Removed records leave gaps, which are not damage.
+/// A record with a key and an empty value is a tombstone: it deletes the key. A later compaction removes the tombstone
+/// too. Records without a key are kept, and so are all records in the active segment, which takes appends. Offsets do
+/// not change. Removed records leave gaps, which are not damage.
 ///
-/// The segments are rewritten one after the other. If the command is interrupted, those that were finished stay
-/// compacted. Other processes may read the log in the meantime, but no other writer may have it open.
+/// The segments are rewritten one after the other. If the command is interrupted, the finished segments stay compacted.
+/// Other processes may read the log in the meantime, but no other writer may have it open.
 ///
-/// Damaged segments are not changed, and the exit code is then 1. If a segment could not be written, it is 4. The
-/// compaction always runs as native code; --engine selects the engine that checks whether there is a log.
+/// Damaged segments are not changed, and the exit code is then 1. If a segment could not be written, the exit code is
+/// 4. The compaction always runs as native code; --engine selects the engine that checks whether there is a log.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

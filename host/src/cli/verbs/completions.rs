@@ -10,7 +10,8 @@ use clap_complete::{Shell, generate};
 
 use crate::cli::failure::Done;
 
-/// Offers files and directories in bash until a dash is typed. The generated function offers options only.
+/// A bash wrapper that drops option suggestions for an empty word, so that bash completes file names instead. The
+/// function that clap generates would suggest only options.
 const BASH_FILES: &str = r#"
 _proglog_or_files() {
     _proglog "$@"

@@ -65,7 +65,7 @@ pub(crate) struct Dump {
     engine: EngineArgs,
 }
 
-/// An item that is printed, in the order of the store.
+/// One item of the dump. Items are printed in the order in which they occur in the store.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 enum Item<'a> {
@@ -75,7 +75,7 @@ enum Item<'a> {
         position: u64,
         /// The size of the frame: eight bytes of length, and the record.
         bytes: usize,
-        /// `sound`, or `none` for a record of the book's program.
+        /// `sound`, or `none` for a record without a checksum, as the book's Go program writes them.
         checksum: &'static str,
         batch_remaining: u32,
         /// With `--segment`, the record's index entry. `Some(None)` if the index has no entry for it.
@@ -192,7 +192,8 @@ impl Dumper<'_> {
             while self.next < end && self.records_left > 0 {
                 self.dump_some(end)?;
             }
-            // Offsets between two segments are a gap. Its frame is the first one of the next segment.
+            // Show any gap between this segment and the next. The gap's frame is stored at the start of the next
+            // segment.
             let after = segments.get(n + 1).map_or(end, |after| after.base);
             if self.next >= end && self.next < after && self.records_left > 0 {
                 self.dump_gaps(after)?;
@@ -229,7 +230,7 @@ impl Dumper<'_> {
             }
             frames => frames?,
         };
-        // `read_batch` returns records only, so show a gap before them first.
+        // `read_batch` returns records only, so first show any gap that precedes the records.
         self.dump_gaps(end)?;
         if frames.is_empty() || self.next >= end {
             self.next = end.max(self.next);
@@ -271,7 +272,7 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// Shows the gaps at the next offset, up to before `end`.
+    /// Shows consecutive gaps from `self.next` until `end` (exclusive).
     fn dump_gaps(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end && self.records_left > 0 {
             let place = self.log.locate(self.next)?;
@@ -292,7 +293,8 @@ impl Dumper<'_> {
     /// Shows the damage at the next offset, and continues after it.
     fn dump_damage(&mut self, failure: Failure) -> Result<(), Failure> {
         let next = self.next;
-        // If verification finds no damage here, another process is writing or the disk is failing.
+        // Return the read error if verification finds no damage here: another process is writing, or the disk is
+        // failing.
         let damage = self.find_damage(|it| it.contains(next))?.ok_or(failure)?;
         self.show(&Item::Damage(&damage))?;
         self.ended = Some((damage.segment, damage.position + damage.bytes));
@@ -312,7 +314,7 @@ impl Dumper<'_> {
         Ok(all.find(wanted).cloned())
     }
 
-    /// Shows damaged bytes before a frame if they belong to no record.
+    /// Shows stray bytes (damage that belongs to no record) just before the frame at `place`.
     fn dump_bytes_before(&mut self, place: &Location) -> Result<(), Failure> {
         let (segment, end) = self.ended.unwrap_or((place.segment, place.position));
         let end = if segment == place.segment { end } else { 0 };

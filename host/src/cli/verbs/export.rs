@@ -40,9 +40,9 @@ const WRITE_BYTES: usize = 256 << 10;
 ///
 /// {"gap":{"first":3,"last":4,"cause":"compacted"}}
 ///
-/// The first line also has the key export_end, the offset after the last one of the export. With it, `proglog import`
-/// detects an export that failed or was cut short. A failed binary export ends with one extra byte, which an import
-/// rejects.
+/// The first line also has the key export_end, the offset after the last exported offset. `proglog import` uses this
+/// key to detect an export that failed or was cut short. A failed binary export ends with one extra byte, which an
+/// import rejects.
 ///
 /// If the log is empty because its records were removed, the only line is {"export_begin":42,"export_end":42}, so that
 /// the copy continues at the same offset, 42. A binary export is empty in this case.
@@ -73,8 +73,8 @@ pub(crate) struct Export {
     to: Option<Offset>,
     /// Skip damaged records instead of stopping at them
     ///
-    /// The skipped offsets are printed on standard error. In JSON, the line {"damaged":{"first":3,"last":4}}
-    /// replaces them; the binary format has no such marker. Without this option, the export stops before a damaged
+    /// The skipped offsets are printed on standard error. In JSON, the line {"damaged":{"first":3,"last":4}} replaces
+    /// the records; the binary format has no such marker. Without this option, the export stops before a damaged
     /// record, with exit code 1.
     #[arg(long)]
     skip_damaged: bool,
@@ -111,7 +111,8 @@ impl Export {
         let effects = log.removed_effects()?;
         if effects.is_some() && matches!(self.format, Format::Binary) {
             note(
-                "the binary format cannot carry the producers and the closure of removed records; use JSON for an exact copy",
+                "the binary format omits the producer state and closed state that the stream's removed records set; \
+                 use JSON for an exact copy",
             );
         }
         let out = Output::open(self.file.as_deref())?;
@@ -170,7 +171,7 @@ struct Exporter<'a> {
     records: u64,
     /// How many offsets are in gaps.
     absent: u64,
-    /// How many records follow the last exported one in its batch.
+    /// The `batch_remaining` of the last exported record. Above 0 if the export ends in the middle of a batch.
     last_remaining: u32,
     damaged: Vec<Stretch>,
     /// The result of verifying the log. Computed at the first damage, because it reads the whole log.
@@ -198,7 +199,7 @@ impl Exporter<'_> {
                         self.progress.advance(record.frame().len() as u64);
                         self.next = record.offset().next();
                     }
-                    // There are only gaps up to the end.
+                    // The scan has no more records, so the remaining offsets must be gaps.
                     None if self.log.next_offset()? >= end => return self.export_gaps(end),
                     Some(Err(error)) if error.kind() == ErrorKind::Corrupt => break error.into(),
                     Some(Err(error)) if error.kind() != ErrorKind::OffsetOutOfRange => {
@@ -216,8 +217,8 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Returns whether the record at `offset` follows the last one. It does not if another process has removed the
-    /// records between them.
+    /// Returns whether the export can continue at `offset`. False if another process has removed records that were not
+    /// exported yet.
     fn follows(&self, offset: Offset) -> Result<bool, Failure> {
         let is_next = offset == self.next;
         Ok(is_next || (offset > self.next && self.log.lowest_offset()? <= self.next))
@@ -302,7 +303,7 @@ impl Exporter<'_> {
         let known = known.filter(|damage| damage.contains(self.next));
         Ok(match known.max_by_key(|damage| damage.last) {
             Some(damage) => (damage.last.min(limit), damage.reason.to_string()),
-            // Another process is writing, or the disk is failing.
+            // The read failed but verification found no damage: another process is writing, or the disk is failing.
             None => (
                 self.next,
                 "it could not be read, but passed verification".to_owned(),
@@ -332,7 +333,7 @@ impl Exporter<'_> {
             && before.batch_last() == first.batch_last()
         {
             note(&format!(
-                "record {from} is not the first of its batch; an import makes the rest a batch of its own"
+                "record {from} is not the first of its batch; an import stores the partial batch as a new batch"
             ));
         }
     }

@@ -33,7 +33,7 @@ const SYNC_BYTES: u64 = 8 << 20;
 const BATCH_BYTES_MAX: u64 = 1 << 30;
 /// The highest offset that the wasm engine supports.
 const WASM_OFFSET_LAST: u64 = i64::MAX as u64 - 1;
-/// How many bytes a gap adds to the count of unsynced bytes: about the size of its frame.
+/// The approximate size of a gap frame, for counting unsynced bytes.
 const GAP_BYTES: u64 = 32;
 
 impl Import {
@@ -115,7 +115,7 @@ impl Importer<'_> {
                 Ok(item) => self.take(item)?,
                 Err(Rejection::Malformed(what)) => return Err(self.bad(&what)),
                 Err(Rejection::TooLarge(what)) => {
-                    let advice = "raise that limit if it is a record, or give another --format";
+                    let advice = "raise that limit, or check that --format matches the input";
                     return Err(
                         self.refuse("too_large", &format!("is too large: {what}; {advice}"))
                     );
@@ -177,7 +177,8 @@ impl Importer<'_> {
             self.is_after_gap = true;
             return Ok(());
         };
-        // State headers could close the target stream, or make it drop its own producers' appends as duplicates.
+        // Drop the headers that hold stream state. They could close the target stream, or make it discard new appends
+        // as duplicates.
         record
             .fields
             .headers
@@ -191,7 +192,8 @@ impl Importer<'_> {
         if let Some((id, sequence)) = &record.fields.producer
             && self.sequence_before(id)? >= Some(*sequence)
         {
-            // Otherwise the producer would be rewound to this record, and would resend the later ones.
+            // Drop the producer field. Keeping it would lower the producer's last sequence in the log, and the producer
+            // would resend later records.
             record.fields.producer = None;
         }
         self.take_record(record)
@@ -211,8 +213,8 @@ impl Importer<'_> {
         Ok(last)
     }
 
-    /// With `--resume`, compares a part of the input with the log. Returns `None` if there is nothing to compare it
-    /// with.
+    /// Runs `compare` against the log, and converts a mismatch into a failure. Returns `None` unless `--resume` found
+    /// that the input overlaps the log.
     fn pass<T>(
         &mut self,
         compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Mismatch>,
@@ -232,7 +234,8 @@ impl Importer<'_> {
         let held = self.pass(|overlap, log| overlap.pass_left_out(log, from, to))?;
         if let Some(held) = held.flatten() {
             if !self.import.keep_gaps {
-                let advice = "give an input that has them, or --keep-gaps to keep those of the log";
+                let advice =
+                    "give an input that has them, or --keep-gaps to keep the log's records";
                 let what = format!(
                     "comes after {held}, which the log has and the input does not; {advice}"
                 );
@@ -247,7 +250,7 @@ impl Importer<'_> {
             return Ok(());
         }
         let left_out = Stretch::of(self.left_out.map_or(from, |before| before.first)..to);
-        // Fail before appending an incomplete batch, because it may be complete once the input is corrected.
+        // Fail before appending the pending batch, because a corrected input may supply its missing records.
         if !self.import.keep_gaps {
             let advice = "give an input that has them, or --keep-gaps to leave a gap in the log";
             let what = format!("comes after {left_out}, which the input does not have; {advice}");
@@ -277,7 +280,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Adds offsets to the gap before the next record.
+    /// Extends the pending gap. If the causes differ, first writes the pending gap to the log.
     fn widen_gap(&mut self, gap: Option<Gap>) -> Result<(), Failure> {
         let Some(mut gap) = gap else { return Ok(()) };
         match self.gap {
@@ -329,7 +332,7 @@ impl Importer<'_> {
         let how = AppendOptions::from(Durability::Buffered).copied();
         let appended = log.append_batch_with(&records, how);
         let offsets = appended.map_err(|error| self.append_failed(error))?;
-        // A gap explains why records are missing from the batch.
+        // Do not warn about an incomplete batch if an adjacent gap explains the missing records.
         let is_cut_by_gap = std::mem::take(&mut self.is_after_gap) || cut == Cut::ByGap;
         if !is_cut_by_gap && !is_whole_batch(&self.batch) {
             let part = Stretch::of(offsets.clone());
@@ -348,8 +351,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Converts the error of an append. After a refusal and a successful sync, the log has exactly the imported
-    /// records.
+    /// Converts an append error. If the log refused the append and a sync succeeds, the message can state exactly which
+    /// records were imported.
     fn append_failed(&mut self, error: Error) -> Failure {
         let is_of_input = matches!(
             error.kind(),
@@ -361,7 +364,7 @@ impl Importer<'_> {
         self.not_appended(error)
     }
 
-    /// Writes the gap before the next record to the log, if there is one. Creates the log if necessary.
+    /// Writes the pending gap, if any, to the log. Creates the log if necessary.
     fn end_gap(&mut self) -> Result<(), Failure> {
         let Some(gap) = self.gap.take() else {
             return Ok(());
@@ -386,7 +389,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Ends the import at the end of the input: appends an incomplete batch or fails, writes the last gap and syncs.
+    /// Ends the import at the end of the input: writes the last gap and syncs. Fails on an incomplete last batch,
+    /// unless `--cut-batch` is given.
     fn finish(&mut self) -> Result<(), Failure> {
         if let (Some(first), Some(last)) = (self.batch.first(), self.batch.last()) {
             if !self.import.cut_batch {
@@ -413,7 +417,7 @@ impl Importer<'_> {
         self.check_end()
     }
 
-    /// Fails if the input ends before the offset that its first line gives as the end.
+    /// Fails if the input ends before the `export_end` offset declared in its first line.
     fn check_end(&self) -> Result<(), Failure> {
         let (next, end) = (self.read_to, self.decoder.declared_end());
         if next >= end {
@@ -449,7 +453,7 @@ impl Importer<'_> {
     }
 
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
-    /// the last sync, and adds what the log has after that.
+    /// the last sync, and adds the later records found in the log.
     fn recount(&mut self) -> Result<(), Failure> {
         let log = open_to_read(&self.import.engine, &self.import.dir)?;
         let (next, buffered_next) = (log.next_offset()?, self.next);

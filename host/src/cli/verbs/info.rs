@@ -22,8 +22,8 @@ use crate::cli::{
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
 ///
-/// The command makes only the checks that opening the log requires. After a clean stop, that is at most the last
-/// record, and the records are not counted. `proglog verify` checks every byte.
+/// The command makes only the checks that opening the log requires. After a clean stop, it checks at most the last
+/// record and does not count the records. `proglog verify` checks every byte.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

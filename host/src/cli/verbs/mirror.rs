@@ -53,7 +53,7 @@ pub(crate) struct Mirror {
     from: Option<String>,
     /// Keep copying new records, until Ctrl-C or SIGTERM
     ///
-    /// The command waits while NATS is unavailable. After the signal it catches up once more.
+    /// The command waits while NATS is unavailable. After Ctrl-C or SIGTERM, it copies the remaining records and exits.
     #[arg(short, long)]
     follow: bool,
     /// Print the summary as JSON

@@ -56,7 +56,7 @@ impl Read {
                 "the log has no record since that time; give an earlier one",
             ));
         }
-        // A scan accepts the end of the log as its start, so read the missing record to get the log's error.
+        // Read an out-of-range offset directly to get the log's error. A scan from the end of the log would not fail.
         if next < log.lowest_offset()? || next >= log.next_offset()? {
             log.read(next)?;
         }

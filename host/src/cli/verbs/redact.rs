@@ -15,8 +15,8 @@ use crate::cli::{
 
 /// Permanently remove one record, such as one with personal data
 ///
-/// No file of the log has the record's bytes afterwards. Its offset becomes a gap, and all other records keep theirs.
-/// The record's segment is copied without it, which needs free space for one segment.
+/// Afterwards, no file of the log contains the record's bytes. The record's offset becomes a gap; all other offsets
+/// stay the same. The command rewrites the record's segment, so it needs free disk space for one segment.
 ///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. The command
 /// warns if a snapshot shares the file; redact the record there too. The bytes may stay on the disk until the file
@@ -54,8 +54,8 @@ impl Redact {
         closed?;
         if last.is_some_and(|last| last.offset == self.offset) {
             note(
-                "this was the last record of its producer, which can now append it again; also remove it at the source, \
-                 such as a followed file",
+                "this was the last record of its producer, so the producer may append it again; also remove it at the \
+                 source, such as a followed file",
             );
         }
         if self.dir.join("stream.json").exists() {

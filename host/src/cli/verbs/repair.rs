@@ -19,7 +19,7 @@ use crate::cli::{
     text::{count, visible},
 };
 
-/// Give up damaged records, so that the rest of the log is sound
+/// Replace damaged records with gaps, so that the log is sound again
 ///
 /// The command prints which offsets are lost, why, and where their bytes are kept. Before it rewrites a damaged
 /// segment, it copies the store to SEGMENT.store.damaged-N in the same directory. Reading a lost offset then fails with
@@ -28,8 +28,8 @@ use crate::cli::{
 ///
 /// In a server's directory, this also repairs all streams and the metadata files.
 ///
-/// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs as native
-/// code; --engine selects the engine that checks the result.
+/// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs
+/// as native code; --engine selects the engine that checks the result.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -54,8 +54,8 @@ pub(crate) struct Repair {
     /// Print the report as JSON
     ///
     /// The format is {"offsets_lost":1,"lost":[{"segment":0,"first":3,"last":3,"reason":"checksum","bytes":
-    /// {"file":"0.store.damaged-1","position":96,"bytes":32}}],"set_aside":[],"rewritten":[0],"made":[]}.
-    /// `metadata` lists damaged metadata files, and `streams` has such a report for each damaged stream.
+    /// {"file":"0.store.damaged-1","position":96,"bytes":32}}],"set_aside":[],"rewritten":[0],"made":[]}. `metadata`
+    /// lists damaged metadata files, and `streams` has a report in the same format for each damaged stream.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub(crate) struct Repair {
 struct Outcome {
     #[serde(skip)]
     dir: PathBuf,
-    /// The directory of a stream.
+    /// The stream's directory. `None` for the main log.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<String>,
     offsets_lost: u64,

@@ -43,21 +43,21 @@ use crate::cli::{
     text::visible,
 };
 
-/// How long running requests, which have [`GRACE`], and closing the logs may take together. Docker kills a container
-/// after ten seconds.
+/// The time limit for shutdown: up to [`GRACE`] for running requests, and the rest for closing the logs. Kept below the
+/// ten seconds after which Docker kills a container.
 const STOPPING_MAX: Duration = Duration::from_secs(9);
 
-/// How often unused streams are closed, expired ones removed, and the tokens read again.
+/// How often the server closes idle streams, removes expired streams and reloads the tokens.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
 
 /// Serve a log over HTTP: REST for programs, a page for browsers
 ///
-/// Each PUT to /v1/stream/NAME creates another log, which any client of the protocol Durable Streams can use. These logs
-/// are kept in the directory `streams` of the log directory. --retain-bytes and --retain-age do not apply to them.
+/// Each PUT to /v1/stream/NAME creates a stream: an additional log that any Durable Streams client can use. Streams are
+/// kept in the directory `streams` of the log directory. --retain-bytes and --retain-age do not apply to them.
 ///
 /// On Ctrl-C or SIGTERM, the server syncs the log at once, gives running requests up to 6 seconds to finish, closes the
-/// log and exits with 0. The whole log is then on stable storage. This takes less than the 10 seconds that Docker
-/// waits. A second signal ends the server at once; --durability says what acknowledged records survive.
+/// log and exits with 0. The whole log is then on stable storage. Shutdown takes less than Docker's 10-second stop
+/// timeout. A second signal ends the server at once; --durability then determines whether acknowledged records survive.
 ///
 /// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. The command line takes
 /// precedence.
@@ -82,7 +82,7 @@ pub(crate) struct Serve {
     dir: PathBuf,
     /// Address to listen on; everyone who can reach it can read and append
     ///
-    /// With --tokens, only those who have a token can. Port 0 selects a free port.
+    /// With --tokens, clients also need a token. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
     listen: String,
     /// Reject larger request bodies [default: 4/3 of --record-bytes-max, plus 64K]
@@ -93,7 +93,7 @@ pub(crate) struct Serve {
     /// By default only the server's own page may do so. This does not restrict programs other than browsers.
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
     allowed_origins: Vec<HeaderValue>,
-    /// Answer only requests with a token of this file
+    /// Require a token listed in this file
     ///
     /// `proglog token` adds tokens. The file is read again when it changes. /healthz, /readyz and /openapi.json
     /// need no token.
@@ -101,7 +101,7 @@ pub(crate) struct Serve {
     tokens: Option<PathBuf>,
     /// Answer only requests for this host name; may be repeated
     ///
-    /// This stops DNS rebinding, by which a foreign web page could use the server.
+    /// This prevents DNS rebinding attacks, in which another site's web page accesses the server.
     #[arg(long = "allow-host", value_name = "HOST", value_parser = parse_host, value_delimiter = ',')]
     hosts: Vec<String>,
     /// Encrypt connections with this certificate, a PEM file
@@ -114,7 +114,7 @@ pub(crate) struct Serve {
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// Answer only clients with a certificate of one of these authorities, a PEM file
+    /// Require client certificates signed by an authority in this PEM file
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_client_ca: Option<PathBuf>,
@@ -126,22 +126,22 @@ pub(crate) struct Serve {
     log_level: LogLevel,
     /// Maximum size of each stream
     ///
-    /// An append that would exceed it is refused. Records of the log at / have no such limit.
+    /// An append that would exceed this size is refused. The limit does not apply to the main log, served at /.
     #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
     stream_bytes_max: u64,
     /// Refuse stream appends below this much free disk space
     ///
-    /// The log at / can use all of it.
+    /// The main log, served at /, may still fill the disk.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
     disk_reserve: u64,
     /// Memory for requests, responses and open streams
     ///
-    /// At least 16M. Past this, clients wait or get status 503, and idle streams are closed.
+    /// At least 16M. When the limit is reached, clients wait or get status 503, and idle streams are closed.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_memory, allow_hyphen_values = true)]
     memory_max: u64,
     /// File descriptors for connections and open streams [default: the system's hard limit]
     ///
-    /// From 128 up to the hard limit. Past this, idle streams are closed, and new connections wait.
+    /// From 128 up to the hard limit. When the limit is reached, idle streams are closed, and new connections wait.
     #[arg(long, value_name = "N", value_parser = parse_descriptors, allow_negative_numbers = true)]
     descriptors_max: Option<u64>,
     #[command(flatten)]
@@ -159,7 +159,7 @@ impl Serve {
             .build()
             .map_err(|error| Failure::new("io", format!("could not start threads: {error}")))?;
         let done = runtime.block_on(self.serve());
-        // Do not wait for calls that are stuck. Everything else has ended by now.
+        // Do not wait for blocking tasks: any that still run at this point are stuck.
         runtime.shutdown_background();
         done
     }
@@ -203,8 +203,8 @@ impl Serve {
         tokio::spawn(async move {
             signals.next().await;
             to_stop.stop();
-            // Sync before the clients are done, because the process may be killed while it waits for them. The engine
-            // reports a failure itself.
+            // Sync now, because the process may be killed while it waits for running requests. The engine logs a failed
+            // sync itself.
             spawn_blocking(move || to_sync.sync_from_now_on());
             drop(stop);
             std::process::exit(signals.next().await.into());
@@ -225,7 +225,7 @@ impl Serve {
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
-        // Each has its own task, so that tokens are revoked even while streams hang.
+        // Reload files and tidy streams in separate tasks, so that a blocked stream cannot delay revoking a token.
         tokio::spawn(repeat(move || reloaded.read()));
         let to_tidy = Arc::clone(&streams);
         tokio::spawn(repeat(move || tidy(&to_tidy)));
@@ -233,7 +233,7 @@ impl Serve {
         let app = app_with_streams(log_of_app, self.http_options(), streams_of_app, guards);
         let mut signalled = Instant::now();
         let stopped = async {
-            // This ends with an error when the sender is dropped, which means that a signal arrived.
+            // Wait for a signal. The signal task drops the sender, so the error is expected.
             let _ = stopped.await;
             signalled = Instant::now();
         };
@@ -300,7 +300,7 @@ impl Serve {
     }
 }
 
-/// There are no certificates without the feature `tls`.
+/// An uninhabited placeholder for builds without the `tls` feature.
 #[cfg(not(feature = "tls"))]
 enum Tls {}
 
@@ -346,25 +346,26 @@ pub(super) fn set_file_limit(wanted: Option<u64>) {
         use rustix::process::{Resource, getrlimit, setrlimit};
         let mut limit = getrlimit(Resource::Nofile);
         limit.current = wanted.into_iter().chain(limit.maximum).min();
-        // Some systems refuse it. The server then has fewer connections.
+        // Ignore an error: if the system refuses the new limit, the server just handles fewer connections.
         let _ = setrlimit(Resource::Nofile, limit);
     }
 }
 
-/// Does some work in the background at intervals, as long as the server runs.
+/// Runs `work` periodically on a blocking thread, as long as the server runs.
 async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
     loop {
-        // Ignore errors: a panic is printed, and the next call goes on.
+        // Ignore a panic in `work`: it is already printed, and the next run may succeed.
         let _ = spawn_blocking(work.clone()).await;
         sleep(TIDY_EVERY).await;
     }
 }
 
-/// Closes and removes streams. Ends the process if another server has taken over.
+/// Closes idle streams and removes expired streams. Ends the process if another server has taken over the streams on
+/// NATS.
 fn tidy(streams: &Streams) {
     match streams.check_in_charge() {
         Ok(()) => streams.tidy(),
-        // Every record acknowledged as written or synced is in the cluster.
+        // Exiting at once is safe: the NATS cluster has every record acknowledged as written or synced.
         Err(error) if error.kind() == ErrorKind::Locked => {
             note(&error.to_string());
             std::process::exit(exit::LOCKED.into());

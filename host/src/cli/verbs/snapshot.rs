@@ -16,7 +16,7 @@ use crate::cli::{
     text::{bytes, count, offsets},
 };
 
-/// Copy a log, as it is at one moment, to another directory
+/// Make a point-in-time copy of a log in another directory
 ///
 /// Another process may write to the log in the meantime: the copy then ends at some record, and never in the middle of
 /// a batch. The copy is a log of its own, to which you can append. It is on stable storage when the command ends.
@@ -24,7 +24,7 @@ use crate::cli::{
 /// If the file system has hard links, both logs share the stores of sealed segments, so the copy takes little space.
 /// Later changes to one log do not affect the other, but if the disk damages a shared store, both are damaged.
 ///
-/// If a server has other logs in the directory, its streams, they are copied too, each as it is at one moment.
+/// In a server's directory, the streams are copied too, each at its own point in time.
 ///
 /// The copy is always made by native code; --engine selects the engine that opens the copy afterwards.
 #[derive(Debug, Args)]

@@ -21,16 +21,16 @@ use crate::cli::{
 /// How often `--follow` checks whether the output is still open and the directory still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most records that `--follow` prints between two such checks.
+/// The maximum number of records that `--follow` prints before it checks the output and the directory again.
 const RECORDS_UNCHECKED_MAX: u32 = 4096;
 
 /// Print the last records; with --follow, also new ones as they arrive
 ///
 /// The command stops before a damaged record, with exit code 1.
 ///
-/// With --follow, it continues when another process truncates or resets the log. If the next records are gone, it says
-/// so on standard error and continues at the log's new end, or at its lowest offset if that is higher. It notices a
-/// truncation within a tenth of a second. If new records replace truncated ones before that, the new records are not
+/// With --follow, the command continues when another process truncates or resets the log. If the next records are gone,
+/// it says so on standard error and continues at the log's new end, or at its lowest offset if that is higher. It
+/// notices a truncation within a tenth of a second. Records that reuse the truncated offsets within that time are not
 /// printed.
 ///
 /// With --follow, the exit code is 4 if the directory is removed or replaced.
@@ -103,7 +103,7 @@ impl Tail {
         writer: &mut RecordWriter,
         directory: Option<Identity>,
     ) -> Result<(), Failure> {
-        // The loop below may be busy and miss the first signal for a while. A second one ends the process.
+        // The loop below polls for the first signal, so it may react late. A second signal ends the process at once.
         let stopped = Stopped::listen(|| ())?;
         let check_directory = || {
             if self.engine.is_remote(&self.dir)
@@ -118,7 +118,7 @@ impl Tail {
         let mut subscription = log.subscribe(next);
         while stopped.exit().is_none() && !is_closed(&io::stdout()) {
             let mut found = subscription.next_timeout(POLL_INTERVAL);
-            // The engine may still have the files of a removed directory open, and report no error.
+            // Check the directory explicitly: the engine reports no error while it still has the removed files open.
             check_directory()?;
             let mut records = 0;
             while let Ok(Next::Record(record)) = &found {
@@ -154,7 +154,7 @@ impl Tail {
     }
 }
 
-/// Returns the offset of the first of the last `count` records. There may be gaps between them.
+/// Returns the offset at which the last `count` records begin. Offsets in gaps are not counted.
 fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Offset, Failure> {
     let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
     let scan = |from| -> Records<'_> {
@@ -169,7 +169,7 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
         if from == next {
             return Ok(next);
         }
-        // Count up to the first damaged record only. It is reported when the records are printed.
+        // Stop counting at the first damaged record. The damage is reported when the records are printed.
         let read = |record: &proglog_host::Result<_>| record.is_ok();
         let found = scan(from).take_while(read).count() as u64;
         if found >= count || from == lowest || found == next.since(from) {
@@ -184,8 +184,7 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
     }
 }
 
-/// Returns where to continue in a log that no longer has the offset `next`, because records before or after it were
-/// removed.
+/// Returns the offset at which to continue after a truncation, at either end of the log, has put `next` out of range.
 fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     let mut end = log.next_offset()?;
     if next > end {
@@ -207,7 +206,8 @@ fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     Ok(next.max(lowest))
 }
 
-/// Returns whether the reader of the output is gone. A write would fail then, but there may be nothing to write.
+/// Returns whether the output's reader has closed the pipe. Polls, because an idle log causes no write that would
+/// detect this.
 #[cfg(unix)]
 fn is_closed(output: &impl std::os::fd::AsFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};

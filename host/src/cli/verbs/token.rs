@@ -16,8 +16,8 @@ use crate::cli::{
 /// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is not stored. To
 /// revoke it, delete its line: running servers read the file again within five seconds.
 ///
-/// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the log at the path
-/// /, or `*` for all logs.
+/// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the server's main
+/// log, or `*` for all logs.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "admin"]), after_help = "\
 Examples:

@@ -60,8 +60,7 @@ struct Limit {
     before: Option<Offset>,
     /// Remove all records above this offset
     ///
-    /// The next records get the same offsets again. To empty a log that begins above 0, give the offset before its
-    /// lowest one.
+    /// Later appends reuse the removed offsets. To empty a log that begins above 0, give its lowest offset minus 1.
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     after: Option<Offset>,
     /// Remove the oldest segments while the log is larger than this
@@ -71,8 +70,8 @@ struct Limit {
     bytes_max: Option<u64>,
     /// Remove segments whose records were appended longer ago than this, such as 36h or 7d
     ///
-    /// The age is measured by this machine's clock. The records' own timestamps do not matter. If the records of a
-    /// segment have no times, the segment is removed together with the next one that is too old.
+    /// The age is measured by this machine's clock. The records' own timestamps do not matter. A segment without append
+    /// times is removed when a later segment is old enough to remove.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
@@ -92,13 +91,13 @@ impl Truncate {
             let (before, segments) = (bounds(&*read)?, read.segments()?);
             let cut = self.limit.cut(&*read)?;
             let mut after = bounds_after(&*read, cut, &before, &segments)?;
-            // A log on NATS has one segment, from which blocks are removed.
+            // Adjust the prediction for NATS, where a log has one segment and truncation removes whole blocks.
             match cut {
                 _ if !self.engine.is_nats(&self.dir) => {}
                 Cut::Before(offset) if before.contains(&offset) => {
                     after.start = read.locate(offset)?.segment
                 }
-                // Make the call to get the log's error message.
+                // Attempt the truncation on the read-only log, only to get its error message.
                 Cut::After(offset) if after.end < before.end => read.truncate_after(offset)?,
                 _ => {}
             }
@@ -181,13 +180,13 @@ impl Limit {
         }
         match (self.before, bases.get(1)) {
             (None, None) => "the last segment always stays, and this log has no other".to_owned(),
-            (None, Some(_)) => "the log is not larger than that".to_owned(),
+            (None, Some(_)) => "the log does not exceed --bytes-max".to_owned(),
             (Some(_), None) => format!(
                 "only whole segments are removed, and this log has one; --before {} empties it",
                 held.end
             ),
             (Some(_), Some(second)) => format!(
-                "only whole segments are removed, and the first has the records up to {}",
+                "only whole segments are removed, and the first ends at offset {}",
                 second.0 - 1
             ),
         }
@@ -219,7 +218,7 @@ fn bounds_after(
     match cut {
         Cut::Before(offset) => {
             if offset > next {
-                // Make the call to get the log's error message.
+                // Read the out-of-range offset to get the log's error message.
                 log.read(offset)?;
             }
             let bases = segments.iter().map(|segment| segment.base);

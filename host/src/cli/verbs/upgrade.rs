@@ -24,20 +24,20 @@ use crate::cli::{
     text::{count, offsets},
 };
 
-/// The limit for records and for indexes of the copy, in bytes. It is high enough for every batch of the source.
+/// The maximum record size and index size of the copy, in bytes. High enough for any batch of the source.
 const BYTES_MAX: u64 = 1 << 30;
 
 /// Copy a log of the book's Go program, and add a checksum to each record
 ///
-/// Records keep their offsets and values. Records that already have a checksum also keep their timestamps, keys,
-/// headers, producers and batches.
+/// The book is "Distributed Services with Go". Records keep their offsets and values. Records that already have a
+/// checksum also keep their timestamps, keys, headers, producers and batches.
 ///
-/// Bugs and unclean stops of that program leave traces: incomplete records, records whose offsets were already in use,
+/// Bugs and crashes of the Go program can leave defects: incomplete records, records whose offsets were already in use,
 /// empty segments and stray files. The command reports them and leaves them out, and it builds new indexes. Lost
 /// records become gaps: reading one fails with exit code 3, and its offset is not used again.
 ///
 /// The source is never changed, and no program may write to it in the meantime. At the end, the copy is compared with
-/// the source. It is kept only if they match, and is then on stable storage. If records were lost or left out, the copy
+/// the source. The copy is kept, on stable storage, only if the two match. If records were lost or left out, the copy
 /// is kept too, but the exit code is 1. The upgrade always runs as native code; --engine selects the engine that checks
 /// the copy.
 #[derive(Debug, Args)]
@@ -46,7 +46,7 @@ Examples:
   proglog upgrade ./book ./log
   proglog upgrade ./book ./log --json | jq '.lost[], .orphans[]'")]
 pub(crate) struct Upgrade {
-    /// Directory of the book's program
+    /// Log directory of the Go program
     #[arg(value_name = "SRC", value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Directory for the copy, which must be missing or empty
@@ -71,16 +71,15 @@ struct Outcome<'a> {
     unchecked_records: u64,
     /// Lost records: damage, as `proglog verify` reports it for the source, and missing segments.
     lost: Vec<Lost<'a>>,
-    /// Whole records whose offset belongs to another record, or to none.
+    /// Complete records whose offset is invalid or already used by another record.
     orphans: Vec<Orphan>,
-    /// Other bytes at the ends of stores: incomplete records and batches, and anything after space that was never
-    /// written.
+    /// Leftover bytes at the ends of stores: incomplete records and batches, and data beyond an unwritten region.
     torn_tails: Vec<&'a TornTail>,
-    /// Segments without records, whose offsets are in other segments.
+    /// Empty segments whose base offset lies within another segment.
     empty_segments: &'a [Offset],
     /// The indexes of the source that were missing, incomplete or wrong. The copy has new ones.
     indexes: &'a [FoundIndex],
-    /// How many records had a term or a type. These fields are not copied.
+    /// How many records had the Go program's `term` or `type` field. These fields are not copied.
     records_with_other_fields: u64,
     /// Names of files that do not belong to the log.
     other_files: Vec<String>,
@@ -234,7 +233,7 @@ impl fmt::Display for Outcome<'_> {
             let records = count(self.records_with_other_fields, "record");
             writeln!(
                 out,
-                "note       {records} with a term or a type, which were not copied"
+                "note       {records} with a `term` or `type` field; these fields were not copied"
             )?;
         }
         for name in &self.other_files {
@@ -324,8 +323,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Adds gaps to the copy up to the offset `to`, unless the current batch has records. The gaps of the source keep
-    /// their cause, and lost records become gaps with the cause `Lost`.
+    /// Fills the copy with gaps up to the offset `to`. Does nothing while a batch is pending. The gaps of the source
+    /// keep their cause, and lost records become gaps with the cause `Lost`.
     fn skip_to(&mut self, log: &Log, to: Offset) -> Result<(), Failure> {
         while self.batch.is_empty() && to > self.next {
             let next = self.next;
@@ -390,7 +389,7 @@ fn changed(offset: Offset) -> Failure {
 
 /// Returns whether a record of the book's program has fields besides value and offset, judging by its frame's length.
 fn has_other_fields(record: &Record) -> bool {
-    // A field with the value 0 is omitted. Any other takes a tag and a varint.
+    // Protobuf omits a field whose value is 0. Any other value takes a tag byte and a varint.
     let field_bytes = |number: u64| {
         number
             .checked_ilog2()

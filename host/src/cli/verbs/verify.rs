@@ -30,7 +30,7 @@ use crate::cli::{
 /// In a server's directory, this also checks all streams and the metadata files.
 ///
 /// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
-/// lost, and the next append repairs it.
+/// lost, and the next append repairs the file.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -58,13 +58,13 @@ pub(crate) struct Verify {
 
 #[derive(Serialize)]
 struct Verdict {
-    /// The directory of a stream.
+    /// The stream's directory. `None` for the main log.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<String>,
     sound: bool,
     records: u64,
     damaged_records: u64,
-    /// Segments that are not part of the log, because an earlier one is not complete. The next append removes them.
+    /// Segments that are not part of the log, because an earlier segment is incomplete. The next append removes them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     left_out: Vec<TornTail>,
     #[serde(flatten)]
@@ -89,7 +89,7 @@ impl Verify {
             write_json(&mut out, &verdict)?;
         } else {
             for base in indexes_without_store(&self.dir) {
-                let missing = "if that file got lost, its records are missing";
+                let missing = "if the store was lost, its records are missing";
                 writeln!(
                     out,
                     "note       {base}.index has no {base}.store; {missing}"
@@ -113,7 +113,7 @@ impl Verify {
             .unwrap_or(NonZero::<usize>::MIN);
         let mut progress = Progress::of_log(false, || store_bytes(dir));
         let report = match log.bytes_read() {
-            // This engine reports all segments at the end, so watch how much it reads instead.
+            // This engine reports no progress per segment, so poll its count of bytes read instead.
             Some(before) => {
                 let bytes_read = || log.bytes_read().unwrap_or(before) - before;
                 progress.meanwhile(bytes_read, || log.verify())
@@ -165,7 +165,7 @@ fn parse_threads(text: &str) -> Result<NonZero<usize>, String> {
     number.map_err(|_| "give a whole number, 1 or more".to_owned())
 }
 
-/// Prints the reports of the damaged streams, and a summary of all.
+/// Prints the reports of the damaged streams, and a summary of all streams.
 fn print_streams(out: &mut impl Write, streams: &[Verdict]) -> io::Result<()> {
     let damaged: Vec<_> = streams.iter().filter(|it| !it.sound).collect();
     for stream in &damaged {

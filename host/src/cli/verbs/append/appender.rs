@@ -21,7 +21,7 @@ const BATCH_RECORDS_MAX: u64 = 8192;
 /// How many characters of a line or value an error message shows.
 const SHOWN_CHARS: usize = 60;
 
-/// How many bits of a sequence are the position.
+/// The number of low bits of a followed file's sequence that hold the byte position. The high bits count rotations.
 pub(super) const POSITION_BITS: u32 = 44;
 
 /// The state of a running append.
@@ -35,14 +35,14 @@ pub(super) struct Appender<'a> {
     pub(super) followed: Option<Followed>,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
-    /// The producer's records that were in the log before, if there are any.
+    /// The records that earlier runs appended with the same `--producer-id`, if any.
     history: Option<ProducerHistory<'a>>,
-    /// How many records of the input were skipped, up to the last one that was found in the log.
+    /// The number of input records up to and including the last one that matched a record in the log.
     passed_over: u64,
     pub(super) progress: Progress,
 }
 
-/// The producer of a followed file. A record's sequence is the position after its line.
+/// The producer of a followed file. A record's sequence encodes the byte position after its line in that file.
 pub(super) struct Followed {
     pub(super) path: PathBuf,
     pub(super) id: String,
@@ -69,7 +69,7 @@ impl<'a> Appender<'a> {
         self.followed.as_ref().map_or("", |file| &file.id)
     }
 
-    /// Starts a new part of the followed file.
+    /// Discards buffered input and sets the sequence, to start reading another part (rotation) of the followed file.
     pub(super) fn begin_part(&mut self, sequence: u64) {
         self.records = Records::new(self.append.delimiter());
         if let Some(file) = &mut self.followed {
@@ -92,7 +92,8 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Skips those of the first `records` lines that the log already has. Returns how many of them are left to append.
+    /// Checks the first `records` buffered lines, and drops the lines that the log already has. Returns how many remain
+    /// to append.
     fn skip_known(&mut self, records: usize) -> Result<usize, Failure> {
         let Some(history) = &mut self.history else {
             return Ok(records);
@@ -109,7 +110,7 @@ impl<'a> Appender<'a> {
             match history.record(sequence)? {
                 Some(record) if record.value() == line => {
                     last = Some(record.offset());
-                    // This includes earlier lines whose records were removed.
+                    // Count all earlier lines as skipped too, even if their records were removed from the log.
                     self.passed_over = self.taken;
                 }
                 Some(record) => {
@@ -128,7 +129,7 @@ impl<'a> Appender<'a> {
         Ok(records - passed)
     }
 
-    /// Returns the failure of a line that does not match the producer's records in the log.
+    /// Returns the failure for a line that does not match the producer's records in the log.
     fn not_in_log(&self, number: u64, what: &str) -> Failure {
         let noun = self.append.noun();
         let last = self.history.as_ref().map_or(0, |it| it.last.sequence);
@@ -165,7 +166,7 @@ impl<'a> Appender<'a> {
     }
 
     /// At the end of the input, turns a last line without a newline into a record. With `--producer-id`, leaves the
-    /// line for the next run, which may find the rest of it.
+    /// line for the next run instead, because it may be half written.
     fn finish_last(&mut self) -> Result<(), Failure> {
         let is_left = self.append.producer_id.is_some() && !self.append.unfinished_line;
         if is_left && self.records.unfinished_bytes() > 0 {
@@ -182,8 +183,8 @@ impl<'a> Appender<'a> {
         self.append_if_full()
     }
 
-    /// Fails if the last lines that were skipped are not in the log, although it has later records of the producer.
-    /// Called before the first append and at the end of the input.
+    /// Fails if the last skipped lines were not found in the log, even though the log has higher sequences of the
+    /// producer. Called before the first append and at the end of the input.
     fn check_found(&self) -> Result<(), Failure> {
         if self.appended.offsets.is_some() || self.taken == self.passed_over {
             return Ok(());
@@ -213,8 +214,8 @@ impl<'a> Appender<'a> {
         Ok(())
     }
 
-    /// Called after each new whole record. If the batch is too large with that record, appends the records before it.
-    /// If the batch is full, appends all of it.
+    /// Appends the batch if it is full. If the newest record makes the batch too large, first appends the earlier
+    /// records. Called after each complete record.
     fn append_if_full(&mut self) -> Result<(), Failure> {
         let sizes = &self.append.storage.sizes;
         let bytes_max = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
@@ -228,7 +229,7 @@ impl<'a> Appender<'a> {
         Ok(())
     }
 
-    /// Returns an upper limit for the size of the whole records in the store, in bytes.
+    /// Returns an upper bound on the stored size of the complete buffered records, in bytes.
     fn batch_bytes(&self) -> u64 {
         let records = self.records.len() as u64;
         self.records.whole_bytes() as u64 + records * self.append.overhead_bytes()
@@ -265,7 +266,7 @@ impl<'a> Appender<'a> {
         options.expected_next_offset = first.map(|first| first.plus(self.taken));
         let offsets = match self.log.append_batch_with(&batch, options) {
             Ok(offsets) => offsets,
-            // Nothing was appended. Try each half, to find the record that is too large and append those before it.
+            // Nothing was appended. Retry each half, to append all records before the oversized one.
             Err(error) if error.kind() == ErrorKind::TooLarge && batch.len() > 1 => {
                 self.append_first(records / 2)?;
                 return self.append_first(records - records / 2);
@@ -273,7 +274,7 @@ impl<'a> Appender<'a> {
             Err(error) if error.kind() == ErrorKind::TooLarge => {
                 return Err(self.too_large(&in_flags(&error)));
             }
-            // No warning is needed: a followed file is compared with the log before the retry.
+            // Omit the warning about duplicates: a retry first compares the followed file with the log.
             Err(error) if self.followed.is_some() => return Err(error.into()),
             Err(error) => return Err(not_acknowledged(error)),
         };
@@ -287,7 +288,7 @@ impl<'a> Appender<'a> {
             .print_ack(Offset(offsets.end.0.saturating_sub(1)))
     }
 
-    /// Returns the failure of the next record of the input, which is too large.
+    /// Returns a failure saying that the next input record is too large.
     fn too_large(&self, what: &str) -> Failure {
         let (number, noun) = (self.taken + 1, self.append.noun());
         if let Some(file) = &self.followed {
@@ -307,7 +308,7 @@ impl<'a> Appender<'a> {
     }
 }
 
-/// Converts the error of an append. If the records may be in the log nevertheless, the message says so.
+/// Converts an append error. Adds a warning if the records may have reached the log despite the error.
 pub(super) fn not_acknowledged(error: Error) -> Failure {
     if error.is_refusal() || !error.kind().leaves_outcome_unknown() {
         return error.into();

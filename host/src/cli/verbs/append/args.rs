@@ -1,4 +1,4 @@
-//! The arguments of `proglog append`, and how they shape its records and its output.
+//! Defines the arguments of `proglog append`, and builds records and output from them.
 
 use std::{
     io::{self, Write},
@@ -18,7 +18,7 @@ use crate::cli::{
     text::count,
 };
 
-/// An upper limit for the size of a frame without its value, key and headers.
+/// An upper bound on the size of a frame, excluding its value, key and headers.
 const FRAME_OVERHEAD_BYTES: u64 = 48;
 
 /// Append each line of files or of standard input as a record
@@ -34,12 +34,11 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// --resume does the same, but ends at the end of the files.
 ///
 /// --producer-id numbers the lines of any input, such as a pipe, so that you can safely repeat the command: lines that
-/// the log already has are skipped. A line whose record was removed is skipped too, if the log has a later line of the
-/// same input. If the log has no later line, or has a different record for a line, nothing is appended, and the exit
-/// code is 4. This happens if you use the same id for another input.
+/// the log already has are skipped. A line whose record was removed is skipped too, but only if the log has a later
+/// line of the same input. If the input does not match the log, as when you reuse an id for another input, nothing is
+/// appended and the exit code is 4.
 ///
-/// If a file or a producer is new to the log, or has not been appended for a long time, the command reads the whole log
-/// first.
+/// If the log has no recent record from the file or producer, the command first searches the whole log for one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -67,8 +66,8 @@ pub(crate) struct Append {
     pub(super) resume: bool,
     /// With --follow and --resume, the name of this machine in the log [default: its host name, for a log on a server]
     ///
-    /// The log identifies a file by this name and its path. Give a name if the host name changes, as in many
-    /// containers.
+    /// The log identifies a file by the machine name and the file's path. Give a name if the host name changes, as in
+    /// many containers.
     #[arg(long, value_name = "NAME")]
     pub(super) origin: Option<String>,
     /// Decompress gzip, zstd and xz, and convert UTF-16 to UTF-8
@@ -103,14 +102,14 @@ pub(crate) struct Append {
     pub(super) unfinished_line: bool,
     /// Append only if the first line gets this offset; otherwise exit with 6
     ///
-    /// With --producer-id, skipped lines count too, whatever the offsets of their records are: after three skipped
-    /// lines, the next line must get offset N+3. If all lines are skipped, the command succeeds.
+    /// With --producer-id, each skipped line adds one to the expected offset: after three skipped lines, the next line
+    /// must get offset N+3. If all lines are skipped, the command succeeds.
     #[arg(long, value_name = "N", value_parser = parse_number)]
     pub(super) expect_next: Option<u64>,
     /// Print the last offset of each batch once it is acknowledged
     ///
-    /// --durability says what acknowledged records survive. Offsets of skipped lines are printed too. The summary goes
-    /// to standard error, unless --json is given.
+    /// --durability determines which failures acknowledged records survive. Offsets of skipped lines are printed too.
+    /// The summary goes to standard error, unless --json is given.
     #[arg(long)]
     pub(super) acks: bool,
     /// Print the summary as JSON
@@ -155,7 +154,7 @@ impl Append {
         })
     }
 
-    /// Returns an upper limit for the size of a record in the store without its value, in bytes.
+    /// Returns an upper bound on the stored size of a record, excluding its value, in bytes.
     pub(super) fn overhead_bytes(&self) -> u64 {
         let header_bytes = |it: &Header| it.name.len() + it.value.len() + 12;
         let headers: usize = self.headers.iter().map(header_bytes).sum();
@@ -173,7 +172,7 @@ impl Append {
         } else {
             last.to_string()
         };
-        // Standard output is line-buffered, even if it is a pipe. If the reader is gone, continue to append the input.
+        // Standard output is line-buffered, even if it is a pipe. Ignore a broken pipe, and keep appending.
         match writeln!(io::stdout(), "{line}") {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
             _ => Ok(()),
@@ -206,7 +205,7 @@ impl Append {
         }
     }
 
-    /// Returns the word for a record of the input in messages.
+    /// Returns the noun that messages use for one input record.
     pub(super) fn noun(&self) -> &'static str {
         if self.null { "record" } else { "line" }
     }

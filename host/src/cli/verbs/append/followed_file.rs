@@ -1,7 +1,7 @@
 //! Follows one growing file through its rotations, starting after its last line in the log.
 //!
-//! Each file has a producer in the log. A record's sequence combines the part number, which rises with each rotation,
-//! and the byte position after the record's line. So no state is stored outside the log.
+//! Each rotation starts a new *part* of the file. Each followed file has its own producer id. A record's sequence
+//! combines the part number and the byte position after the record's line, so no state is stored outside the log.
 
 use std::{
     fs::File,
@@ -33,14 +33,16 @@ use crate::cli::{
 const BLOCK_BYTES: u64 = 256 << 10;
 /// The delay before retrying a file that was unreadable or had a line that is too large.
 const RETRY_FILE_AFTER: Duration = Duration::from_secs(10);
-/// How long a rotated part must be unchanged to count as finished. Writers use it until they reopen the file.
+/// How long a rotated part must be unchanged to count as finished. A program keeps writing to the rotated part until it
+/// reopens the file.
 const QUIET: Duration = Duration::from_secs(1);
-/// How many bytes before the position are read again, to detect that the file was truncated and rewritten.
+/// How many bytes before the read position are read again, to detect that the file was truncated and rewritten.
 const CHECKED_BYTES: u16 = 256;
-/// How many offsets before a producer's last record are searched for more of its lines.
+/// How many offsets to search backwards from a producer's last record, to collect lines that identify its part.
 const SEARCHED: u64 = 1000;
 
-/// The identity of a file when the command starts. The file may be rotated before its first line is appended.
+/// The command's start time and the file's identity at that time. Used to find the file if it is rotated before its
+/// first line is appended.
 #[derive(Clone, Copy)]
 pub(super) struct Start {
     time: SystemTime,
@@ -72,14 +74,15 @@ pub(super) struct FollowedFile<'a> {
     pub(super) path: PathBuf,
     log: &'a dyn Engine,
     pub(super) appender: Appender<'a>,
-    /// The producer id that the file would have with the other kind of access: local instead of remote, or the reverse.
+    /// The file's alternative producer id. The id includes the host name only for a remote log, so it changes if the
+    /// user switches between the log's directory and its URL.
     other_id: Option<String>,
-    /// `None` once a line of the file was found in the log.
+    /// The file's identity when the command started. `None` once a line of the file was found in the log.
     start: Option<Start>,
     /// The current part. `None` until one is found.
     part: Option<Reading>,
     is_missing: bool,
-    /// After a failure of the file, when to try again, and what was reported.
+    /// When to retry the file after a failure. `reported` holds the last failure message that was printed.
     waits_until: Option<Instant>,
     reported: String,
 }
@@ -90,7 +93,7 @@ struct Reading {
     file: File,
     number: u64,
     position: u64,
-    /// The last bytes before the position.
+    /// The last bytes read, kept to detect that the file was rewritten.
     before: Vec<u8>,
     changed: Instant,
 }
@@ -103,7 +106,7 @@ impl<'a> FollowedFile<'a> {
         start: Option<Start>,
     ) -> Result<Self, Failure> {
         let failed = |error| Failure::io("open", path, &error);
-        // The file itself may be a link to another one each day.
+        // Resolve only the directory: the file may be a symlink whose target changes.
         let whole = std::path::absolute(path).map_err(failed)?;
         let directory = whole.parent().unwrap_or(Path::new("/"));
         let directory = std::fs::canonicalize(directory).map_err(failed)?;
@@ -150,7 +153,7 @@ impl<'a> FollowedFile<'a> {
     /// Suspends the file after a failure.
     pub(super) fn suspend(&mut self, failure: &Failure) {
         self.part = None;
-        // With `--resume`, the command reports the failure when it ends.
+        // With `--resume`, never retry: the command reports the failure when it ends.
         let wait = match self.append.resume {
             true => Duration::from_secs(u64::from(u32::MAX)),
             false => RETRY_FILE_AFTER,
@@ -162,7 +165,7 @@ impl<'a> FollowedFile<'a> {
         }
     }
 
-    /// Reads the next lines, or searches for the part that has them.
+    /// Reads the next lines. If no part is open, first searches for the part to read.
     pub(super) fn step(&mut self, stopped: &Stopped) -> Result<Step, Failure> {
         let path = self.path.clone();
         let failed = |error| unreadable(&path, &error);
@@ -174,7 +177,8 @@ impl<'a> FollowedFile<'a> {
             });
         };
         let Some(bytes) = reading.next_bytes().map_err(failed)? else {
-            // The file was truncated. Its unread lines may be in a copy.
+            // The file was truncated. Search for the part again, because rotation may have copied the unread lines to
+            // another file.
             self.appender.append_whole()?;
             self.part = None;
             return Ok(Step::Read);
@@ -200,13 +204,13 @@ impl<'a> FollowedFile<'a> {
         };
         for other in skipped {
             note(&format!(
-                "{} was not appended: it is a copy, or not named or compressed like a part of {}; if it is one, \
-                 append it by itself",
+                "{} was not appended: it looks like a backup of {}, or its name or compression is not supported; if \
+                 you need its lines, append it separately",
                 other.path.display(),
                 path.display()
             ));
         }
-        // The old part is finished, so its last line will not be completed.
+        // The old part is finished, so append its last line even without a newline.
         self.appender.append_rest()?;
         let number = reading.number + 1;
         if let Some(next) = self.open_and_begin(next, number)? {
@@ -227,7 +231,7 @@ impl<'a> FollowedFile<'a> {
         Ok(Step::Waits)
     }
 
-    /// Finds the part and the position after the last line that the log has.
+    /// Finds where to resume: the part and byte position after the last appended line.
     fn find(&mut self, stopped: &Stopped) -> Result<Option<Reading>, Failure> {
         let path = self.path.clone();
         let failed = |error| unreadable(&path, &error);
@@ -299,22 +303,22 @@ impl<'a> FollowedFile<'a> {
         // Print no note for an empty file: a cron job would repeat it on each run.
         if first.bytes > 0 && may_be_removed {
             note(&format!(
-                "the log has no line of {path}, which is appended from its start; lines that the log once had and has \
-                 removed are appended again"
+                "the log has no line of {path}, so the file is appended from its start; any lines that were removed \
+                 from the log are appended again"
             ));
         } else if first.bytes > 0
             && let Some(older) = parts::before(&self.path, &first).map_err(failed)?
         {
             note(&format!(
-                "the log has no line of {path} yet, so older parts such as {} are left out; a plain `proglog append` \
-                 takes them",
+                "the log has no line of {path} yet, so older parts such as {} are left out; to add them, run \
+                 `proglog append` on them without --follow or --resume",
                 older.path.display()
             ));
         }
         self.open_and_begin(first, 0)
     }
 
-    /// Opens a part at its start, unless it was renamed or removed meanwhile.
+    /// Opens a part to read it from the start. Returns `None` if it was renamed or removed since it was listed.
     fn open_and_begin(&mut self, part: Part, number: u64) -> Result<Option<Reading>, Failure> {
         let opened = part.open().map_err(|error| unreadable(&self.path, &error));
         let Some(file) = opened? else { return Ok(None) };
@@ -329,7 +333,7 @@ impl<'a> FollowedFile<'a> {
         self.begin(part, file, number, 0).map(Some)
     }
 
-    /// Returns this file's last lines in the log.
+    /// Reads the file's most recently appended lines back from the log.
     fn known(&self, id: &[u8], last: ProducerLast) -> Result<Known, Failure> {
         let number = last.sequence >> POSITION_BITS;
         let mut known = Known {
@@ -363,7 +367,7 @@ impl<'a> FollowedFile<'a> {
         position: u64,
     ) -> Result<Reading, Failure> {
         let failed = |error| unreadable(&part.path, &error);
-        // The position is one past the end if the last line had no newline.
+        // Clamp to the file's size: `position` is one past the end if the last line had no newline.
         let position_read = position.min(file.metadata().map_err(failed)?.len());
         let checked = position_read.min(CHECKED_BYTES.into());
         let before = read_at(&file, position_read - checked, checked);
@@ -413,7 +417,7 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::new("unreadable", format!("could not read {name}: {error}"))
 }
 
-/// Returns the producer of a file: the end of its name, and a hash of its path and its machine.
+/// Builds a file's producer id from the end of the file name and a hash of `origin` (the machine name) and `path`.
 fn producer_id(origin: &str, path: &Path) -> String {
     let hash = Sha256::new()
         .chain_update(origin)

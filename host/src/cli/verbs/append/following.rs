@@ -28,7 +28,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(super) fn run(append: &Append) -> Done {
     if append.files.iter().any(|file| file.as_os_str() == "-") {
         return Err(Failure::usage(
-            "--follow and --resume need files; standard input is read to its end without them",
+            "--follow and --resume need files; omit these options to read standard input",
         ));
     }
     let rollback = Rollback::before(&append.dir);
@@ -66,7 +66,7 @@ pub(super) fn run(append: &Append) -> Done {
     }
 }
 
-/// Returns whether a retry may succeed: the disk or the server failed, or another writer has the log.
+/// Returns whether a retry may succeed: the disk or the server failed, or another writer holds the log's lock.
 fn is_transient(failure: &Failure) -> bool {
     matches!(
         failure.kind,
@@ -74,13 +74,14 @@ fn is_transient(failure: &Failure) -> bool {
     )
 }
 
-/// The state that outlives a failure. Each attempt reopens the log.
+/// The state that is kept across retries. Each attempt reopens the log.
 struct Session<'a> {
     append: &'a Append,
     stopped: Stopped,
     woken: Receiver<()>,
     appended: Appended,
-    /// Whether failures are retried: the log has been open before, or is on a server, which may start later.
+    /// Whether to retry failures. True once the log was opened, and always for a remote log, whose server may start
+    /// later.
     has_begun: bool,
     /// Whether the last attempt failed.
     is_failing: bool,
@@ -153,7 +154,8 @@ impl Session<'_> {
     }
 }
 
-/// Fails if some lines would be read through two of the files, as with `access.log*` after a rotation.
+/// Fails if a file is listed twice or is a rotated part of another listed file, as `access.log*` can cause. Its lines
+/// would be appended twice.
 fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
     for (at, part) in files.iter().enumerate() {
         let twice = files[..at].iter().find(|it| it.path == part.path);

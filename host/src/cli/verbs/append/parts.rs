@@ -29,15 +29,15 @@ pub(super) struct Part {
     pub(super) bytes: u64,
     modified: SystemTime,
     created: Option<SystemTime>,
-    /// Higher for later parts. The log file itself has the highest.
+    /// Sort key derived from the file name; higher is newer. The current file has the highest rank.
     rank: i128,
 }
 
-/// The last lines of a part that are in the log. They identify the part after a rotation.
+/// The lines most recently appended from a part. They identify the part after a rotation renames it.
 pub(super) struct Known {
     /// The position after the last line.
     pub(super) end: u64,
-    /// Lines and the positions after them.
+    /// Each line, with the byte position after it.
     pub(super) lines: Vec<(u64, Vec<u8>)>,
     pub(super) delimiter: u8,
     /// The time when the last line was appended.
@@ -45,7 +45,7 @@ pub(super) struct Known {
 }
 
 impl Part {
-    /// Returns `None` if there is no file with this name.
+    /// Reads the metadata of the file at `path`. Returns `None` if the file does not exist.
     pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
         match fs::metadata(path) {
             Ok(found) if found.is_file() => Ok(Some(Self {
@@ -67,8 +67,8 @@ impl Part {
         self.rank == i128::MAX
     }
 
-    /// Returns whether this part was written after another. Names can mislead: numbers count up or down, and a date may
-    /// begin with the day. So modification times decide if they are reliable.
+    /// Returns whether this part was written after another. Prefers modification times when they are reliable, because
+    /// names can mislead: counters run up or down, and a date may begin with the day.
     fn follows(&self, other: &Self) -> bool {
         let (by_name, by_time) = (self.rank > other.rank, self.modified > other.modified);
         let apart = self.modified.duration_since(other.modified);
@@ -76,11 +76,13 @@ impl Part {
         let trusts_time = if self.is_current() || other.is_current() {
             false
         } else if self.is_compressed() || other.is_compressed() {
-            // A modification time before the creation time was preserved from the uncompressed file.
+            // Trust a compressed file's modification time only if it predates the file's creation, which shows that it
+            // was copied from the original.
             let is_kept = |it: &Self| !it.is_compressed() || Some(it.modified) < it.created;
             apart > SLACK && is_kept(self) && is_kept(other)
         } else {
-            // A late write changes the time of an older part, but not its time of creation.
+            // Use the names if the creation times confirm their order, because a late write can change an older part's
+            // modification time.
             let are_named_alike = self.rank.signum() == other.rank.signum();
             let confirms_name = self.created.cmp(&other.created) == self.rank.cmp(&other.rank);
             !(apart.is_zero() || are_named_alike && confirms_name)
@@ -104,7 +106,7 @@ impl Part {
     fn is_named_like(&self, other: &Self) -> bool {
         let names = [self.name(), other.name()];
         let [one, two] = names.each_ref().map(|name| without_compression(name));
-        // Counters have negative ranks, and times positive ones.
+        // Names with a counter have negative ranks; names with a timestamp have positive ranks.
         self.rank.signum() == other.rank.signum() && differ_in_numbers(one, two)
     }
 
@@ -137,14 +139,14 @@ impl Part {
 pub(super) fn find(file: &Path, known: &Known) -> io::Result<Option<(Part, File)>> {
     loop {
         match find_in(&all(file)?, known) {
-            // A part was renamed or removed meanwhile.
+            // Retry: a part was renamed or removed during the search.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             found => return found,
         }
     }
 }
 
-/// Several parts may contain identical lines, so this also uses their creation times.
+/// Finds the part that contains the `known` lines. Creation times break ties.
 fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let with_lines = |part: &Part| -> io::Result<Option<(Part, File)>> {
         let opened = part.open()?.ok_or(io::ErrorKind::Interrupted)?;
@@ -156,8 +158,8 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     let (copies, old) = match old.split_first() {
         Some((current, older)) if current.is_current() => {
             if let Some(found) = with_lines(current)? {
-                // If a new copy continues differently, the file was copied, truncated and rewritten with the same
-                // lines.
+                // Prefer a recent copy that has the known lines but then differs from the current file. In that case
+                // the current file was copied, truncated and rewritten with the same first lines.
                 for copy in new.iter().rev() {
                     if let Some(copy) = with_lines(copy)?
                         && !begins_with(&found.1, &copy.1)?
@@ -186,7 +188,7 @@ fn begins_with(file: &File, copy: &File) -> io::Result<bool> {
     Ok(read_at(file, end - bytes, bytes)? == read_at(copy, end - bytes, bytes)?)
 }
 
-/// Returns whether one file has the name of an older part of another.
+/// Returns whether `part` is named like a rotated part of `file`.
 pub(super) fn is_part_of(part: &Path, file: &Path) -> bool {
     rank(&part.to_string_lossy(), &file.to_string_lossy()).is_some()
 }
@@ -195,7 +197,7 @@ fn earliest(parts: impl Iterator<Item = Part>) -> Option<Part> {
     parts.reduce(|first, part| if first.follows(&part) { part } else { first })
 }
 
-/// Returns the first part that was written to after `time`, or that has this identity. That may be the file itself.
+/// Returns the earliest part that was modified after `time` or has the given `identity`. Falls back to `file` itself.
 pub(super) fn first_after(
     file: &Path,
     time: SystemTime,
@@ -213,8 +215,8 @@ pub(super) fn before(file: &Path, part: &Part) -> io::Result<Option<Part>> {
     Ok(parts.find(|it| it.bytes > 0 && part.follows(it)))
 }
 
-/// Returns the part after `part`, which is `end` bytes long and ends with `last`. Also returns the files that are
-/// skipped between the two: unreadable ones, and those that only look like parts.
+/// Returns the successor of `part`, and the files skipped in between because they are unreadable or only named like
+/// parts. `end` is the length of `part`, and `last` holds its final bytes.
 pub(super) fn after(
     file: &Path,
     part: &Part,
@@ -225,7 +227,7 @@ pub(super) fn after(
     let parts = all(file)?;
     let modified = opened.metadata()?.modified()?;
     let mut same = parts.iter().find(|it| it.identity == part.identity);
-    // The part may have been compressed since, which can round its modification time.
+    // Also look for a compressed copy of the part. Compression may have rounded the modification time.
     let may_be_copy = |it: &&Part| !it.is_current() && it.modified + SLACK >= modified;
     for copy in parts.iter().filter(may_be_copy) {
         if same.is_none()
@@ -244,7 +246,8 @@ pub(super) fn after(
     for it in parts.iter().filter(is_next) {
         let is_part = match same {
             Some(same) if !it.is_current() && !it.is_named_like(same) => {
-                // The naming scheme may have changed, but probably not from access.log.1 to access.1.log.
+                // Accept a changed naming scheme, unless the number moved across the extension (access.log.1 to
+                // access.1.log) or the file is a backup.
                 let is_added = |part: &Part| part.name().starts_with(&*file.to_string_lossy());
                 is_added(it) == is_added(same) && !is_copy(it, &parts)?
             }
@@ -260,7 +263,8 @@ pub(super) fn after(
     Ok((next, skipped))
 }
 
-/// Returns whether `part` is a backup: a file with another naming scheme begins with the same bytes.
+/// Returns whether `part` is a backup copy, meaning that a file with a different naming scheme starts with its
+/// contents.
 fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
     let Some(copy) = part.open()?.filter(|_| part.bytes > 0) else {
         return Ok(false);
@@ -292,7 +296,7 @@ fn all(file: &Path) -> io::Result<Vec<Part>> {
 }
 
 fn list(file: &Path) -> io::Result<Vec<Part>> {
-    // A link may lead to another file each day. Then the files beside that one are the older parts.
+    // If `file` is a symlink, rotation may change its target. Look for older parts in the target's directory.
     let is_link = fs::symlink_metadata(file).is_ok_and(|found| found.is_symlink());
     let target = match is_link {
         true => fs::canonicalize(file)?,
@@ -320,8 +324,8 @@ fn list(file: &Path) -> io::Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Returns `None` unless a file has the name of an older part: the name with a number or a time at its end, or before
-/// its extension. Otherwise returns its rank.
+/// Returns the rank of the file name `part`, or `None` if it is not a rotation of `name`. A rotation adds a counter or
+/// timestamp at the end of `name` or before its extension.
 fn rank(part: &str, name: &str) -> Option<i128> {
     let part = without_compression(part);
     let before_extension = || {
@@ -329,7 +333,7 @@ fn rank(part: &str, name: &str) -> Option<i128> {
         part.strip_prefix(stem)?
             .strip_suffix(extension)?
             .strip_suffix('.')
-            // access-10.0.0.12.log is a separate file.
+            // An IP address, as in access-10.0.0.12.log, is not a rotation suffix.
             .filter(|it| Ipv4Addr::from_str(it.trim_start_matches(['-', '_', '.'])).is_err())
     };
     let added = part.strip_prefix(name).or_else(before_extension)?;
@@ -338,14 +342,15 @@ fn rank(part: &str, name: &str) -> Option<i128> {
     }
     let is_of_time = |c: char| c.is_ascii_digit() || "-_.:+TZ".contains(c);
     let number = number(added).filter(|_| added.chars().all(is_of_time))?;
-    // A higher time is later, but a higher counter is earlier. worker2.log and worker-2.log are separate files.
+    // A higher timestamp is newer, but a higher counter is older. A counter must follow a dot: worker2.log and
+    // worker-2.log are not rotations of worker.log.
     match number {
         100_000.. => Some(number),
         _ => added.starts_with('.').then_some(-number - 1),
     }
 }
 
-/// Returns the rank of a file whose name has a lower number or time than `name`, and is the same otherwise.
+/// Returns the rank of `part` if it differs from `name` only by a lower number or timestamp.
 fn rank_beside(part: &str, name: &str) -> Option<i128> {
     let part = without_compression(part);
     let is_same = differ_in_numbers(part, name);

@@ -5,7 +5,7 @@ use proglog_host::{Engine, Result};
 
 use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::SkipDamaged};
 
-/// The records of a producer. They must be requested in the order of their sequences.
+/// Looks up a producer's records in the log. Callers must request sequences in increasing order.
 pub(super) struct ProducerHistory<'a> {
     id: &'a [u8],
     records: SkipDamaged<'a>,
@@ -16,8 +16,8 @@ pub(super) struct ProducerHistory<'a> {
 }
 
 impl<'a> ProducerHistory<'a> {
-    /// Finds the producer's records from `sequence` on. Returns `None` if there are none. To find the first of them,
-    /// this reads the segments from the last one backwards.
+    /// Finds the producer's records from `sequence` on. Returns `None` if there are none. Searches the segments from
+    /// newest to oldest for the starting record.
     pub(super) fn find(
         log: &'a dyn Engine,
         id: &'a [u8],
@@ -64,8 +64,8 @@ impl<'a> ProducerHistory<'a> {
     }
 }
 
-/// Returns the last record of a producer. The log caches it for recent producers. For others, this reads the
-/// segments from the last one backwards.
+/// Returns the last record of a producer. Uses the log's cache of recent producers. On a cache miss, searches the
+/// segments from newest to oldest.
 pub(super) fn last_of(
     log: &dyn Engine,
     id: &[u8],
@@ -83,8 +83,8 @@ pub(super) fn last_of(
         last.is_some()
     })?;
     if last.is_some() {
-        // The caller reports these records as acknowledged, so they must be durable. For a cached producer, the log
-        // ensures this itself.
+        // Sync, because the caller reports the producer's records as acknowledged. On a cache hit, `producer_last`
+        // already guarantees durability.
         log.sync()?;
     }
     Ok(last)

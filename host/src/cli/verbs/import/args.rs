@@ -21,9 +21,9 @@ use crate::cli::{exchange::Format, open::engine::EngineArgs, options::SizeArgs};
 /// short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with --to.
 /// With --format binary, the import detects an export that failed, but not one that was cut exactly between two frames.
 ///
-/// Offsets never change. If the input skips some without a gap, or marks them as damaged, the import stops with exit
-/// code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with exit code 3, and
-/// `proglog verify` shows how many there are.
+/// Records keep their offsets. If the input omits offsets without declaring a gap, or marks offsets as damaged, the
+/// import stops with exit code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with
+/// exit code 3, and `proglog verify` shows how many offsets are in gaps.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -48,19 +48,21 @@ pub(crate) struct Import {
     pub(super) append: bool,
     /// Give the records new offsets, after those of an existing log
     ///
-    /// Gaps in the input are dropped, and so are the headers that store a stream's producer state and closure. A
-    /// record loses its producer if the log already has that sequence or a later one.
+    /// Gaps in the input are dropped, and so are the headers that store a stream's producer state and closed state. A
+    /// record is imported without its producer field if the log already has the same or a higher sequence from that
+    /// producer.
     #[arg(long, conflicts_with_all = ["append", "resume", "keep_gaps"])]
     pub(super) renumber: bool,
     /// Skip records that the log already has, and append the rest
     ///
-    /// The records, batches and gaps in the log must match the input. Records that were compacted since are skipped
-    /// too. Records below the log's lowest offset cannot be compared; the summary says how many there were.
+    /// The records, batches and gaps in the log must match the input. Records that compaction has removed from the log
+    /// are skipped too. Records below the log's lowest offset cannot be compared; the summary says how many there were.
     #[arg(long, conflicts_with = "append")]
     pub(super) resume: bool,
     /// Create gaps for offsets that are missing from the input or marked as damaged
     ///
-    /// By default, the import stops at them. With --resume, records that the log already has at these offsets are kept.
+    /// By default, the import stops at such offsets. With --resume, records that the log already has at these offsets
+    /// are kept.
     #[arg(long)]
     pub(super) keep_gaps: bool,
     /// If the input ends in the middle of a batch, import the partial batch
@@ -71,8 +73,8 @@ pub(crate) struct Import {
     /// Print the summary as JSON
     ///
     /// The format is {"first":0,"last":41,"records":42,"absent":0,"passed_over":0,"not_compared":0}. absent is the
-    /// number of offsets in gaps. passed_over is the number of skipped records, and not_compared the number of those
-    /// that could not be compared with the log.
+    /// number of offsets in gaps. passed_over is the number of skipped records, and not_compared counts the skipped
+    /// records that could not be compared with the log.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -83,7 +85,7 @@ pub(crate) struct Import {
 
 impl Import {
     pub(super) fn options(&self, initial_offset: Offset) -> Options {
-        // The import itself syncs the log, at intervals and at the end.
+        // Buffer the appends: the import syncs the log explicitly, at intervals and at the end.
         let options = self.sizes.options().durability(Durability::Buffered);
         options.initial_offset(initial_offset)
     }

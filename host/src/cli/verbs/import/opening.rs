@@ -9,8 +9,8 @@ use crate::cli::{
 };
 
 impl Importer<'_> {
-    /// Opens the log, if it exists, when the first offset of the input is known. Fails if the input cannot be imported
-    /// into it. Later calls do nothing.
+    /// Opens the target log if it exists. Fails if that log cannot take an input that starts at offset `first`. Later
+    /// calls do nothing.
     pub(super) fn begin(&mut self, first: Offset) -> Result<(), Failure> {
         if self.expected.is_some() {
             return Ok(());
@@ -22,7 +22,8 @@ impl Importer<'_> {
             return Ok(());
         }
         if !may_exist {
-            let advice = "give another directory, or --append or --renumber to add to it, or --resume to continue an import";
+            let advice = "use --append or --renumber to add records, --resume to continue an import, or \
+                          another destination";
             let message = format!("there is already a log in {dir}; {advice}");
             return Err(Failure::new("exists", message));
         }
@@ -43,7 +44,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Creates the log if it does not exist yet. Called when there is something to write to it.
+    /// Creates the log if it does not exist yet. Called just before each write.
     pub(super) fn create_log(&mut self) -> Result<(), Failure> {
         if self.log.is_none() {
             let import = self.import;

@@ -17,7 +17,7 @@ pub(super) struct Overlap {
     lowest: Offset,
     /// The next offset of the log when the import began.
     end: Offset,
-    /// Whether one batch of the input may be several batches in the log. Imports with `--cut-batch` cause this.
+    /// Whether one input batch may match several batches in the log, as after an import with `--cut-batch`.
     takes_parts: bool,
     /// The current batch of the input.
     batch: Option<Batch>,
@@ -27,13 +27,13 @@ pub(super) struct Overlap {
     pub(super) not_compared: u64,
     /// Whether any of the input is below the log's lowest offset.
     begins_below: bool,
-    /// Whether anything was found in both the input and the log.
+    /// Whether at least one record or gap of the input matched the log.
     is_compared: bool,
 }
 
 /// Why the import cannot continue.
 pub(super) enum Mismatch {
-    /// The input does not match the log. The text follows the name of the line or frame in the message.
+    /// The input does not match the log. The error message prints this text after "line N of the input".
     OutOfPlace(String),
     Failed(Failure),
 }
@@ -48,7 +48,7 @@ impl Overlap {
         }
     }
 
-    /// Returns whether the offset was in use in the log when the import began.
+    /// Returns whether `offset` is below the log's end at the start of the import.
     pub(super) fn reaches(&self, offset: Offset) -> bool {
         offset < self.end
     }
@@ -79,8 +79,8 @@ impl Overlap {
         Ok(())
     }
 
-    /// Compares a record with the one in the log. Returns the `batch_remaining` and `batch_records` of that one, or
-    /// `None` if it was compacted.
+    /// Compares an input record with the stored record at the same offset. Returns the stored record's
+    /// `batch_remaining` and `batch_records`, or `None` if compaction removed it.
     fn compare(
         &mut self,
         log: &dyn Engine,
@@ -91,7 +91,7 @@ impl Overlap {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::Gap => {
                 return match log.locate(offset)?.gap {
-                    // If there is no gap here any more, there is nothing to compare the record with.
+                    // The gap has disappeared since the read, so skip the comparison.
                     None => Ok(None),
                     Some(gap) if gap.cause == GapCause::Compacted => Ok(None),
                     Some(gap) => Err(differs(&format!(
@@ -117,7 +117,7 @@ impl Overlap {
         let mut at = gap.first.max(self.lowest);
         while at <= gap.last && at < self.end {
             let Some(found) = log.locate(at)?.gap else {
-                // If the record is damaged, this returns that error instead.
+                // Read the record first, so that damage is reported as damage and not as a mismatch.
                 log.read(at)?;
                 let was = was(gap.cause);
                 let what = format!("the log has record {at}, which {was} in the input");
@@ -134,8 +134,8 @@ impl Overlap {
         Ok(())
     }
 
-    /// Searches the log for records with the offsets `from..to`, which are missing from the input. If the log has such
-    /// records, returns the offsets from the first of them on. Otherwise returns `None`.
+    /// Searches the log for records with the offsets `from..to`, which are missing from the input. Returns the part of
+    /// the range that starts at the first record found, or `None` if no record is found.
     pub(super) fn pass_left_out(
         &mut self,
         log: &dyn Engine,
@@ -150,7 +150,7 @@ impl Overlap {
                 Err(error) if error.kind() == ErrorKind::Gap => {
                     at = log.locate(at)?.gap.map_or(at.next(), |gap| gap.next());
                 }
-                // The log cannot read this record either.
+                // Treat a damaged record as missing from the log too.
                 Err(error) if error.kind() == ErrorKind::Corrupt => at = at.next(),
                 Err(error) => return Err(error.into()),
             }
@@ -178,13 +178,13 @@ impl Overlap {
     }
 }
 
-/// A batch of the input, compared with the log. Its end may be missing, because the comparison stops where the log
-/// ended.
+/// An input batch that is being compared with the log. It may be partial, because the comparison stops at the log's
+/// end.
 #[derive(Default)]
 struct Batch {
     /// How many records of the batch were compared so far.
     records: u64,
-    /// The producer and `batch_remaining` of the last of these records.
+    /// The last compared record. Only its producer and `batch_remaining` are set.
     last: CopiedRecord,
     /// The first difference between the batch fields in the input and in the log.
     difference: Option<String>,
@@ -215,8 +215,8 @@ impl Batch {
         self.last.batch_remaining = record.batch_remaining;
     }
 
-    /// Fails if the batch in the log differs from the batch in the input, unless an import of an incomplete batch
-    /// explains the difference.
+    /// Fails if the input batch differs from the stored batch, unless an earlier import of a partial batch explains the
+    /// difference.
     fn end(self, takes_parts: bool) -> Result<(), Mismatch> {
         let Some(what) = self.difference else {
             return Ok(());
@@ -236,17 +236,17 @@ impl Batch {
     }
 }
 
-/// The batches of the log that hold the records of one batch of the input. The records are numbered from 0.
+/// Tracks how one input batch is split into log batches. Record indexes count from 0 within the input batch.
 #[derive(Default)]
 struct Parts {
     count: u64,
-    /// The number of the first record in the current batch of the log.
+    /// The index of the first record of the current log batch.
     start: u64,
-    /// The number of the last record in the current batch of the log.
+    /// The index of the last record of the current log batch.
     end: u64,
     /// Whether the records of a batch disagree on where it ends, or a batch declares more records than it can have.
     is_invalid: bool,
-    /// Whether a batch that has ended lacks records, because they were compacted.
+    /// Whether compaction has removed records from a finished log batch.
     is_incomplete: bool,
 }
 
@@ -272,7 +272,7 @@ fn differs(what: &str) -> Mismatch {
     Mismatch::OutOfPlace(format!("does not match the log: {what}; {advice}"))
 }
 
-/// Returns the words for what happened to a record in a gap.
+/// Describes a gap's cause as a verb phrase for messages, such as "was compacted".
 fn was(cause: GapCause) -> String {
     match cause {
         GapCause::Compacted => "was compacted".to_owned(),

@@ -17,8 +17,8 @@ pub(super) struct Importer<'a> {
     pub(super) import: &'a Import,
     pub(super) input: &'a Input,
     pub(super) decoder: Decoder,
-    /// An existing log is opened when the first offset of the input is known. A new log is created just before
-    /// something is written to it.
+    /// The target log. An existing log is opened when the first offset of the input is known. A new log is created just
+    /// before something is written to it.
     pub(super) log: Option<Box<dyn Engine>>,
     /// Whether this import has created the log.
     pub(super) is_new: bool,
@@ -28,17 +28,18 @@ pub(super) struct Importer<'a> {
     pub(super) read_to: Offset,
     /// With `--resume`, compares the input with the existing records.
     pub(super) overlap: Option<Overlap>,
-    /// With `--renumber`, the last sequence that the log had of each producer of the input.
+    /// With `--renumber`: each input producer's last sequence in the log before the import.
     pub(super) sequences: HashMap<Vec<u8>, Option<u64>>,
     /// The records of the current batch, which is not complete yet.
     pub(super) batch: Vec<CopiedRecord>,
     pub(super) batch_bytes: u64,
-    /// The gap before the next record. It is not in the log yet.
+    /// The pending gap, which is written to the log before the next record.
     pub(super) gap: Option<Gap>,
     /// The offsets in `gap` that are missing from the input, or damaged. `None` if the exported log had this gap
     /// itself.
     pub(super) left_out: Option<Stretch>,
-    /// Whether the current batch follows a gap of the exported log. The gap may hold the first records of the batch.
+    /// Whether the current batch follows a gap of the exported log. If so, the batch's first records may have been
+    /// removed.
     pub(super) is_after_gap: bool,
     /// The log's next offset.
     pub(super) next: Offset,

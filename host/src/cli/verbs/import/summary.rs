@@ -12,7 +12,7 @@ use crate::cli::{
 };
 
 impl Importer<'_> {
-    /// Converts an error of the log. If the log refused an item of the input, the message names that item.
+    /// Converts an error from the log. If the log refused an item of the input, the message names that item.
     pub(super) fn not_appended(&self, error: Error) -> Failure {
         match error.kind() {
             ErrorKind::TooLarge | ErrorKind::InvalidArgument => {
@@ -23,18 +23,18 @@ impl Importer<'_> {
                 "the summary says how many records are in the log; import only the rest of the input",
             ),
             _ => Failure::from(error).context(&format!(
-                "some of the {} imported so far may not be in the log; --resume continues after those that are",
+                "some of the {} imported so far may not be in the log; use --resume to import the missing ones",
                 count(self.summary.imported.records, "record")
             )),
         }
     }
 
-    /// Returns the failure of a line or frame that is invalid.
+    /// Returns the failure for an invalid line or frame.
     pub(super) fn bad(&self, what: &str) -> Failure {
         self.refuse("bad_input", &format!("is invalid: {what}"))
     }
 
-    /// Returns a failure that names the last line or frame of the input.
+    /// Returns a failure that names the most recently read line or frame.
     pub(super) fn refuse(&self, kind: &'static str, what: &str) -> Failure {
         let (noun, number) = (self.import.format.noun(), self.decoder.number());
         let after = self.expected.and_then(|next| next.0.checked_sub(1));
@@ -45,7 +45,7 @@ impl Importer<'_> {
         self.with_advice(Failure::new(kind, message))
     }
 
-    /// Adds the imported offsets to a failure, and advice on how to continue.
+    /// Extends a failure's message with the imported offsets and advice on how to continue.
     pub(super) fn with_advice(&self, failure: Failure) -> Failure {
         match self.summary.imported.offsets {
             None => failure.context("nothing was imported"),

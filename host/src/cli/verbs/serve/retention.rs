@@ -28,7 +28,7 @@ pub(crate) struct RetentionArgs {
     retain_bytes: Option<u64>,
     /// Remove records this long after their append, such as 36h or 7d
     ///
-    /// Records are removed in whole segments, so some stay up to 25% longer. Their own timestamps do not matter.
+    /// Records are removed in whole segments, so some stay up to 25% longer. The records' own timestamps are ignored.
     /// The server checks this every ten seconds.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retain_age: Option<Duration>,
@@ -43,8 +43,8 @@ impl RetentionArgs {
     }
 }
 
-/// Removes expired segments at regular intervals, as long as the log is open. Prints a note if that fails or if the
-/// clock may be wrong, but not the same note twice in a row.
+/// Removes expired segments at regular intervals, as long as the log is open. Warns if a removal fails or the clock may
+/// be wrong. Consecutive identical warnings are printed once.
 pub(crate) async fn retain(log: Weak<Box<dyn Engine>>) {
     let mut last_warning = String::new();
     let mut ticks = interval(POLL_INTERVAL);
@@ -71,11 +71,8 @@ fn not_removed(error: &impl Display) -> String {
     format!("old segments could not be removed: {error}")
 }
 
-/// Returns the note about a clock that is further ahead than the log expects.
+/// Returns the warning that the system clock has jumped ahead.
 fn clock_warning(ahead: Duration) -> String {
     let days = count(ahead.as_secs() / (24 * 60 * 60), "day");
-    format!(
-        "the clock is {days} ahead of what this log expects; in case it is wrong, the server waits for an hour before \
-         it removes records by age"
-    )
+    format!("the clock jumped {days} ahead; retention by age is paused for an hour")
 }

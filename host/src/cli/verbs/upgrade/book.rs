@@ -1,4 +1,5 @@
-//! Reads a log that the book's program has written, with the traces of its bugs and unclean stops. Never writes to it.
+//! Reads a log written by the Go program of the book *Distributed Services with Go*, tolerating the defects left by
+//! that program's bugs and crashes. Never writes to the log.
 
 use std::{
     fs::{self, File},
@@ -21,7 +22,7 @@ use crate::cli::{
     open::{base_in_name, files_to_read, require_directory},
 };
 
-/// The files of a directory, without those that are hidden from the log.
+/// A read-only backend that hides the files named in `hidden`.
 #[derive(Debug)]
 pub(crate) struct BookFiles {
     files: FsBackend,
@@ -37,7 +38,8 @@ pub(crate) struct BookLog {
     pub(crate) indexes: Vec<FoundIndex>,
     /// The base offsets of empty segments that lie within an earlier segment. These segments are hidden from the log.
     pub(crate) hidden_empty: Vec<Offset>,
-    /// The offsets of missing segments after the last record. An empty segment after them shows that they existed.
+    /// The offsets lost between the last record and a trailing empty segment, whose base offset shows that they were
+    /// used.
     pub(crate) missing: Option<Missing>,
     /// The base offsets of all empty segments.
     empty: Vec<Offset>,
@@ -78,11 +80,11 @@ impl BookLog {
     /// Opens the log and verifies all of it.
     ///
     /// Empty segments are hidden from the log if their base offset lies within an earlier segment. The book's program
-    /// creates them when it mistakes the zeros at the end of an index for entries. An empty last segment after all
-    /// records is not hidden, because it holds the log's next offset.
+    /// creates such segments when it mistakes the zeros at the end of an index for entries. An empty last segment after
+    /// all records is not hidden, because it holds the log's next offset.
     ///
-    /// Indexes that do not match their store are hidden too. When the book's program recreates a missing index, it
-    /// omits the earlier records.
+    /// Indexes that do not match their store are hidden too. The book's program causes such a mismatch when it
+    /// recreates a missing index without entries for the existing records.
     pub(crate) fn open(directory: &Path) -> Result<Self, Failure> {
         require_directory(directory).map_err(|failure| failure.needing_log(directory))?;
         let (mut empty, mut lowest, mut has_invalid) = (Vec::new(), Offset(u64::MAX), false);
@@ -172,7 +174,8 @@ impl BookLog {
                 let path = self.directory.join(format!("{}.store", segment.base));
                 let whole = whole_records(&path, segment.base, position, bytes);
                 let whole = whole.map_err(|error| Failure::io("read", &path, &error))?;
-                // Records with other offsets belong to an incomplete batch, or follow damage.
+                // Keep only records that reuse an earlier offset. The others belong to an incomplete batch or follow
+                // damage.
                 orphans.extend(whole.into_iter().filter(|whole| whole.offset < expected));
             }
         }
@@ -180,8 +183,8 @@ impl BookLog {
         Ok(orphans)
     }
 
-    /// Returns the records with the offset [`INVALID_OFFSET`]. They follow all others, or are in a segment of their
-    /// own.
+    /// Returns the records with the offset [`INVALID_OFFSET`]. Looks for them after the last valid offset, and in the
+    /// segment with that base offset.
     fn records_at_invalid_offset(&self) -> Result<Vec<Orphan>, Failure> {
         let last = Offset(u64::MAX - 1);
         let after_all = self.log.read(last).ok().and_then(|record| {
@@ -203,8 +206,8 @@ impl BookLog {
     }
 }
 
-/// Returns the offsets that are missing between the last record and the last empty segment. The log ignores that
-/// segment: its index is empty too, so it looks as if it had never held acknowledged records.
+/// Returns the offsets lost between the last record and a trailing empty segment. `Log` does not report this loss,
+/// because it ignores a last segment whose store and index are both empty.
 fn missing_after(log: &Log<BookFiles>, empty: &[Offset]) -> Option<Missing> {
     let (first, last) = (log.next_offset(), empty.last()?.0.checked_sub(1)?);
     let before = log.segments().pop()?;
@@ -218,7 +221,7 @@ fn missing_after(log: &Log<BookFiles>, empty: &[Offset]) -> Option<Missing> {
     })
 }
 
-/// Returns the whole records at the beginning of a part of a store.
+/// Reads consecutive complete records from a store, starting at `position` and reading at most `bytes` bytes.
 fn whole_records(
     path: &Path,
     segment: Offset,
@@ -231,7 +234,7 @@ fn whole_records(
     loop {
         let length = read_at(&file, position, 8)?.first_chunk().copied();
         let bytes = length.map_or(0, u64::from_be_bytes).saturating_add(8);
-        // Stop at zeros, and at a length beyond the end of this part.
+        // Stop at a zero length, or at a frame that extends past `end`.
         if bytes == 8 || bytes > end.saturating_sub(position) {
             return Ok(records);
         }
