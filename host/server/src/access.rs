@@ -31,20 +31,20 @@ pub(crate) enum LogName<'a> {
 
 /// A line of a tokens file: the hash of a token, and the logs for which it has each right.
 ///
-/// A log is given by its name. `orders/*` means all streams whose names begin with `orders/`, `/` the log at `/`, and
-/// `*` all logs.
+/// Each entry is a stream's name or a pattern. `orders/*` means all streams whose names begin with `orders/`, `/` means
+/// the log at `/`, and `*` means all logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
     /// The name of the token's owner. Error messages contain it.
     pub name: String,
-    /// Logs that it can read.
+    /// The logs that the token may read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub read: Vec<String>,
-    /// Logs that it can append to.
+    /// The logs that the token may append to.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub append: Vec<String>,
-    /// Logs that it can also create and delete.
+    /// The logs that the token may read, append to, create and delete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admin: Vec<String>,
     /// The SHA-256 of the token, as 64 lower-case hexadecimal digits.
@@ -126,8 +126,8 @@ impl Tokens {
         Ok(Self { file, loaded })
     }
 
-    /// Reads the file again. Returns a message for the operator if it has changed. Lines that are invalid give no
-    /// rights. If the file cannot be read at all, the earlier tokens stay valid, because an editor may be replacing it.
+    /// Reads the file again. If the file has changed, returns a message for the operator. Invalid lines give no rights.
+    /// If the file cannot be read at all, the earlier tokens stay valid, because an editor may be replacing the file.
     pub fn reload(&self) -> Option<String> {
         let text = read(&self.file);
         let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
@@ -144,7 +144,7 @@ impl Tokens {
                     Some(error) => format!("{name}, {error}; {count} tokens are valid"),
                 }
             }
-            Err(error) => format!("{error}; until then, the earlier tokens are valid"),
+            Err(error) => format!("{error}; the previous tokens remain valid"),
         };
         loaded.text = text;
         Some(message)
@@ -226,7 +226,7 @@ fn read(file: &Path) -> Result<String, String> {
     }
 }
 
-/// Parses the lines of a tokens file. An error has the number of its line.
+/// Parses the lines of a tokens file. Each error message includes the line number.
 fn parse(text: &str) -> impl Iterator<Item = Result<Token, String>> {
     let lines = text
         .lines()

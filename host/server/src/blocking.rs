@@ -1,4 +1,4 @@
-//! Runs work that blocks on threads of its own, so that it delays no other request.
+//! Runs blocking work on separate threads, so that it does not delay other requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::{Outcome, ServerError};
 /// How long a request waits for a thread, for memory or for file descriptors before it is refused.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Returns whether the simulator runs the server. All work then stays on one thread, so that a seed is repeatable.
+/// Returns whether the simulator runs the server. All work then stays on one thread, so that runs are deterministic.
 pub(crate) fn is_simulated() -> bool {
     cfg!(test)
         && Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::CurrentThread)

@@ -10,9 +10,9 @@ use tokio::{
 use crate::{Outcome, ServerError, blocking::WAIT_MAX};
 
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
-/// Responses up to this size have a pool of their own, so that stalled readers of large ones cannot block them.
+/// Responses up to this size use a separate pool, so that clients that stall on large responses cannot block them.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
-/// The budget of descriptors where the system sets no limit.
+/// The cap on the descriptor limit, and its value if the system sets no limit.
 const DESCRIPTORS_MAX: usize = 1 << 20;
 
 static MEMORY_BYTES: OnceLock<u64> = OnceLock::new();
@@ -27,39 +27,40 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
         large_responses: Pool::new(4 * sixteenth),
         small_responses: Pool::new(sixteenth),
         engine_bytes_max: bytes / 16 * 3,
-        // The rest is for the log at `/`, metadata files and the runtime.
+        // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
         descriptors: Pool::new(descriptors.saturating_sub((descriptors / 8).clamp(32, 1024))),
         connections_max: (descriptors - (descriptors / 2).min(2048)).min(16_384),
     }
 });
 
-/// Limits the memory that requests, responses and the engines of open streams take together in this process. The
-/// default is 1 GiB. Past the limit, clients wait or get status 503; only a single request that needs more than its
-/// part of the budget exceeds it.
+/// Limits the total memory of requests, responses and the engines of open streams in this process. The default is 1
+/// GiB. At the limit, clients wait or get status 503. The limit is exceeded only when a single request needs more than
+/// the whole share reserved for its kind of use.
 ///
 /// Returns `false`, and changes nothing, if a server has started or the limit was set before.
 pub fn limit_memory(bytes: u64) -> bool {
     MEMORY_BYTES.set(bytes).is_ok()
 }
 
-/// Each use of memory has a pool of its own, so that none can starve or deadlock another.
+/// The limits on memory and file descriptors. Each use of memory has its own pool, so that no use can starve or
+/// deadlock another.
 pub(crate) struct Budget {
-    /// Request bodies, from their first byte until they are parsed.
+    /// Memory for request bodies, from their first byte until they are parsed.
     pub(crate) bodies: Pool,
-    /// Parsed appends, until they are answered.
+    /// Memory for parsed appends, until they are answered.
     pub(crate) appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
     /// The memory that the engines of open streams may keep between calls.
     pub(crate) engine_bytes_max: u64,
-    /// Shared by connections and open streams.
+    /// File descriptors, shared by connections and open streams.
     pub(crate) descriptors: Pool,
-    /// Leaves descriptors for streams, however many clients connect.
+    /// The maximum number of connections. It is low enough to leave descriptors for streams.
     pub(crate) connections_max: usize,
 }
 
 impl Budget {
-    /// Returns the pool for a response of this size. Its share is held until the last byte is sent.
+    /// Returns the pool for a response of this size. A response holds its share until its last byte is sent.
     pub(crate) fn responses(&self, bytes: usize) -> &Pool {
         match bytes <= SMALL_RESPONSE_BYTES {
             true => &self.small_responses,
@@ -68,7 +69,7 @@ impl Budget {
     }
 }
 
-/// Bytes or descriptors. A request for more than the pool's size gets the whole pool, and so runs alone.
+/// A pool of bytes or descriptors. A request for more than the pool's size gets the whole pool, and so runs alone.
 pub(crate) struct Pool {
     free: Semaphore,
     pub(crate) size: usize,
@@ -102,7 +103,7 @@ impl Pool {
     }
 }
 
-/// Bytes with their share of memory. As the owner of a `Bytes`, it holds the share until the connection has sent them.
+/// A buffer with its share of the memory budget. Wrapped in `Bytes`, it holds the share until the buffer has been sent.
 pub(crate) struct Charged(
     pub(crate) Vec<u8>,
     #[expect(dead_code, reason = "held until the drop")] pub(crate) Option<Share>,

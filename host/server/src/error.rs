@@ -21,13 +21,14 @@ pub(crate) enum ServerError {
         error: Error,
         offsets: Range<Offset>,
     },
-    /// Reading can continue at `next`.
+    /// A record is damaged. Reading can continue at `next`.
     #[error("{error}")]
     Damaged { error: Error, next: Cursor },
     #[error("the messages at this offset were removed; read from offset=-1")]
     Removed { offsets: Range<Offset> },
     #[error(
-        "the log does not have this offset yet, or was cut or created again; begin again at its lowest offset (offset=-1) or at its end (offset=now)"
+        "this offset is beyond the end of the log, or the log was cut or recreated; \
+         read from the beginning (offset=-1) or the end (offset=now)"
     )]
     UnknownOffset { offsets: Range<Offset> },
     #[error("the stream does not exist; create it with PUT /v1/stream/NAME")]
@@ -35,11 +36,12 @@ pub(crate) enum ServerError {
     #[error("the stream was deleted; its forks can still be read")]
     Deleted,
     #[error(
-        "the stream was deleted but still has forks; its name is free again once they are deleted"
+        "the stream was deleted but still has forks; its name can be reused once the forks are deleted"
     )]
     NameInUse,
     #[error(
-        "a stream of this name exists with another type, expiry, retention, source or state; choose another name"
+        "a stream of this name exists with a different type, expiry, retention, fork source or closed state; \
+         choose another name"
     )]
     Exists,
     #[error("the stream has the type {0}; send messages with the header `Content-Type: {0}`")]
@@ -50,11 +52,11 @@ pub(crate) enum ServerError {
     Closed { next: Cursor },
     #[error("the stream does not end at the offset in If-Match; read the stream and try again")]
     NotAtEnd { next: Cursor },
-    #[error("the producer has begun epoch {epoch}; stop this instance of it")]
+    #[error("a newer instance of this producer is using epoch {epoch}; stop this instance")]
     OldEpoch { epoch: u64 },
     #[error("the producer's next sequence is {expected}; send the missing requests first")]
     ProducerGap { expected: u64, received: u64 },
-    #[error("Stream-Seq is not higher than that of the last append; read the stream and try again")]
+    #[error("Stream-Seq must be higher than in the last append; read the stream and try again")]
     StreamSeq,
     #[error(
         "the stream has reached its limit of {bytes_max} bytes; remove old messages with DELETE \
@@ -67,7 +69,7 @@ pub(crate) enum ServerError {
     DiskFull,
     #[error("no position is stored for this reader; store one with PUT")]
     NoSuchReader,
-    #[error("the log remembers no record of this producer; append its first record")]
+    #[error("the log knows of no record from this producer; append the producer's first record")]
     NoSuchProducer,
     #[error("too many requests at the same time; try again in a second")]
     Busy,
@@ -77,7 +79,7 @@ pub(crate) enum ServerError {
         "the request failed because of a bug in proglog, and may or may not have been carried out; see the server's standard error"
     )]
     Bug,
-    /// A refusal by a protocol itself, before any log was asked.
+    /// The protocol layer refused the request before it reached a log.
     #[error("{message}")]
     Protocol {
         status: u16,

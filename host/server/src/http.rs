@@ -1,5 +1,5 @@
-//! The HTTP server: the API of the book *Distributed Services with Go* at `/`, streams by the protocol Durable Streams,
-//! whole records at `/v1/records`, gRPC, and the page for browsers.
+//! The HTTP server. It offers the API of the book *Distributed Services with Go* at `/`, streams through the Durable
+//! Streams protocol, whole records at `/v1/records`, gRPC, and a web page.
 //!
 //! `docs/server.md` in the repository describes the routes and their errors. A running server describes them at
 //! `/openapi.json`.
@@ -46,11 +46,11 @@ pub use self::{
 };
 use crate::{Engine, Outcome, ServerError, Streams, Tokens, served::ServedLog};
 
-/// The content type of records or messages as lines of JSON.
+/// The content type for records or messages as newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
-/// How many calls that concern no single log may block at the same time.
+/// The limit on concurrent blocking calls that belong to no single log, such as creating a stream or parsing a body.
 const CALLS_MAX: usize = 64;
-/// How long a browser may remember that a page of another origin is allowed, before it asks again.
+/// How long a browser may cache the answer to a CORS preflight request.
 const CORS_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Options of the REST server.
@@ -93,7 +93,7 @@ impl HttpOptions {
 pub struct Guards {
     /// Answers only requests with one of these tokens.
     pub tokens: Option<Arc<Tokens>>,
-    /// Answers only requests for these host names, without ports. If there are none, answers to every name.
+    /// Answers only requests for these host names, given without ports. An empty list allows every host name.
     pub hosts: Vec<String>,
 }
 
@@ -104,8 +104,8 @@ pub fn app(engine: Arc<Box<dyn Engine>>, options: HttpOptions) -> Router {
     router(engine, options, None, Guards::default())
 }
 
-/// Returns the router of [`app`], which also has these streams at `/v1/stream/{name}`, and answers only the requests
-/// that `guards` allow.
+/// Returns a router like [`app`] that also serves `streams` at `/v1/stream/{name}`. It answers only the requests that
+/// `guards` allow.
 pub fn app_with_streams(
     engine: Arc<Box<dyn Engine>>,
     options: HttpOptions,
@@ -138,9 +138,17 @@ fn router(
     });
     let mut app = routes::router(&server)
         .merge(page::router())
-        .fallback(async || ServerError::protocol(404, "not_found", "there is nothing at this path; append and read records at /"))
+        .fallback(async || {
+            ServerError::protocol(
+                404,
+                "not_found",
+                "there is nothing at this path; append and read records at /",
+            )
+        })
         .method_not_allowed_fallback(async |method: Method| {
-            let message = format!("{method} is not supported at this path; the Allow header lists the methods that are");
+            let message = format!(
+                "{method} is not supported at this path; use a method from the Allow header"
+            );
             ServerError::protocol(405, "method_not_allowed", message)
         });
     if let Some(cors) = cors {

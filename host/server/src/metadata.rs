@@ -36,12 +36,12 @@ const FILES: [(&str, Check, &str); 4] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
-        "the stream's expiry and retention, and its type if that is unreadable; clients must read from offset=-1 again",
+        "the stream's expiry and retention, and its content type if unreadable; clients must read from offset=-1 again",
     ),
     (
         checkpoint::FILE,
         parses::<checkpoint::Checkpoint>,
-        "the producers whose last records were removed; their retries are appended again",
+        "the state of producers whose last records were removed; their retries will be appended as duplicates",
     ),
     (
         READERS_FILE,
@@ -73,7 +73,8 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
     Ok(directories)
 }
 
-/// Returns the damaged metadata files in a log's directory. `is_stream` says that `stream.json` must exist.
+/// Returns the damaged metadata files in a log's directory. With `is_stream`, a missing `stream.json` also counts as
+/// damage.
 ///
 /// # Errors
 ///
@@ -96,8 +97,8 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     Ok(damaged)
 }
 
-/// Copies a damaged file to `FILE.damaged-N`, and then removes it or, for `stream.json`, writes a new one from what is
-/// left. No server may be using the directory.
+/// Copies a damaged file to `FILE.damaged-N`, and then removes the original. `stream.json` is instead rebuilt from its
+/// readable parts. No server may be using the directory.
 ///
 /// # Errors
 ///
@@ -124,7 +125,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
     })
 }
 
-/// Copies the metadata files of one log's directory to another's, whether they are damaged or not.
+/// Copies the metadata files, damaged or not, from one log directory to another.
 ///
 /// # Errors
 ///
@@ -143,7 +144,8 @@ fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
     home.read_json::<T>(file).map(drop)
 }
 
-/// Returns a configuration with the members of a damaged one that cannot make the server remove messages.
+/// Rebuilds a configuration from the readable members of a damaged file. Omits members such as expiry and retention,
+/// whose wrong values could make the server remove messages.
 fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
     fn member<T: DeserializeOwned>(json: &[u8], name: &str) -> Option<T> {
         let key = format!("\"{name}\":");

@@ -73,7 +73,7 @@ impl Metrics {
         );
         all.register_with_unit(
             "appended",
-            "Size of the values of these records",
+            "Total size of the values of all appended records",
             Unit::Bytes,
             self.record_bytes.clone(),
         );
@@ -85,7 +85,7 @@ impl Metrics {
         );
         all.register_with_unit(
             "commit",
-            "Time to append and sync the requests that had arrived together",
+            "Time to append and sync one group of requests that share a sync",
             Unit::Seconds,
             self.commits.clone(),
         );
@@ -96,7 +96,7 @@ impl Metrics {
         );
         all.register_with_unit(
             "request",
-            "Time until an answer began; requests that wait for new records count with their wait",
+            "Time until the response headers were ready, including any wait for new records",
             Unit::Seconds,
             self.requests.clone(),
         );
@@ -157,7 +157,7 @@ impl Metrics {
 
     pub(crate) fn committed(&self, took: Duration, requests: usize) {
         self.commits.observe(took.as_secs_f64());
-        // The count is far below the precision of a float.
+        // The count is small enough for an `f64` to hold exactly.
         #[expect(clippy::cast_precision_loss)]
         self.commit_appends.observe(requests as f64);
     }
@@ -182,7 +182,7 @@ impl Metrics {
     }
 }
 
-/// Increments a gauge until this is dropped.
+/// A guard that increments a gauge when created, and decrements it when dropped.
 pub(crate) struct Counted(&'static Gauge);
 
 impl Counted {

@@ -12,8 +12,8 @@ use crate::{
     streams::{Config, FILES, home_of},
 };
 
-/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. The copy's
-/// end is the only record of progress, so a mirror can be stopped or killed at any time.
+/// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
+/// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -36,7 +36,8 @@ pub struct Mirror {
     options: Options,
     /// The open logs, by the name and id of their stream. `None` is the home's own log.
     pairs: BTreeMap<Option<(String, u64)>, Pair>,
-    /// The ids of the streams that were removed while they were mirrored. A new one of the same name replaces the copy.
+    /// The ids of mirrored streams that were removed from the source, by name. If a new stream gets such a name, its
+    /// copy replaces the old copy.
     removed: BTreeMap<String, u64>,
     progress: Mirrored,
 }
@@ -87,13 +88,14 @@ impl Mirror {
         self.progress
     }
 
-    /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. The
-    /// copies are on stable storage, and stay open for the next call.
+    /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. On
+    /// return, the copied records are on stable storage. The logs stay open for the next call.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Conflict`] if a copy is not a prefix of its original. The errors of reading and appending; if a
-    /// directory has a record that is damaged or too large for the other home, that is found before anything is copied.
+    /// Returns [`ErrorKind::Conflict`] if a copy is not a prefix of its original, and any error from reading or
+    /// appending. An original in a directory is checked first, so a damaged or oversized record fails the call before
+    /// anything is copied.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
         self.find_logs()?;
         let (mut files, mut lag) = (Vec::new(), 0_u64);
@@ -196,7 +198,7 @@ impl Pair {
             pair.target = Some(pair.open_copy(&pair.to, options)?);
             pair.check_is_copy()?;
         }
-        // Check a local original in advance, which costs only a second read.
+        // Check a local original before copying. The check only costs reading the records twice.
         if pair.from.backend.path().is_some() {
             pair.check_fits().map_err(|error| {
                 Error::new(
@@ -210,13 +212,13 @@ impl Pair {
 
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
     fn poll(&self) -> Result<(ChangedFiles, u64)> {
-        // The files must not be newer than the copied records.
+        // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
         let files = self.changed_files()?;
         self.source.refresh()?;
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
-    /// Copies the records that were there at the last [`Pair::poll`], and then its files.
+    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`.
     fn catch_up(
         &mut self,
         id: Option<u64>,
@@ -253,7 +255,7 @@ impl Pair {
         home.open(Mode::Write, options.clone().initial_offset(lowest))
     }
 
-    /// Creates an empty copy, of the stream with this id if there is one.
+    /// Creates an empty copy. `id` identifies the stream, or is `None` for the home's own log.
     fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
         if let Some(id) = id {
             let Some(config) = Config::read(&self.from)?.filter(|it| it.id == id) else {
@@ -299,7 +301,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Fails unless the original continues the copy, and the last record that both have is the same.
+    /// Fails unless the copy's end is within the original's offsets, and the last record that both logs have is equal.
     fn check_is_copy(&self) -> Result<()> {
         let Some(target) = &self.target else {
             return Ok(());

@@ -263,7 +263,7 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
     );
 
     fs::remove_file(&file).unwrap();
-    assert!(reload().ends_with("until then, the earlier tokens are valid"));
+    assert!(reload().ends_with("the previous tokens remain valid"));
     assert_eq!(status("read"), StatusCode::OK);
     write(server.directory.path(), &[]);
     assert!(reload().ends_with("again: 0 tokens are valid"));

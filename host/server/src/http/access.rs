@@ -16,8 +16,8 @@ use crate::{
     access::{LogName, Right},
 };
 
-/// Checks that the request's token has one of these rights, and notes the token in the call. Refuses a change from a page
-/// of another origin, unless that origin is allowed.
+/// Checks that the request's token has one of these rights, and stores the token in `call`. Also refuses a cross-origin
+/// request that changes data, unless its origin is allowed.
 pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()> {
     if let (Some(tokens), Some(rights)) = (&call.server.tokens, rights) {
         let token = token_in(&call.head.headers)
@@ -64,13 +64,14 @@ pub(super) fn require(token: &Token, right: Right, log: LogName<'_>) -> Outcome<
 }
 
 pub(super) fn unauthorized() -> ServerError {
-    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, or as the password of a login";
+    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, \
+                   or as the password of HTTP Basic authentication";
     ServerError::protocol(401, "unauthorized", message)
 }
 
-/// Returns whether a browser sends this request for a page of another site. Browsers send such a POST without a
-/// preflight, so without this check any site could append to a log on this machine. The rule is that of Go's
-/// `http.CrossOriginProtection`. Clients other than browsers send none of these headers.
+/// Returns whether a browser sent this request on behalf of another site. Browsers send a simple cross-origin POST
+/// without a preflight, so without this check any site could append to a log on this machine. The rule follows Go's
+/// `http.CrossOriginProtection`. Only browsers send `Sec-Fetch-Site` or `Origin`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     match (text("sec-fetch-site"), text("origin")) {
@@ -82,7 +83,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Returns the token in a request: as `Bearer`, or as the password of `Basic`, which browsers ask their user for.
+/// Returns the request's token: a `Bearer` token, or the password of `Basic` authentication, which browsers prompt for.
 fn token_in(headers: &HeaderMap) -> Option<String> {
     let (scheme, given) = headers
         .get(header::AUTHORIZATION)?

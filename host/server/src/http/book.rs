@@ -86,7 +86,7 @@ pub(super) async fn producer(call: Call) -> Outcome<Response> {
                     last = Some(ProducerLast::new(producer.sequence, record.offset()));
                 }
             })?;
-            // The damaged record may be the producer's.
+            // If no record was found, report any damage: the damaged record may belong to this producer.
             damage.filter(|_| last.is_none()).map_or(Ok(()), Err)?;
         }
         last.ok_or(ServerError::NoSuchProducer)

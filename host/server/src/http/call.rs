@@ -1,5 +1,5 @@
-//! A request as its handler gets it: the log that it names, its query, and its body within the limits of size, time and
-//! memory.
+//! A request as passed to a handler. Gives access to the log that the path names, the query, and the body, whose size,
+//! transfer time and memory are limited.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -33,8 +33,8 @@ const SMALL_BODY_BYTES: usize = 4 << 10;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long a whole body may take.
 const BODY_WAIT: Duration = Duration::from_secs(120);
-/// How long the rest of a refused body is read and discarded. If the connection were closed earlier, a client that sends
-/// everything before it reads would not get the answer.
+/// How long to keep reading and discarding the body of a refused request. Closing the connection at once would lose the
+/// answer for a client that sends its whole body before reading.
 const DISCARD_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) struct Call {
@@ -58,7 +58,7 @@ impl Call {
         }
     }
 
-    /// Returns a parameter of the path, or nothing if the route does not have it.
+    /// Returns a path parameter, or an empty string if the route has no such parameter.
     pub(super) fn param(&self, name: &str) -> &str {
         self.params
             .iter()
@@ -81,7 +81,7 @@ impl Call {
         self.server.streams()?.get(self.param("name"))
     }
 
-    /// Returns the log that the path names, and its stream unless it is the log at `/`. This counts as a use.
+    /// Returns the log that the path names, and its stream (`None` for the log at `/`). Resets the log's idle time.
     pub(super) fn log(&self) -> Outcome<(Arc<ServedLog>, Option<Arc<Stream>>)> {
         let stream = matches!(self.log_name(), LogName::Stream(_))
             .then(|| self.stream())
@@ -98,7 +98,7 @@ impl Call {
             .map_or(Ok(()), |token| access::require(token, right, log))
     }
 
-    /// Returns whether the client may know that a stream exists.
+    /// Returns a predicate that checks whether the client may know that a named stream exists.
     pub(super) fn visibility(&self) -> impl Fn(&str) -> bool + use<> {
         let token = self.token.clone();
         move |name| token.as_ref().is_none_or(|token| token.knows(name))
@@ -116,7 +116,7 @@ impl Call {
             .any(|it| it.trim().starts_with(content_type))
     }
 
-    /// Runs work on the server's streams, which may block, on another thread.
+    /// Runs `work`, which may block, on another thread, and passes it the server's streams.
     pub(super) fn with_streams<
         T: Send + 'static,
         W: FnOnce(&Streams) -> Outcome<T> + Send + 'static,
@@ -131,7 +131,7 @@ impl Call {
         }
     }
 
-    /// Receives a body that has a few numbers at most.
+    /// Receives a body without records, of at most [`SMALL_BODY_BYTES`].
     pub(super) async fn small_body(&mut self) -> Outcome<Charged> {
         let advice = "a read needs only {\"offset\":0}; to append records, use POST";
         receive(
@@ -158,8 +158,8 @@ impl Call {
         .await
     }
 
-    /// Waits for the memory that a body takes until its append is answered, and parses it. `is_list` says that it may
-    /// have a record for each comma or line.
+    /// Reserves the memory that the append needs until it is answered, then parses the body. Set `is_list` if the body
+    /// may have one record per comma or line.
     pub(super) async fn parse<T: Send + 'static>(
         &mut self,
         body: Charged,
@@ -185,7 +185,7 @@ impl Call {
     }
 }
 
-/// Waits for the memory of an append: for its records as parsed, and as the engine encodes them.
+/// Reserves memory for an append's records, both parsed and encoded. Waits if too little is free.
 pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share> {
     BUDGET
         .appends
@@ -229,7 +229,7 @@ async fn receive(
             "this server takes no compressed bodies; send the body without Content-Encoding",
         )
     } else if announced.is_some_and(|bytes| bytes > bytes_max as u64) {
-        // Reading the body would send "100 Continue".
+        // Refuse without draining the body, because reading it would send "100 Continue".
         if headers.contains_key(header::EXPECT) {
             return Err(too_large());
         }
@@ -244,7 +244,7 @@ async fn receive(
             if data.len() > bytes_max - bytes.len() {
                 break too_large();
             }
-            // Waiting here could deadlock with other bodies that are half received.
+            // Do not wait for memory: that could deadlock with other partly received bodies.
             let Some(more) = pool.try_take(data.len().min(pool.size.saturating_sub(bytes.len())))
             else {
                 break ServerError::Busy;
@@ -256,7 +256,7 @@ async fn receive(
             bytes.extend_from_slice(&data);
         }
     };
-    // If this takes too long, the answer is sent anyway.
+    // Discard the rest of the body. After the timeout, send the answer anyway.
     let _ = timeout(DISCARD_WAIT, async {
         while let Some(Ok(_)) = body.frame().await {}
     })

@@ -1,4 +1,4 @@
-//! Streams at `/v1/stream/{name}`, by the open protocol Durable Streams.
+//! Serves streams at `/v1/stream/{name}`, using the open Durable Streams protocol.
 //!
 //! The protocol is described at <https://github.com/durable-streams/durable-streams/blob/main/PROTOCOL.md>.
 
@@ -141,13 +141,13 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
         next_offset: Option<Offset>,
         #[serde(skip_serializing_if = "Option::is_none")]
         is_closed: Option<bool>,
-        /// How many requests wait for its messages.
+        /// How many requests are waiting for new messages of this stream.
         waiting: usize,
     }
     #[derive(Serialize)]
     struct List<'a> {
         streams: Vec<Listed<'a>>,
-        /// How many more streams cannot be read.
+        /// The number of streams that are not listed because they cannot be read.
         #[serde(skip_serializing_if = "Option::is_none")]
         damaged: Option<NonZero<usize>>,
     }
@@ -198,8 +198,8 @@ pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
     headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
 }
 
-/// Returns a tag that differs for other messages, for a closed stream, for another stream of the same name, and after
-/// messages were removed.
+/// Returns the ETag for a range of messages. The tag changes when the stream is closed or created again, and when
+/// messages are removed.
 fn etag(stream: &Stream, bounds: &Bounds, from: Offset, to: Offset) -> HeaderValue {
     let closed = if bounds.closed_at.is_some_and(|end| to >= end) {
         "-closed"
@@ -229,7 +229,8 @@ pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
     }
 }
 
-/// Messages come from users. A browser that opens them as a page must run no script and read nothing of this server.
+/// Adds headers that sandbox the response. Messages are untrusted, so a browser that opens them as a page must not run
+/// scripts or read other data from this server.
 pub(super) fn add_security_headers(headers: &mut HeaderMap) {
     headers.insert(
         header::CONTENT_SECURITY_POLICY,

@@ -46,19 +46,19 @@ use crate::{
     served::{Append, Read, Scope, Start},
 };
 
-/// `log.proto`, compiled. A test compares them.
+/// The compiled descriptors of `log.proto`. A test checks that they match that file.
 const DESCRIPTORS: &[u8] = include_bytes!("grpc/log.binpb");
 /// The status of a read beyond the end, which the book's clients expect. gRPC itself has no such code.
 const NO_SUCH_OFFSET: HeaderValue = HeaderValue::from_static("404");
 const STATUS: &str = "grpc-status";
-/// How many appends of one stream may wait for the log or for the client.
+/// The maximum number of appends in one `ProduceStream` call whose answers have not been sent yet.
 const ANSWERS_MAX: usize = 64;
 /// How long to wait for new records before checking that the client is still connected.
 const WAIT: Duration = Duration::from_secs(5);
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The client of a call. A stream of requests or answers may outlast its token.
+/// The client of a gRPC call. Its token is checked repeatedly, because a streaming call may outlive the token.
 #[derive(Clone)]
 struct Caller {
     server: Arc<Server>,
@@ -66,7 +66,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// Refuses a request that is not gRPC.
+    /// Splits a call into its caller and its HTTP request. Fails if the request is not gRPC.
     fn of(call: Call) -> Outcome<(Self, HttpRequest)> {
         let Call {
             server,
@@ -100,7 +100,7 @@ impl Caller {
         access::require(&token, right, LogName::Root)
     }
 
-    /// Queues an append, and returns its future answer. Appends enter the log in the order of these calls.
+    /// Queues an append, and returns a future for its answer. Appends enter the log in the order of these calls.
     async fn begin_append(
         &self,
         request: ProduceRequest,
@@ -123,7 +123,8 @@ impl Caller {
         })
     }
 
-    /// Reads records, which hold their share of memory. Also returns where the next read begins.
+    /// Reads records, and returns them with the start of the next read. They count against the memory budget until they
+    /// are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let (chunk, frames) = self
             .server
@@ -248,7 +249,7 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
     let (caller, request) = Caller::of(call)?;
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
         let (caller, from) = (caller.clone(), Offset(request.into_inner().offset));
-        // The answers are copies outside the budget, so only one waits.
+        // Buffer only one answer, because answers are copies that the memory budget does not count.
         let (sender, answers) = mpsc::channel(1);
         tokio::spawn(async move {
             if let Err(error) = caller.follow(from, &sender).await {

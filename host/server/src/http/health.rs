@@ -24,7 +24,7 @@ pub(super) struct Health {
 
 pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
     log.call(|log| {
-        // Some engines cannot check, so their last append counts.
+        // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?
             .map_or_else(|| log.last_failure(), Result::err);
@@ -51,7 +51,7 @@ pub(super) async fn health(call: Call) -> Outcome<Response> {
     Ok(json_response(status, json_line(&health)?.into()))
 }
 
-/// Answers like [`health`], but also fails while the server stops, so that no new requests come.
+/// Answers like [`health`], but also fails during shutdown, so that load balancers stop sending requests.
 pub(super) async fn readiness(call: Call) -> Outcome<Response> {
     if *call.server.stopping.borrow() {
         return Err(ServerError::Stopping);

@@ -24,7 +24,7 @@ pub(super) fn observed(mut app: Router) -> Router {
     app.layer(layers.map_future(measure))
 }
 
-/// Adds the header `Host` to a request of HTTP/2, which has the host in its URI. All checks read the header.
+/// Copies the host of an HTTP/2 request from its URI to the `Host` header, which all later checks read.
 fn add_host(mut request: Request) -> Request {
     let authority = request.uri().authority();
     let host = authority.and_then(|it| HeaderValue::from_str(it.as_str()).ok());
@@ -34,7 +34,7 @@ fn add_host(mut request: Request) -> Request {
     request
 }
 
-/// Measures how long an answer takes to begin. Forbids caching, unless the handler has set `Cache-Control`.
+/// Measures the time until the response headers are ready. Forbids caching, unless the handler has set `Cache-Control`.
 async fn measure(
     answer: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {

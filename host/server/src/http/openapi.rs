@@ -17,7 +17,7 @@ pub(super) async fn document(_: Call) -> Outcome<Response> {
     ))
 }
 
-/// Returns `None` if the file lacks a route's operation.
+/// Builds the OpenAPI document. Returns `None` if `openapi.json` lacks the operation of a route.
 fn build() -> Option<Value> {
     let mut document: Value = serde_json::from_str(include_str!("openapi.json")).ok()?;
     let operations = document.as_object_mut()?.remove("operations")?;

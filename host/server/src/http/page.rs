@@ -24,7 +24,7 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self' 'wa
      style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
      frame-ancestors 'none'";
 
-/// Embeds a file of `www/`, or of a directory in it, which is served at the path of its name.
+/// Embeds a file from `www/` or one of its subdirectories, to be served at `/` followed by `$name`.
 macro_rules! file {
     ($name:literal, $content_type:expr) => {
         file!("", $name, $content_type)
@@ -162,8 +162,7 @@ impl IntoResponse for &'static File {
 fn headers(file: &File) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let mut fixed = |name, value| headers.insert(name, HeaderValue::from_static(value));
-    // A browser may cache the file, but must ask each time whether it is current: another version of the server may
-    // have taken over the address.
+    // Make browsers revalidate their cached copy each time: another version of the server may now run at this address.
     fixed(header::CACHE_CONTROL, "no-cache");
     fixed(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY);
     fixed(header::X_CONTENT_TYPE_OPTIONS, "nosniff");

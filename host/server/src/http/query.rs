@@ -12,12 +12,12 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Refuses repeated parameters.
+    /// Parses a query. Fails if a parameter is repeated.
     pub(super) fn parse(query: &str) -> Outcome<Self> {
         Self::of(form_urlencoded::parse(query.as_bytes()).into_owned())
     }
 
-    /// Ignores all parameters but these, as the protocol Durable Streams demands.
+    /// Parses only the parameters in `names`. The Durable Streams protocol requires ignoring unknown parameters.
     pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> {
         Self::of(
             form_urlencoded::parse(query.as_bytes())
@@ -83,7 +83,7 @@ impl Query {
         self.take("since").map(parse).transpose()
     }
 
-    /// Returns where a read begins: at the `given` start, or by `since`, `last` or `reader`.
+    /// Returns where a read begins. At most one of `given` and the parameters `since`, `last` and `reader` may be set.
     pub(super) fn start(&mut self, given: Option<Start>) -> Outcome<Option<Start>> {
         let others = [
             self.since_ms()?.map(Start::Since),
@@ -94,7 +94,7 @@ impl Query {
         match (starts.next(), starts.next()) {
             (start, None) => Ok(start),
             _ => Err(ServerError::invalid(
-                "the query has more than one start; give an offset, since, last or reader",
+                "the query has more than one start; give only one of an offset, `since`, `last` and `reader`",
             )),
         }
     }
@@ -113,7 +113,7 @@ impl Query {
         })
     }
 
-    /// Refuses parameters that were not taken.
+    /// Fails if the query has a parameter that the handler did not take.
     pub(super) fn end(self) -> Outcome<()> {
         match self.left.first() {
             None => Ok(()),

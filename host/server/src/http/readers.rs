@@ -23,7 +23,7 @@ struct InfoJson {
     durable_offset: Offset,
     segments: Vec<SegmentSummary>,
     readers: Vec<ReaderJson>,
-    /// Why `readers` is empty, if their file is damaged.
+    /// The error if `readers.json` is damaged. `readers` is then empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     readers_error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -134,7 +134,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     let Object::<PositionRequest>(request) = serde_json::from_slice(&call.small_body().await?.0)
         .map_err(|_| {
             ServerError::invalid(
-                "send the offset after the last record that was handled, as {\"offset\":42}",
+                "invalid position; send the next offset to read, such as {\"offset\":42}",
             )
         })?;
     let cursor = match request.offset {

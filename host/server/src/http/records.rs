@@ -25,10 +25,10 @@ use crate::{
 
 /// The offset at which the next read begins.
 pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
-/// The longest wait. It is shorter than the time that running requests have when the server stops.
+/// The longest time that a read waits for new records. It is shorter than the grace period at shutdown.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Answers `GET /records`, which has frames of the log at `/` only.
+/// Answers `GET /records`, which returns stored frames and serves only the log at `/`.
 pub(super) async fn frames(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let start = from(&mut query)?;
@@ -151,7 +151,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
             .await?;
     }
     let offsets = if records.is_empty() {
-        // The client wants to know that all earlier records are durable.
+        // An empty append asks the server to make all earlier records durable.
         let sync = |engine: &dyn Engine, _| {
             Ok(engine
                 .next_offset()
@@ -177,7 +177,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     })
 }
 
-/// Parses a record from each line. Only copies keep their time of arrival, and may have reserved headers.
+/// Parses one record per line. Unless `are_copies` is set, drops `appended_ms` and refuses reserved headers.
 fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<PostedRecord>> {
     let mut records = Vec::new();
     for (line, number) in body
@@ -206,7 +206,7 @@ fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<Post
                 header.name
             )));
         }
-        // An empty value deletes its key, and is no message.
+        // Do not check an empty value: it is a tombstone, not a message.
         if is_json && !record.value.is_empty() {
             let text = str::from_utf8(&record.value)
                 .map_err(|error| ServerError::NotJson(error.to_string()))?;
@@ -275,7 +275,7 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     let compaction = match &*call.small_body().await?.0 {
         [] => Compaction::new(),
         bytes => serde_json::from_slice(bytes).map_err(|error| {
-            ServerError::invalid(format!("the body is not a compaction's settings: {error}"))
+            ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
         })?,
     };
     json(

@@ -19,7 +19,8 @@ pub(super) struct Route {
     pub(super) method: Method,
     /// A path that ends with `[/{*name}]` is two routes: for the log at `/`, and for the stream of that name.
     path: &'static str,
-    /// A token needs one of these rights to the log, or none if there are none. `None` needs no token.
+    /// The token must have one of these rights to the log. An empty list accepts any valid token. `None` makes the
+    /// route public.
     rights: Option<&'static [Right]>,
     handler: fn(Call) -> Answer,
     pub(super) description: &'static str,
@@ -31,7 +32,7 @@ const PUBLIC: Option<&[Right]> = None;
 const ANY_TOKEN: Option<&[Right]> = Some(&[]);
 const READ: Option<&[Right]> = Some(&[Right::Read]);
 const APPEND: Option<&[Right]> = Some(&[Right::Append]);
-/// Programs that append also need to know where they stopped.
+/// For routes that appending clients also need, to find out where to resume.
 const APPEND_OR_READ: Option<&[Right]> = Some(&[Right::Append, Right::Read]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
@@ -69,7 +70,7 @@ pub(super) const REST: &[Route] = routes! {
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
     GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the effects of a stream's removed records";
-    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Give a copy the effects of removed records";
+    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Store removed records' effects in a copy";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
     GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";
     PUT    "/v1/readers/{reader}[/{*name}]"  READ           readers::store,    "Store a reader's position";

@@ -26,8 +26,8 @@ use crate::{
     served::descriptor_for_connection,
 };
 
-/// How long a connection may take to send the head of a request, or stay idle between requests. Load balancers close
-/// idle connections after 60 seconds, and must do so first: otherwise they can send a request into a closed one.
+/// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
+/// 60-second idle timeout of load balancers, so that they close first and never send a request on a closed connection.
 const HEAD_WAIT: Duration = Duration::from_secs(75);
 /// How long a connection may be silent. It must exceed [`HEAD_WAIT`], after which HTTP/1 closes an idle connection and
 /// HTTP/2 sends a ping.
@@ -82,11 +82,11 @@ pub async fn serve_tls(
     serve_within(limits, listener, Security(Some(tls)), app, stop, grace).await
 }
 
-/// An extension of requests that came over an encrypted connection.
+/// A request extension that marks requests received over TLS.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Encrypted;
 
-/// How connections are encrypted, if they are.
+/// The TLS settings, if connections are encrypted.
 #[derive(Clone, Default)]
 struct Security(#[cfg(feature = "tls")] Option<Arc<super::Tls>>);
 
@@ -119,7 +119,7 @@ async fn serve_within(
             () = &mut stop => break,
         };
         let mut stream = TimeoutStream::new(stream);
-        // A client that stays connected and reads nothing would otherwise keep its slot, and its answer in memory,
+        // Without a write timeout, a client that never reads would hold its connection slot and its response's memory
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
         #[cfg(feature = "grpc")]
@@ -140,8 +140,8 @@ async fn serve_within(
 }
 
 impl Security {
-    /// Answers the requests of a connection. Boxed, so that this crate compiles the future, and not each caller of
-    /// [`serve`] with its own optimisation level.
+    /// Answers the requests of a connection. The future is boxed so that it is compiled once in this crate, not in each
+    /// caller of [`serve`] at that caller's optimisation level.
     fn serve(
         self,
         stream: Pin<Box<TimeoutStream<TcpStream>>>,
@@ -152,7 +152,7 @@ impl Security {
             #[cfg(feature = "tls")]
             if let Some(tls) = self.0 {
                 let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
-                // If this fails, the client has left, or has no acceptable certificate.
+                // Ignore a failed handshake: the client has left, or has no acceptable certificate.
                 if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
                     answer(stream, app, watcher).await;
                 }
@@ -200,7 +200,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
                 return stream;
             }
             Err(error) if is_of_the_connection(&error) => {}
-            // The process may be out of file descriptors. Some are free again when connections end.
+            // Wait and retry: the process may be out of file descriptors until other connections end.
             Err(_) => sleep(Duration::from_millis(200)).await,
         }
     }

@@ -26,7 +26,7 @@ pub struct TlsFiles {
     pub certificate: PathBuf,
     /// The key of the certificate.
     pub key: PathBuf,
-    /// Certificates of authorities. If this is given, only clients with a certificate of one of them can connect.
+    /// The certificates of trusted authorities. If set, a client needs a certificate issued by one of them to connect.
     pub client_authorities: Option<PathBuf>,
 }
 
@@ -40,7 +40,7 @@ pub struct Tls {
 #[derive(Debug)]
 struct LoadedFiles {
     config: Arc<ServerConfig>,
-    /// The contents of the files when they were last read, or why they could not be.
+    /// The contents of the files when they were last read, or the error from reading them.
     read: Result<Vec<Vec<u8>>, String>,
 }
 
@@ -74,7 +74,7 @@ impl Tls {
                 loaded.config = config;
                 format!("read {} again", self.files.certificate.display())
             }
-            Err(error) => format!("{error}; until then, the earlier certificate is used"),
+            Err(error) => format!("{error}; the earlier certificate is still used"),
         };
         loaded.read = read;
         Some(message)

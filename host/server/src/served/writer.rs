@@ -479,6 +479,6 @@ pub(crate) fn flush(engine: &dyn Engine) -> Result<()> {
 }
 
 fn reopened() -> Error {
-    let message = "the log failed and was opened again during this request, so its records may be missing; send them again";
+    let message = "the log failed and was reopened during this request; the records may be missing, so send them again";
     Error::new(ErrorKind::Poisoned, message)
 }

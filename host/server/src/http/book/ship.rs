@@ -1,4 +1,4 @@
-//! Appends records that another log sends, in the frames of its stores.
+//! Appends records that another log ships as frames, in the format of its store files.
 
 use axum::{body::Bytes, response::Response};
 use proglog::{Clock, Damaged, Durability, Frame, Frames, Header, Offset, ProducerLast, Record};
@@ -17,11 +17,11 @@ use crate::{
 
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
-/// The name of the header that contains a record's timestamp, in decimal milliseconds since 1970. Clients read it
-/// because older servers gave a record that arrived late the timestamp of the record before it.
+/// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients read this header
+/// because older servers replaced the timestamp of a late record with that of the preceding record.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
-/// A record gets the header `source-timestamp-ms` only if it arrives more than this after its timestamp. The clocks of
-/// two machines may differ by this much.
+/// A record gets the header `source-timestamp-ms` only if it arrives more than this long after its timestamp. The
+/// margin allows for clock skew between machines.
 const ARRIVES_WITHIN_MS: u64 = 1000;
 
 /// The result of a request that sends records.
@@ -47,8 +47,9 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     json(&shipped.await?)
 }
 
-/// Appends the records of `frames` that this log does not have yet. The producer of a record becomes `source`, the log
-/// that it comes from, and its sequence becomes its offset there. All records counted in the result are durable.
+/// Appends the records of `frames` that this log does not have yet. `source` is the id of the sending log, and becomes
+/// each record's producer id. The record's offset in the sending log becomes its sequence. All records counted in the
+/// result are durable.
 ///
 /// Batches stay together: if the end of a batch is missing in `frames`, none of it is appended.
 fn append_new(log: &ServedLog, source: &[u8], frames: &Bytes) -> Outcome<Shipped> {
@@ -70,7 +71,7 @@ fn append_new(log: &ServedLog, source: &[u8], frames: &Bytes) -> Outcome<Shipped
     log.commit(0, |commit| {
         let last = log.inspect(|engine, _| {
             let last = engine.producer_last(source)?;
-            // Records that the log has already may not be durable yet.
+            // Sync even if nothing is appended: records from an earlier request may not be durable yet.
             commit.owe(Durability::Synced, engine);
             Ok(last)
         })?;

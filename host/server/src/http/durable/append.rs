@@ -27,13 +27,13 @@ use crate::{
     streams::{Effect, ProducerSeq, media_type},
 };
 
-/// A stream keeps the ids of many producers in memory.
+/// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
 const PRODUCER_ID_BYTES_MAX: usize = 255;
 /// JavaScript's highest safe integer.
 const SEQ_MAX: u64 = (1 << 53) - 1;
 
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
-    // Read the body first. Otherwise a refusal would end the connection.
+    // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
     let (stream, headers, has_messages) = (call.stream()?, &call.head.headers, !body.0.is_empty());
     let mut request = Append::default();
@@ -65,11 +65,11 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
         }
         None => {
             return Err(ServerError::invalid(
-                "the request has no Content-Type; give that of the stream",
+                "the request has no Content-Type; send the stream's content type",
             ));
         }
         Some(given) if are_lines || given == media_type(&stream.config.content_type) => {}
-        // The protocol reports a closed stream first.
+        // The type is wrong. If the stream is also closed, the protocol requires reporting the closure instead.
         Some(_) => {
             let bounds = stream.log.bounds().await?;
             let closed = bounds.closed_at.map(|end| ServerError::Closed {
@@ -119,7 +119,8 @@ pub(super) fn messages(body: &[u8], is_json: bool) -> Outcome<Vec<Vec<u8>>> {
     }
 }
 
-/// Splits an array into its values. Any other value is one message. Each keeps its bytes.
+/// Splits a JSON array into one message per element. Any other JSON value is a single message. Each message keeps its
+/// original bytes.
 fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     let invalid = |error: serde_json::Error| {
         ServerError::invalid(format!("the body is not valid JSON: {error}"))
@@ -138,7 +139,7 @@ fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     let mut values = Vec::new();
     for value in lines {
         let value = value.map_err(|error| {
-            ServerError::invalid(format!("the body is not valid JSON in each line: {error}"))
+            ServerError::invalid(format!("a line of the body is not valid JSON: {error}"))
         })?;
         if values.len() == RECORDS_MAX {
             return Err(ServerError::invalid(format!(
@@ -150,7 +151,8 @@ fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     Ok(values)
 }
 
-/// The values of an array, up to [`RECORDS_MAX`]. The limit bounds their memory, which far exceeds their text.
+/// The values of a JSON array, up to [`RECORDS_MAX`]. The limit is needed because small values take far more memory
+/// than their text.
 struct Values(Vec<Vec<u8>>);
 
 impl<'de> Deserialize<'de> for Values {

@@ -25,7 +25,7 @@ use crate::{
 
 /// The time without messages after which a client gets a `control` event.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
-/// Events end after this time. The client then asks again, and a proxy can answer many clients with one request.
+/// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Serialize)]
@@ -40,8 +40,9 @@ struct Control {
     stream_closed: bool,
 }
 
-/// Answers with events: `data` for messages, each followed by `control` with the offset to continue from. If a read
-/// fails, the last event is `error`. The next chunk is read only when the connection can take it.
+/// Answers with server-sent events. Each `data` event has messages, and is followed by a `control` event with the
+/// offset to continue from. If a read fails, the last event is `error`. The next chunk is read only when the connection
+/// is ready to send it.
 pub(super) async fn events(
     server: Arc<Server>,
     stream: Arc<Stream>,
@@ -136,15 +137,15 @@ fn events_of(
     Ok(events)
 }
 
-/// Writes an event. Each line of the data gets a field of its own, whatever ends it, so that no message can end the
-/// event and begin another.
+/// Writes an event. Splits the data at every CR, LF or CRLF into separate `data:` fields, so that a message cannot end
+/// the event or inject another.
 fn event(kind: &str, data: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(b"event: ");
     out.extend_from_slice(kind.as_bytes());
     let data = data.replace("\r\n", "\n");
     for line in data.split(['\n', '\r']) {
         out.extend_from_slice(b"\ndata:");
-        // Clients remove one space after the colon.
+        // Double a leading space, because clients remove one space after the colon.
         if line.starts_with(' ') {
             out.push(b' ');
         }

@@ -1,4 +1,4 @@
-//! Reads the messages of a stream: those that it has, or those that a long poll waits for.
+//! Reads the messages of a stream, either at once or by long polling.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
 const LONG_POLL: Duration = Duration::from_secs(20);
-/// The protocol's cache cursors count intervals of this length, since 9 October 2024.
+/// The length of the time intervals that the protocol's cache cursors count, starting on 9 October 2024.
 const CURSOR_SECONDS: u64 = 20;
 const CURSORS_SINCE: u64 = 1_728_432_000;
 
@@ -25,7 +25,7 @@ const CURSORS_SINCE: u64 = 1_728_432_000;
 pub(super) enum Joined {
     /// With nothing between them.
     Bytes,
-    /// As an array of JSON.
+    /// As a JSON array.
     Array,
     /// With a newline after each.
     Lines,
@@ -87,7 +87,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
             return Ok((StatusCode::NO_CONTENT, headers).into_response());
         }
     }
-    // Lines of JSON get no tag, so that a cache cannot take them for the array.
+    // Send no ETag with lines of JSON, so that a cache cannot confuse them with the same messages as an array.
     let etag = (join != Joined::Lines)
         .then(|| etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset));
     if let Some(etag) = etag
@@ -112,7 +112,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
             .then_some((header::VARY, HeaderValue::from_static("accept"))),
     );
     if !is_now {
-        // A cache must revalidate each time: the stream may have grown, or another may have its name.
+        // Make caches revalidate each time: the stream may have grown, or been replaced by another of the same name.
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         headers.extend(etag.map(|etag| (header::ETAG, etag)));
     }
@@ -120,7 +120,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
 }
 
 pub(super) fn joined(chunk: &Chunk, join: Joined) -> Vec<u8> {
-    // A record that deletes its key has no value, and is no message.
+    // Skip tombstones: a record without a value is not a message.
     let values = || {
         chunk
             .records()
@@ -134,7 +134,7 @@ pub(super) fn joined(chunk: &Chunk, join: Joined) -> Vec<u8> {
     for value in values() {
         joined.extend((join == Joined::Array && joined.len() > 1).then_some(b','));
         if join == Joined::Lines {
-            // Within JSON, a line break is white space between two tokens.
+            // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.
             joined.extend(value.iter().map(|&byte| {
                 if matches!(byte, b'\n' | b'\r') {
                     b' '
@@ -151,13 +151,13 @@ pub(super) fn joined(chunk: &Chunk, join: Joined) -> Vec<u8> {
     joined
 }
 
-/// Returns the number of the current interval, or a higher one than the client's. A cache then never gives a client the
-/// same answer twice.
+/// Returns the cache cursor: the number of the current time interval, raised above the client's cursor if necessary.
+/// The client's next URL then differs, so a cache cannot repeat the same answer.
 pub(super) fn cache_cursor(of_client: Option<u64>) -> u64 {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let current = now.as_secs().saturating_sub(CURSORS_SINCE) / CURSOR_SECONDS;
     match of_client {
-        // Clients that share an answer must not ask for the same one again, so the step is random.
+        // Advance by a random step, so that clients that shared a cached answer do not request it again.
         Some(cursor) if cursor >= current => {
             cursor.saturating_add(1 + u64::from(now.subsec_micros()) % 180)
         }

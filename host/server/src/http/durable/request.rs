@@ -15,12 +15,12 @@ use crate::{
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
 
-/// The path of streams, which `Stream-Forked-From` may have in front of the name.
+/// The URL prefix of streams. `Stream-Forked-From` may include it before the stream's name.
 const PATH: &str = "/v1/stream/";
 /// An offset is written as two groups of this many digits, so that offsets compare as text.
 const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
-/// The first group is the life times this, plus the digits of the offset that the second group cannot hold.
+/// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
 
 pub(super) fn cursor_text(Cursor { life, offset }: Cursor) -> String {
@@ -61,7 +61,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         None => None,
         Some(from) => Some(ForkFrom {
             name: match from.strip_prefix(PATH) {
-                // A path is encoded as in the request to create the source.
+                // In a path, the name is percent-encoded, as in the source's URL.
                 Some(name) => percent_decode_str(name).decode_utf8_lossy().into_owned(),
                 None => from.to_owned(),
             },
@@ -109,7 +109,7 @@ pub(super) fn is_true(headers: &HeaderMap, name: &HeaderName) -> bool {
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
 }
 
-/// Returns a header with a limit of retention.
+/// Parses a header that holds a retention limit, which must not be 0.
 fn limit(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
     match number(headers, name)? {
         Some(0) => Err(ServerError::invalid(format!(
@@ -119,7 +119,7 @@ fn limit(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
     }
 }
 
-/// Returns a header that holds a whole number in its shortest form.
+/// Parses a header that holds a whole number, without a sign or leading zeros.
 fn number(headers: &HeaderMap, name: &HeaderName) -> Outcome<Option<u64>> {
     let Some(text) = text(headers, name)? else {
         return Ok(None);
