@@ -3,8 +3,9 @@
 
 use std::io;
 
+use js_sys::{Error, Reflect, Uint8Array};
 use proglog::{Access, Backend, BackendFile};
-use wasm_bindgen::prelude::{JsError, JsValue, wasm_bindgen};
+use wasm_bindgen::prelude::{JsValue, wasm_bindgen};
 
 use crate::{
     abi::{self, Status},
@@ -111,9 +112,9 @@ impl Directory {
     ///
     /// Throws if there is no such file, or if the browser fails.
     #[wasm_bindgen(js_name = readFile)]
-    pub fn read_file(&self, name: &str, position: f64, bytes: usize) -> Result<Vec<u8>> {
+    pub fn read_file(&self, name: &str, position: f64, bytes: usize) -> Result<Uint8Array> {
         let position = whole(position);
-        let read = || -> io::Result<Vec<u8>> {
+        let read = || -> io::Result<Uint8Array> {
             let file = self.files.open(name, Access::Read)?;
             let left = usize::try_from(file.len()?.saturating_sub(position)).unwrap_or(usize::MAX);
             let mut buffer = vec![0; bytes.min(left)];
@@ -124,8 +125,7 @@ impl Directory {
                     part => read += part,
                 }
             }
-            buffer.truncate(read);
-            Ok(buffer)
+            Ok(Uint8Array::from(&buffer[..read]))
         };
         read().map_err(|e| self.failed(&e))
     }
@@ -183,13 +183,8 @@ fn failed(name: &str, error: &io::Error) -> JsValue {
 
 /// Creates the JavaScript `Error` that is thrown.
 fn thrown(status: Status, message: &str) -> JsValue {
-    let error = JsError::new(message).into();
-    set_property(&error, "kind", status.name());
-    error
-}
-
-#[wasm_bindgen]
-extern "C" {
-    #[wasm_bindgen(js_namespace = Reflect, js_name = set)]
-    fn set_property(object: &JsValue, name: &str, value: &str);
+    let error = Error::new(message);
+    // Setting a property of a new object cannot fail.
+    let _ = Reflect::set(&error, &"kind".into(), &status.name().into());
+    error.into()
 }

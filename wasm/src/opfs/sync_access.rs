@@ -3,7 +3,11 @@
 
 use std::{fmt, io};
 
-use wasm_bindgen::prelude::{JsValue, wasm_bindgen};
+use js_sys::{JsString, Object, Reflect};
+use wasm_bindgen::{
+    JsCast,
+    prelude::{JsValue, wasm_bindgen},
+};
 
 use super::Handle;
 
@@ -34,19 +38,13 @@ extern "C" {
     /// The position for a read or write.
     type At;
 
-    #[wasm_bindgen(js_name = Object)]
-    fn new_at() -> At;
-
     #[wasm_bindgen(method, setter)]
     fn set_at(this: &At, position: f64);
-
-    #[wasm_bindgen(catch, js_namespace = Reflect, js_name = get)]
-    fn property(object: &JsValue, name: &str) -> Result<JsValue, JsValue>;
 }
 
 thread_local! {
     /// All calls use the same object, because they never overlap.
-    static AT: At = new_at();
+    static AT: At = Object::new().unchecked_into();
 }
 
 impl fmt::Debug for SyncAccessHandle {
@@ -129,7 +127,10 @@ pub(crate) fn whole(number: f64) -> u64 {
 }
 
 fn failed(thrown: JsValue) -> io::Error {
-    let text = |name: &str| property(&thrown, name).ok()?.as_string();
+    let text = |name: &str| {
+        let text = Reflect::get(&thrown, &name.into()).ok()?;
+        text.dyn_ref::<JsString>().map(String::from)
+    };
     let name = text("name").unwrap_or_default();
     let kind = match name.as_str() {
         "QuotaExceededError" => io::ErrorKind::QuotaExceeded,
