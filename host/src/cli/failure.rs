@@ -160,10 +160,7 @@ pub(crate) fn in_flags(error: &Error) -> String {
             for option in options.split(' ') {
                 message = message.replace(option, &format!("--{}", option.replace('_', "-")));
             }
-            (
-                "use the native engine for such a log",
-                "give a lower one, or --engine native",
-            )
+            ("use the native engine", "use --engine native")
         }
         _ => return message,
     };

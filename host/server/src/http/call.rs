@@ -133,7 +133,7 @@ impl Call {
 
     /// Receives a body without records, of at most [`SMALL_BODY_BYTES`].
     pub(super) async fn small_body(&mut self) -> Outcome<Charged> {
-        let advice = "a read needs only {\"offset\":0}; to append records, use POST";
+        let advice = "this request needs only a small object, such as {\"offset\":0}; to append records, use POST";
         receive(
             &self.head,
             mem::take(&mut self.body),

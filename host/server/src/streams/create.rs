@@ -104,7 +104,11 @@ impl Streams {
             .map(|from| self.get(&from.name))
             .transpose();
         let source = source.map_err(|error| match error {
-            ServerError::Deleted => ServerError::NameInUse,
+            ServerError::Deleted => ServerError::protocol(
+                409,
+                "deleted",
+                "the source was deleted; fork one of its forks instead",
+            ),
             other => other,
         })?;
         let _no_cut = source.as_ref().map(|it| it.log.pause_maintenance());
@@ -155,7 +159,11 @@ impl Streams {
             home.backend.finish(config.id).map_err(|error| {
                 // The rename may have happened despite the error, so discard the stream. If that fails too, the next
                 // request to create the stream finds it.
-                let _ = home.backend.path().map(|_| self.discard(&home, config.id));
+                if home.backend.path().is_some()
+                    && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
+                {
+                    let _ = self.discard(&home, config.id);
+                }
                 error.into()
             })
         });

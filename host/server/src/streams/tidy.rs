@@ -113,7 +113,7 @@ impl Streams {
                     .get(&stream.config.name)
                     .is_some_and(|it| Arc::ptr_eq(it, stream));
                 if is_named && is_due(stream) {
-                    done = self.with_space(|| self.remove(stream));
+                    done = self.with_space(|| self.remove(stream)).and(done);
                 }
             }
             if let Err(ServerError::Log(error)) = done {

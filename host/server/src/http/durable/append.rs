@@ -129,7 +129,8 @@ fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     if !value.get().starts_with('[') {
         return Ok(vec![value.get().as_bytes().to_vec()]);
     }
-    let values: Values = serde_json::from_str(value.get()).map_err(invalid)?;
+    let values: Values = serde_json::from_str(value.get())
+        .map_err(|error| ServerError::invalid(error.to_string()))?;
     Ok(values.0)
 }
 
