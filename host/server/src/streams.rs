@@ -267,17 +267,19 @@ impl Streams {
     /// source also removes that source.
     fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
         stream.is_leaving.store(true, SeqCst);
-        stream.log.mark_deleted();
+        stream.log.begin_deletion();
         if !self.forks_of(stream).is_empty() {
             if !stream.is_deleted() {
                 stream.file.update(|config| config.is_deleted = true)?;
             }
+            stream.log.mark_deleted();
             stream.log.close_if_unused();
             return Ok(());
         }
         // Ignore errors: the records are being deleted.
         let _ = stream.log.close();
         self.discard(&stream.file.home, stream.config.id)?;
+        stream.log.mark_deleted();
         self.named().remove(&stream.config.name);
         if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
             // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.

@@ -158,14 +158,17 @@ impl HomeBackend for Directory {
     }
 
     fn set_aside(&self, bytes: u64) -> Result<()> {
+        // Replace the file as a whole, so that a failure leaves the space that was set aside before.
+        if let Ok(bytes @ 1..) = usize::try_from(bytes) {
+            return self.write(SPARE_FILE, &vec![0; bytes]);
+        }
         self.check_in_charge()?;
-        let file = self.path.join(SPARE_FILE);
-        let done = match usize::try_from(bytes) {
-            Ok(bytes @ 1..) => self.disk.write(&file, &vec![0; bytes]),
-            _ if self.exists(&file) => self.disk.remove_file(&file),
-            _ => Ok(()),
-        };
-        done.map_err(|error| failed("write to", &file, &error))
+        let files = [SPARE_FILE, &format!("{SPARE_FILE}.new")].map(|name| self.path.join(name));
+        for file in files.iter().filter(|file| self.exists(file)) {
+            let removed = self.disk.remove_file(file);
+            removed.map_err(|error| failed("remove", file, &error))?;
+        }
+        Ok(())
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {

@@ -124,10 +124,23 @@ impl ServedLog {
         closed
     }
 
+    /// Refuses all later appends, because the log is about to be deleted.
+    pub(crate) fn begin_deletion(&self) {
+        lock(&self.writer).is_deleted = true;
+    }
+
     /// Wakes waiting requests, and refuses all later appends and reads. Records can still be redacted.
     pub(crate) fn mark_deleted(&self) {
-        lock(&self.writer).is_deleted = true;
+        self.begin_deletion();
         self.view.send_modify(|view| view.bounds.is_deleted = true);
+    }
+
+    /// Returns the error for a log that is closed for good. It may exist after a restart, until its deletion is durable.
+    pub(super) fn gone(&self) -> ServerError {
+        match self.view.borrow().bounds.is_deleted {
+            true => ServerError::NoSuchStream,
+            false => ServerError::Busy,
+        }
     }
 
     fn close_engine(&self, writer: &mut Writer) -> Result<()> {

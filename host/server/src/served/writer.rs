@@ -231,7 +231,7 @@ impl ServedLog {
         let (writer, began) = (&mut *lock(&self.writer), Instant::now());
         let had_failed = writer.failure.is_some();
         if writer.is_deleted {
-            return Err(ServerError::NoSuchStream);
+            return Err(self.gone());
         }
         // Open the log here, so that a failure ends the whole commit instead of recurring for each request.
         self.ready(writer)?;
@@ -355,7 +355,10 @@ impl ServedLog {
             }
             Some(open) => Arc::clone(open),
             None => {
-                let open = OpenLog::open(&self.this, || writer.policy.open())?;
+                let open = match OpenLog::open(&self.this, || writer.policy.open()) {
+                    Err(ServerError::NoSuchStream) => return Err(self.gone()),
+                    opened => opened?,
+                };
                 // Another program may have redacted a record while the log was closed.
                 self.view
                     .send_modify(|view| view.bounds.revision = crate::random());
