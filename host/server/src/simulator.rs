@@ -12,13 +12,14 @@
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`] | compare the two |
-//! | [`plan`], [`generate`], [`steps`], [`faults`] | choose what happens |
+//! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`] | choose what happens |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
 
 mod audit;
 mod client;
 mod clock;
+mod damage;
 mod disk;
 mod faults;
 mod generate;
@@ -92,10 +93,10 @@ impl Run {
             let still_fails = shorter.execute(false).0.is_err_and(|it| it.rule == rule);
             still_fails.then(|| *run = shorter).is_some()
         };
-        for width in [32, 8, 2, 1, 3, 1, 2, 1] {
+        for width in [32, 8].into_iter().chain([4, 3, 2, 1].repeat(5)) {
             for start in (0..self.steps.len()).step_by(width).rev() {
                 attempt(self, &|steps| {
-                    drop(steps.drain(start..steps.len().min(start + width)))
+                    steps.drain(start..steps.len().min(start + width));
                 });
             }
             for at in 0..self.steps.len() {

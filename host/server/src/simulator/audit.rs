@@ -73,6 +73,13 @@ impl Simulation {
         Ok(())
     }
 
+    pub(super) fn look_at(&mut self, name: Name, depth: Depth) -> Checked {
+        self.settle(
+            None,
+            |of, _| if of == name { depth } else { Depth::Nothing },
+        )
+    }
+
     /// Returns whether the models disagree about a log, or leave something open.
     pub(super) fn is_in_doubt(&self, name: Name) -> bool {
         let log = &self.model().logs[name];

@@ -28,6 +28,8 @@ pub(super) struct Time {
     jumps: Vec<Jump>,
     /// Whether the server may have a reason to doubt its clock.
     pub(super) has_jumped: bool,
+    /// Whether the server may have lost the time that it trusts, so that it believes a jump at once.
+    pub(super) is_unguarded: bool,
     /// Since when the server has run without a restart or a fault.
     pub(super) undisturbed_ms: u64,
 }
@@ -47,6 +49,7 @@ impl Time {
             skew_ms: 0,
             jumps: Vec::new(),
             has_jumped: false,
+            is_unguarded: false,
             undisturbed_ms: START_MS,
         }
     }
@@ -94,7 +97,9 @@ impl Time {
 
     /// Returns the highest age that the server may believe of something from this true time.
     pub(super) fn age_max_ms(&self, born_ms: u64) -> u64 {
-        let counts = |jump: &&Jump| born_ms <= jump.at_ms && jump.believed_ms <= self.now_ms;
+        let counts = |jump: &&Jump| {
+            born_ms <= jump.at_ms && (self.is_unguarded || jump.believed_ms <= self.now_ms)
+        };
         let jumps = self.jumps.iter().filter(counts);
         self.now_ms - born_ms + jumps.map(|jump| jump.ms.max(0).unsigned_abs()).sum::<u64>()
     }

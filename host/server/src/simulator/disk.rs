@@ -114,7 +114,7 @@ impl Disk for SimulatedDisk {
         if !file.is_empty()? {
             file.set_len(0)?;
         }
-        if name == RESERVE {
+        if name.starts_with(RESERVE) {
             file.change(content.len() as u64, || Ok(()))?;
             content = &content[..content.len() / RESERVE_SCALE];
         }

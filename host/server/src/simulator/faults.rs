@@ -1,22 +1,21 @@
 //! What goes wrong in a run, and how clients and the operator carry on afterwards.
 
-use std::path::{Path, PathBuf};
+use std::{mem, path::Path, slice};
 
 use fastrand::Rng;
-use proglog::{Access, Backend, BackendFile, Durability, FaultBackend, Frame, Frames};
+use proglog::Durability;
 use proglog_engine::reopening::PAUSE;
 
 use super::{
     audit::{Depth, Safe},
     client::{Answer, Call},
-    log::{Condition, Log, Marks, Slot, UNIQUE_BYTES},
+    log::{Log, Marks},
     model::NAMES,
     plan::{Action, one_in, pick},
-    request::{Append, Change, Name, ROOT, Request, letter, path},
+    request::{Append, Change, Name, ROOT, Request, path},
     server::{DIRECTORY, Server},
     simulation::{Checked, Simulation, violation},
     volume::DiskFault,
-    warnings::warnings,
 };
 use crate::home::disk::Disk;
 
@@ -91,48 +90,62 @@ impl Simulation {
             self.disk.volume().heal();
             return Ok(false);
         }
-        if let DiskFault::Crash = fault.kind {
-            let again = one_in(random, 4).then(|| Fault::new(random));
-            return self.crash(fault.outage, again).map(|()| true);
+        let failed = answered.iter().filter(|it| it.1.status >= 500);
+        let mut failed: Vec<_> = failed.map(|it| it.0.clone()).collect();
+        if !matches!(fault.kind, DiskFault::Crash) {
+            self.may_lose = true;
+            self.readers
+                .iter_mut()
+                .for_each(|it| it.has_met_fault = true);
+            self.expire_unobserved();
+            let name = answered.first().map_or(ROOT, |it| it.0.name);
+            failed.extend(self.send_meanwhile(random, name)?);
+            if let DiskFault::Full { .. } = fault.kind {
+                self.make_room(random)?;
+            }
+            if !one_in(random, 4) {
+                return self.carry_on(random, failed).map(|()| true);
+            }
         }
-        self.may_lose = true;
-        self.readers
-            .iter_mut()
-            .for_each(|it| it.has_met_fault = true);
-        if let DiskFault::Full { .. } = fault.kind {
-            self.make_room(random)?;
+        let again = one_in(random, 4).then(|| Fault::new(random));
+        self.crash(fault.outage, again).map(|()| true)
+    }
+
+    /// Sends a few requests while it is still open what a fault has done. Returns those that fail.
+    fn send_meanwhile(&mut self, random: &mut Rng, name: Name) -> Checked<Vec<Request>> {
+        let mut failed = Vec::new();
+        for _ in 0..random.usize(..3) {
+            self.disk.volume().waited += PAUSE * random.u32(..2);
+            let action = self.plan.action(random);
+            let request = self.request(random, action, name);
+            if self.send(slice::from_ref(&request))?[0].status >= 500 {
+                failed.push(request);
+            }
         }
+        Ok(failed)
+    }
+
+    /// Repairs the disk under the running server. The outcome of a failed request stays open until a later one is
+    /// acknowledged, so this sends one to each log that is in doubt.
+    fn carry_on(&mut self, random: &mut Rng, failed: Vec<Request>) -> Checked {
         self.note("the disk works again; tidy");
         self.disk.volume().heal();
         self.time.undisturbed_ms = self.time.now_ms;
         self.server().tidy();
-        self.expire_unobserved();
-        // The outcome of a failed request stays open until a later one is acknowledged.
-        for (request, _) in answered.iter().filter(|it| it.1.status >= 500) {
-            let is_repeated = match request.change {
+        for mut request in failed {
+            let mut logs = self.models.iter().flat_map(|it| &it.logs[request.name]);
+            let is_repeated = match &mut request.change {
                 Change::Position { .. } => true,
-                // Only a client can finish this, because the server does not know the stream.
-                Change::Delete
-                    if self.models.iter().any(|it| {
-                        it.logs[request.name]
-                            .as_ref()
-                            .is_some_and(|log| log.has_damaged_config)
-                    }) =>
-                {
-                    true
+                // The server cannot finish deleting a stream that it does not know.
+                Change::Delete => logs.any(|log| log.has_damaged_config) || random.bool(),
+                Change::Create(create) => {
+                    // The first attempt may have left files, which are no copies of this stream's records.
+                    (create.slots.iter_mut()).for_each(|slot| slot.message = self.next_number());
+                    random.bool()
                 }
-                Change::Create(_) | Change::Delete => random.bool(),
                 _ => false,
             };
             if is_repeated {
-                let mut request = (*request).clone();
-                if let Change::Create(create) = &mut request.change {
-                    // The first attempt may have left files, which are no copies of this stream's records.
-                    create
-                        .slots
-                        .iter_mut()
-                        .for_each(|slot| slot.message = self.next_number());
-                }
                 self.send(&[request])?;
             }
         }
@@ -142,15 +155,12 @@ impl Simulation {
                 self.append_synced(name)?;
             }
         }
-        let is_unsure = |log: &Log| log.may_forget() || log.settings.retains();
-        let depth = |_, log: &_| {
-            if is_unsure(log) {
-                Depth::Records
-            } else {
-                Depth::Existence
+        self.settle(None, |_, log| {
+            match log.may_forget() || log.settings.retains() {
+                true => Depth::Records,
+                false => Depth::Existence,
             }
-        };
-        self.settle(None, depth).map(|()| true)
+        })
     }
 
     /// Adds the models in which streams have expired, for requests that are sent before the model is settled.
@@ -226,7 +236,7 @@ impl Simulation {
     pub(super) fn start_and_settle(&mut self, safe: Safe) -> Checked {
         self.start()?;
         let may_expire = |log: &Log| log.is_expired(&self.time).0;
-        if self.may_lose
+        if mem::take(&mut self.needs_tidy)
             || self.models.len() > 1
             || self.model().logs.iter().flatten().any(may_expire)
         {
@@ -250,7 +260,7 @@ impl Simulation {
                 has_lost_unsynced = true;
             }
         };
-        self.may_lose |= self.is_failing() || again.is_some();
+        self.needs_tidy = self.is_failing() || again.is_some();
         strike(self, outage);
         if let Some(fault) = again {
             self.inject(Some(Fault {
@@ -279,7 +289,7 @@ impl Simulation {
         self.start_and_settle(|log| log.synced)
     }
 
-    fn shut_down(&mut self, fault: Option<Fault>) -> Checked {
+    pub(super) fn shut_down(&mut self, fault: Option<Fault>) -> Checked {
         self.inject(fault);
         self.note("stop");
         match self.server().stop() {
@@ -292,22 +302,18 @@ impl Simulation {
             }
             _ => {}
         }
-        self.may_lose |= self.is_failing();
+        self.needs_tidy = self.is_failing();
         self.end_process();
         Ok(())
     }
 
-    /// Moves the directory of the running server, sends a request, and starts a server on the moved files.
+    /// Moves the directory of the running server, sends requests, and starts a server on the moved files.
     pub(super) fn move_directory(&mut self, random: &mut Rng, name: Name) -> Checked {
         self.note("the server's directory is moved");
         let [old, new] = [DIRECTORY, MOVED].map(Path::new);
         self.disk.rename(old, new).unwrap();
         self.is_moved = true;
-        for _ in 0..2 {
-            let action = self.plan.action(random);
-            let request = self.request(random, action, name);
-            self.send(&[request])?;
-        }
+        self.send_meanwhile(random, name)?;
         self.note("kill; start in the moved directory");
         self.end_process();
         self.is_moved = false;
@@ -318,167 +324,4 @@ impl Simulation {
         self.disk.sync_directory("/".as_ref()).unwrap();
         self.start_and_settle(|log| log.synced)
     }
-
-    /// Flips one bit of a record or of a metadata file, while the server is stopped.
-    pub(super) fn damage(&mut self, random: &mut Rng, name: Name) -> Checked {
-        let Some(log) = self.model().live(name).cloned() else {
-            return Ok(());
-        };
-        // Damage to a record that the index does not confirm yet looks like a torn write. Opening the log confirms all.
-        self.settle(None, |of, _| {
-            if of == name {
-                Depth::Bounds
-            } else {
-                Depth::Nothing
-            }
-        })?;
-        self.shut_down(None)?;
-        let files = self.disk.volume().files(&directory(name)).unwrap();
-        // Disks decay slowly, so the operating system has written the index by now.
-        for index in files
-            .list()
-            .unwrap()
-            .iter()
-            .filter(|it| it.ends_with(".index"))
-        {
-            files.open(index, Access::Write).unwrap().sync().unwrap();
-        }
-        let file = pick(
-            random,
-            &[
-                "state.json",
-                "state.json",
-                "stream.json",
-                "readers.json",
-                "",
-                "",
-                "",
-                "",
-            ],
-        );
-        let offset = log.slots.len().saturating_sub(random.usize(1..8));
-        // A second flip could undo the first.
-        if let Some(content) = files
-            .get(file)
-            .filter(|_| file != "readers.json" || !log.has_damaged_readers)
-        {
-            self.flip(random, &files, name, file, 0..content.len());
-            self.doubt_file(name, file);
-        } else if let Some((store, bytes)) = find_frame(&files, offset) {
-            self.flip(random, &files, name, &store, bytes);
-            self.update(name, |log| {
-                (
-                    log.slots[offset].condition,
-                    log.slots[offset].is_forgettable,
-                ) = (Condition::Damaged, true);
-            });
-        }
-        let warned = warnings();
-        self.start_and_settle(|log| log.synced)?;
-        let marks = |log: &Log| log.slots.iter().map(|slot| slot.marks).collect::<Vec<_>>();
-        let has_forgotten = self
-            .model()
-            .live(name)
-            .is_some_and(|now| marks(now) != marks(&log));
-        match has_forgotten && warnings() == warned {
-            true => violation("damage makes a stream forget, and nothing is logged", file),
-            false => Ok(()),
-        }
-    }
-
-    fn flip(
-        &mut self,
-        random: &mut Rng,
-        files: &FaultBackend,
-        name: Name,
-        file: &str,
-        bytes: std::ops::Range<usize>,
-    ) {
-        // The lengths of some files depend on random ids, so the choices after this one must not.
-        let (at, bit) = (
-            bytes.start + usize::from(random.u16(..)) % bytes.len(),
-            random.u8(..8),
-        );
-        self.note(format_args!(
-            "bit {bit} of byte {at} in {:?} is flipped",
-            directory(name).join(file)
-        ));
-        let (byte, file) = (
-            files.get(file).unwrap()[at],
-            files.open(file, Access::Write).unwrap(),
-        );
-        file.write_at(&[byte ^ (1 << bit)], at as u64).unwrap();
-        file.sync().unwrap();
-    }
-
-    /// Adds the model in which the server has noticed that a file is damaged. In the other, the flip has changed nothing
-    /// that matters.
-    fn doubt_file(&mut self, name: Name, file: &str) {
-        let (mut model, number) = (self.model().clone(), self.next_number());
-        let log = model.log(name);
-        match file {
-            "readers.json" => log.has_damaged_readers = true,
-            "stream.json" => {
-                // Nobody knows any more how the stream is related to others.
-                (log.has_damaged_config, log.source) = (true, None);
-                let id = Some(log.id);
-                (model.logs.iter_mut().flatten().filter(|it| it.source == id))
-                    .for_each(|it| it.source = None);
-                model.free_names();
-            }
-            _ => {
-                log.vouches_from = number;
-                for (offset, slot) in log.slots.iter_mut().enumerate() {
-                    slot.is_forgettable |= offset < log.lowest || !slot.is_sound();
-                }
-                self.models.clear();
-            }
-        }
-        self.models.push(model);
-    }
-
-    /// Returns the name of a file of the server that has a record's value.
-    pub(super) fn file_with(&self, slot: &Slot) -> Option<String> {
-        let value = slot.value();
-        let unique = value.as_bytes().get(..UNIQUE_BYTES)?;
-        let volume = self.disk.volume();
-        let mut files = volume
-            .files_below(volume.find(DIRECTORY.as_ref()).ok()?)
-            .into_iter();
-        let found = files.find(|(files, name)| {
-            files
-                .get(name)
-                .unwrap()
-                .windows(UNIQUE_BYTES)
-                .any(|it| it == unique)
-        });
-        found.map(|(_, name)| name)
-    }
-}
-
-fn directory(name: Name) -> PathBuf {
-    match name {
-        ROOT => DIRECTORY.into(),
-        name => format!("{DIRECTORY}/streams/{}", letter(name)).into(),
-    }
-}
-
-/// Returns the store that has a record, and the record's bytes in it.
-fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, std::ops::Range<usize>)> {
-    let stores = files
-        .list()
-        .unwrap()
-        .into_iter()
-        .filter(|name| name.ends_with(".store"));
-    stores.into_iter().find_map(|store| {
-        let (mut frames, mut position) = (Frames::new(files.get(&store)?), 0);
-        loop {
-            let frame = frames.next_frame()?.ok()?;
-            let bytes = position..position + frame.bytes().len();
-            if matches!(&frame, Frame::Record(record) if record.offset().0 == offset as u64) {
-                return Some((store, bytes));
-            }
-            position = bytes.end;
-        }
-    })
 }

@@ -74,6 +74,16 @@ impl Model {
         self.logs[name].as_mut().unwrap()
     }
 
+    /// Returns the log on which the answer to a request depends: for a new fork, that is its source.
+    pub(super) fn needed_by(&self, request: &Request) -> Name {
+        match &request.change {
+            Change::Create(Create {
+                fork: Some(fork), ..
+            }) if self.logs[request.name].is_none() => fork.source,
+            _ => request.name,
+        }
+    }
+
     /// Returns the answer to any request for a name that has no usable log.
     pub(super) fn refusal(&self, name: Name) -> Option<Expected> {
         match &self.logs[name] {

@@ -51,6 +51,8 @@ pub(super) struct Simulation {
     is_crowded: bool,
     /// Whether a log may have failed, so that it loses unsynced records when it is opened again.
     pub(super) may_lose: bool,
+    /// Whether the next start must be followed by the background work, which repairs what a fault has left.
+    pub(super) needs_tidy: bool,
     /// What has happened, if that is wanted.
     pub(super) trace: Option<Vec<String>>,
 }
@@ -70,6 +72,7 @@ impl Simulation {
             is_moved: false,
             is_crowded: false,
             may_lose: false,
+            needs_tidy: false,
             trace: traces.then(Vec::new),
         }
     }
@@ -140,8 +143,8 @@ impl Simulation {
             let mut rest = pairs.to_vec();
             let (request, answer) = rest.remove(first);
             let mut after = Vec::new();
-            for model in models.iter().flat_map(|it| self.losses(it, request)) {
-                add_new(&mut after, self.apply(model, request, answer));
+            for model in models {
+                add_new(&mut after, self.apply_after_loss(model, request, answer));
             }
             after.iter().for_each(|model| self.show_to_readers(model));
             add_new(&mut explained, self.explain(&after, &rest));
@@ -149,23 +152,28 @@ impl Simulation {
         explained
     }
 
-    /// Returns the states in which a request may find the log that it needs.
-    fn losses(&self, model: &Model, request: &Request) -> Vec<Model> {
-        let name = match &request.change {
-            Change::Create(create) if model.logs[request.name].is_none() => {
-                create.fork.as_ref().map_or(request.name, |it| it.source)
-            }
-            _ => request.name,
-        };
+    /// Applies a request to each state in which it may find a log that has failed.
+    fn apply_after_loss(&self, model: &Model, request: &Request, answer: &Answer) -> Vec<Model> {
+        let name = model.needed_by(request);
         let Some(log) = model.live(name).filter(|_| self.may_lose) else {
-            return vec![model.clone()];
+            return self.apply(model.clone(), request, answer);
         };
-        let with = |log| {
-            let mut model = model.clone();
-            model.logs[name] = Some(log);
+        let with = |mut model: Model, log: &Log| {
+            model.logs[name] = Some(log.clone());
             model
         };
-        log.losses(log.synced).into_iter().map(with).collect()
+        let mut after = Vec::new();
+        for state in log.losses(log.synced) {
+            for model in self.apply(with(model.clone(), &state), request, answer) {
+                // Until the log is opened again, it may hide records or offsets that it will have afterwards.
+                let only_looks = name != request.name || !answer.is_success();
+                if only_looks && model.logs[name].as_ref() == Some(&state) {
+                    after.push(with(model.clone(), log));
+                }
+                after.push(model);
+            }
+        }
+        after
     }
 
     fn apply(&self, model: Model, request: &Request, answer: &Answer) -> Vec<Model> {
@@ -183,6 +191,13 @@ impl Simulation {
             .as_ref()
             .is_some_and(|log| log.is_deleted);
         if self.is_crowded && is_deleted && answer.kind() == "not_found" {
+            return vec![model];
+        }
+        // A fault may delay freeing the name of a deleted stream whose last fork has gone.
+        if self.is_failing()
+            && model.logs[model.needed_by(request)].is_none()
+            && answer.kind() == "deleted"
+        {
             return vec![model];
         }
         let confirmed = |mut after: Model| {

@@ -261,7 +261,7 @@ impl Simulation {
         self.time.pass(self.time.until_tick_ms(1));
         // To the restored server, the time since the snapshot may look like a jump.
         self.time.has_jumped = true;
-        self.models = vec![model];
+        (self.models, self.needs_tidy) = (vec![model], true);
         let number = self.next_number();
         (0..NAMES).for_each(|name| self.update(name, |log| log.vouches_from = number));
         self.start_and_settle(|log| log.written)
@@ -327,13 +327,13 @@ impl Simulation {
         }
         copy.confirm(Durability::Synced);
         self.models[0].logs[to] = Some(copy);
-        self.settle(None, |name, _| {
-            if name == to || name == from {
-                Depth::Records
-            } else {
-                Depth::Nothing
-            }
-        })
+        self.look_at(from, Depth::Records)?;
+        self.look_at(to, Depth::Records)?;
+        // Of the requests below its lowest offset the source knows only the latest. A cut of the copy can undo those.
+        self.update(to, |log| {
+            (log.slots[..source.lowest].iter_mut()).for_each(|slot| slot.is_forgettable = true);
+        });
+        Ok(())
     }
 
     fn succeed(&mut self, call: Call) -> Checked<Answer> {

@@ -125,7 +125,7 @@ impl Volume {
         let sizes = self.files_below(0).into_iter().map(|(files, name)| {
             let bytes = files.open(&name, Access::Read).unwrap().len().unwrap();
             bytes
-                * if name == RESERVE {
+                * if name.starts_with(RESERVE) {
                     RESERVE_SCALE as u64
                 } else {
                     1

@@ -1,0 +1,172 @@
+//! Flips bits in the server's files, and searches them for records.
+
+use std::{ops::Range, path::PathBuf};
+
+use fastrand::Rng;
+use proglog::{Access, Backend, BackendFile, FaultBackend, Frame, Frames};
+
+use super::{
+    audit::Depth,
+    log::{Condition, Log, Slot, UNIQUE_BYTES},
+    plan::{one_in, pick},
+    request::{Name, ROOT, letter},
+    server::DIRECTORY,
+    simulation::{Checked, Simulation, add_new, violation},
+    warnings::warnings,
+};
+
+const METADATA_FILES: [&str; 5] = [
+    "state.json",
+    "state.json",
+    "stream.json",
+    "readers.json",
+    "clock.json",
+];
+
+impl Simulation {
+    /// Flips one bit of a metadata file or of a record while the server is stopped, or of a record while it runs.
+    pub(super) fn damage(&mut self, random: &mut Rng, name: Name) -> Checked {
+        let Some(log) = self.model().live(name).cloned() else {
+            return Ok(());
+        };
+        // Damage to a record that the index does not confirm yet looks like a torn write. Opening the log confirms all.
+        self.look_at(name, Depth::Bounds)?;
+        self.shut_down(None)?;
+        let files = self.disk.volume().files(&directory(name)).unwrap();
+        // Disks decay slowly, so the operating system has written the indexes by now.
+        for index in (files.list().unwrap().iter()).filter(|it| it.ends_with(".index")) {
+            files.open(index, Access::Write).unwrap().sync().unwrap();
+        }
+        let file = pick(random, &METADATA_FILES);
+        // A second flip could undo the first.
+        let is_sound = file != "readers.json" || !log.has_damaged_readers;
+        if let Some(content) = files.get(file).filter(|_| is_sound && !one_in(random, 3)) {
+            self.flip(random, &files, name, file, 0..content.len());
+            self.doubt_file(name, file);
+        } else if random.bool() {
+            self.damage_record(random, &files, name);
+        } else {
+            self.start_and_settle(|log| log.synced)?;
+            self.look_at(name, Depth::Records)?;
+            self.damage_record(random, &files, name);
+            return Ok(());
+        }
+        let warned = warnings();
+        self.start_and_settle(|log| log.synced)?;
+        let marks = |log: &Log| log.slots.iter().map(|slot| slot.marks).collect::<Vec<_>>();
+        let has_forgotten = (self.model().live(name)).is_some_and(|now| marks(now) != marks(&log));
+        match has_forgotten && warnings() == warned {
+            true => violation("damage makes a stream forget, and nothing is logged", file),
+            false => Ok(()),
+        }
+    }
+
+    fn damage_record(&mut self, random: &mut Rng, files: &FaultBackend, name: Name) {
+        let end = self.model().live(name).map_or(0, |log| log.slots.len());
+        let offset = end.saturating_sub(random.usize(1..8));
+        if let Some((store, bytes)) = find_frame(files, offset).filter(|_| offset < end) {
+            self.flip(random, files, name, &store, bytes);
+            self.update(name, |log| {
+                log.slots[offset].condition = Condition::Damaged;
+                log.slots[offset].is_forgettable = true;
+            });
+        }
+    }
+
+    fn flip(
+        &mut self,
+        random: &mut Rng,
+        files: &FaultBackend,
+        name: Name,
+        file: &str,
+        bytes: Range<usize>,
+    ) {
+        // The lengths of some files depend on random ids, so the choices after this one must not.
+        let (at, bit) = (
+            bytes.start + usize::from(random.u16(..)) % bytes.len(),
+            random.u8(..8),
+        );
+        self.note(format_args!(
+            "bit {bit} of byte {at} in {:?} is flipped",
+            directory(name).join(file)
+        ));
+        let (byte, file) = (
+            files.get(file).unwrap()[at],
+            files.open(file, Access::Write).unwrap(),
+        );
+        file.write_at(&[byte ^ (1 << bit)], at as u64).unwrap();
+        file.sync().unwrap();
+    }
+
+    /// Adds the model in which the server has noticed that a file is damaged. In the other, the flip has changed nothing
+    /// that matters.
+    fn doubt_file(&mut self, name: Name, file: &str) {
+        let (mut model, number) = (self.model().clone(), self.next_number());
+        let log = model.log(name);
+        match file {
+            "clock.json" => self.time.is_unguarded = true,
+            "readers.json" => log.has_damaged_readers = true,
+            "stream.json" => {
+                // Nobody knows any more how the stream is related to others.
+                (log.has_damaged_config, log.source) = (true, None);
+                let id = Some(log.id);
+                (model.logs.iter_mut().flatten().filter(|it| it.source == id))
+                    .for_each(|it| it.source = None);
+                model.free_names();
+            }
+            _ => {
+                log.vouches_from = number;
+                for (offset, slot) in log.slots.iter_mut().enumerate() {
+                    slot.is_forgettable |= offset < log.lowest || !slot.is_sound();
+                }
+                self.models.clear();
+            }
+        }
+        add_new(&mut self.models, [model]);
+    }
+
+    /// Returns the name of a file of the server that has a record's value.
+    pub(super) fn file_with(&self, slot: &Slot) -> Option<String> {
+        let value = slot.value();
+        let unique = value.as_bytes().get(..UNIQUE_BYTES)?;
+        let volume = self.disk.volume();
+        let mut files = volume
+            .files_below(volume.find(DIRECTORY.as_ref()).ok()?)
+            .into_iter();
+        let found = files.find(|(files, name)| {
+            files
+                .get(name)
+                .unwrap()
+                .windows(UNIQUE_BYTES)
+                .any(|it| it == unique)
+        });
+        found.map(|(_, name)| name)
+    }
+}
+
+fn directory(name: Name) -> PathBuf {
+    match name {
+        ROOT => DIRECTORY.into(),
+        name => format!("{DIRECTORY}/streams/{}", letter(name)).into(),
+    }
+}
+
+/// Returns the store that has a record, and the record's bytes in it.
+fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, Range<usize>)> {
+    let stores = files
+        .list()
+        .unwrap()
+        .into_iter()
+        .filter(|name| name.ends_with(".store"));
+    stores.into_iter().find_map(|store| {
+        let (mut frames, mut position) = (Frames::new(files.get(&store)?), 0);
+        loop {
+            let frame = frames.next_frame()?.ok()?;
+            let bytes = position..position + frame.bytes().len();
+            if matches!(&frame, Frame::Record(record) if record.offset().0 == offset as u64) {
+                return Some((store, bytes));
+            }
+            position = bytes.end;
+        }
+    })
+}
