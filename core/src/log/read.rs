@@ -320,7 +320,9 @@ impl<B: Backend> Shared<B> {
                 }
             }
             let (backend, options) = (&self.backend, &self.options);
-            let another_may_write = || self.read_only || self.closed.load(Acquire);
+            // A poisoned log must not repair an index either: a failed truncation leaves its list of segments outdated.
+            let another_may_write =
+                || self.read_only || self.closed.load(Acquire) || self.poison.get().is_some();
             return self.opened.open(
                 backend,
                 &self.segments,

@@ -237,3 +237,20 @@ fn a_recovery_that_meets_a_fault_appends_to_no_replaced_store() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_read_after_a_failed_truncation_makes_no_damage() -> Result<()> {
+    for operation in 0..40 {
+        let disk = FaultBackend::new();
+        let log = Log::open_on(disk.clone(), options())?;
+        log.append_batch(["a", "b"])?;
+        log.redact(Offset(1))?;
+        log.redact(Offset(0))?;
+        disk.fail(disk.operations() + operation, Fault::Half);
+        let _ = log.truncate_after(Offset(0));
+        let _ = log.read(Offset(0));
+        let read = Log::open_on(disk.killed(), options())?.read(Offset(0));
+        assert!(!matches!(read, Err(Error::Corrupt { .. })), "{operation}");
+    }
+    Ok(())
+}
