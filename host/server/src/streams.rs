@@ -144,6 +144,10 @@ impl Streams {
         let Some(config) = config else {
             return Ok(None);
         };
+        if config.is_deleted && home.backend.path().is_some() {
+            // The server may have been killed before the file was durable. Ignore errors: the disk may be full.
+            let _ = config.write(home);
+        }
         self.settings.clock.note_life(config.lives.latest());
         let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
         self.named().entry(config.name.clone()).or_insert(stream);

@@ -227,6 +227,7 @@ impl Simulation {
 
     pub(super) fn start(&mut self) -> Checked {
         self.time.restart();
+        self.started_at = self.number;
         let started = Server::start(&self.disk, self.plan.segment_bytes);
         self.server = Some(started.or_else(|error| violation("the server does not start", error))?);
         Ok(())
@@ -294,8 +295,14 @@ impl Simulation {
         self.note("stop");
         match self.server().stop() {
             Ok(()) if !self.is_failing() => {
-                (0..NAMES)
-                    .for_each(|name| self.update(name, |log| log.confirm(Durability::Synced)));
+                // The records of an earlier process are synced only if this one has opened their log.
+                let started_at = self.started_at;
+                let confirm = |log: &mut Log| {
+                    if log.slots.last().is_some_and(|it| it.message > started_at) {
+                        log.confirm(Durability::Synced);
+                    }
+                };
+                (0..NAMES).for_each(|name| self.update(name, confirm));
             }
             Err(error) if !self.is_failing() => {
                 return violation("the server does not stop", error);

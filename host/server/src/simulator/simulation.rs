@@ -46,6 +46,8 @@ pub(super) struct Simulation {
     pub(super) readers: Vec<Reader>,
     /// The last number that a message or a stream has got.
     pub(super) number: u32,
+    /// The last number when the server started.
+    pub(super) started_at: u32,
     pub(super) is_moved: bool,
     /// Whether the last requests were sent together.
     is_crowded: bool,
@@ -69,6 +71,7 @@ impl Simulation {
             bookmarks: Default::default(),
             readers: Vec::new(),
             number: 0,
+            started_at: 0,
             is_moved: false,
             is_crowded: false,
             may_lose: false,
