@@ -70,10 +70,8 @@ impl Token {
 
     /// Returns whether the token has any right to a stream.
     pub(crate) fn knows(&self, stream: &str) -> bool {
-        let rights = [Right::Read, Right::Append, Right::Admin];
-        rights
-            .iter()
-            .any(|&right| self.allows(right, LogName::Stream(stream)))
+        let mut patterns = self.read.iter().chain(&self.append).chain(&self.admin);
+        patterns.any(|pattern| covers(pattern, LogName::Stream(stream)))
     }
 }
 
@@ -181,27 +179,21 @@ impl Tokens {
             ));
         }
         // An editor may have left the last line without a newline.
-        let newline = if text.is_empty() || text.ends_with('\n') {
-            ""
-        } else {
-            "\n"
+        let is_unfinished = !text.is_empty() && !text.ends_with('\n');
+        let newline = if is_unfinished { "\n" } else { "" };
+        let write = || -> io::Result<()> {
+            let line = serde_json::to_string(token)?;
+            let mut file = OpenOptions::new().create(true).append(true).open(file)?;
+            file.write_all(format!("{newline}{line}\n").as_bytes())?;
+            file.sync_all()
         };
-        let written = serde_json::to_string(token)
-            .map_err(io::Error::from)
-            .and_then(|line| {
-                let mut file = OpenOptions::new().create(true).append(true).open(file)?;
-                file.write_all(format!("{newline}{line}\n").as_bytes())?;
-                file.sync_all()
-            });
-        written.map_err(|error| format!("could not write to {name}: {error}"))
+        write().map_err(|error| format!("could not write to {name}: {error}"))
     }
 }
 
 fn index(tokens: Vec<Token>) -> HashMap<String, Arc<Token>> {
-    let hashed = tokens
-        .into_iter()
-        .map(|token| (token.sha256.clone(), Arc::new(token)));
-    hashed.collect()
+    let entry = |token: Token| (token.sha256.clone(), Arc::new(token));
+    tokens.into_iter().map(entry).collect()
 }
 
 fn read(file: &Path) -> Result<String, String> {
@@ -214,24 +206,17 @@ fn read(file: &Path) -> Result<String, String> {
             "{name} is larger than 16 MiB; give a file that `proglog token` made"
         )),
         Ok(_) => Ok(text),
-        Err(error) => {
-            let advice = match error.kind() {
-                io::ErrorKind::NotFound => "; `proglog token` creates it",
-                _ => "",
-            };
-            Err(format!(
-                "could not read the tokens in {name}: {error}{advice}"
-            ))
-        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
+            "could not read the tokens in {name}: {error}; `proglog token` creates it"
+        )),
+        Err(error) => Err(format!("could not read the tokens in {name}: {error}")),
     }
 }
 
 /// Parses the lines of a tokens file. Each error message includes the line number.
 fn parse(text: &str) -> impl Iterator<Item = Result<Token, String>> {
-    let lines = text
-        .lines()
-        .zip(1..)
-        .filter(|(line, _)| !line.trim().is_empty());
+    let lines = text.lines().zip(1..);
+    let lines = lines.filter(|(line, _)| !line.trim().is_empty());
     lines.map(|(line, number)| {
         let is_digit = |digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
         let reason = match serde_json::from_str::<Token>(line) {
@@ -239,14 +224,10 @@ fn parse(text: &str) -> impl Iterator<Item = Result<Token, String>> {
                 return Ok(token);
             }
             Ok(_) => "sha256 does not have 64 lower-case hexadecimal digits".to_owned(),
-            // Drop serde's position, whose line number is always 1.
-            Err(error) => error
-                .to_string()
-                .split(" at line ")
-                .next()
-                .unwrap_or_default()
-                .to_owned(),
+            Err(error) => error.to_string(),
         };
+        // Drop serde's position, whose line number is always 1.
+        let reason = reason.split(" at line ").next().unwrap_or_default();
         Err(format!(
             "line {number}: {reason}; correct it, or let `proglog token` write it"
         ))

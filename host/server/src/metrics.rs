@@ -23,122 +23,57 @@ use crate::{Error, posted::PostedRecord};
 /// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
-pub(crate) struct Metrics {
-    registry: Registry,
-    records: Counter,
-    record_bytes: Counter,
-    appends: Histogram,
-    commits: Histogram,
-    commit_appends: Histogram,
-    requests: Histogram,
-    failures: Counter,
-    damage: Counter,
-    restarts: Counter,
-    pub(crate) streams_open: Gauge,
-    pub(crate) readers_waiting: Gauge,
-    pub(crate) connections: Gauge,
-    next_offset: Gauge<u64, AtomicU64>,
-    durable_offset: Gauge<u64, AtomicU64>,
+/// Defines [`Metrics`] from a table: each field with its initial value, and its exported name, unit and help text.
+macro_rules! metrics {
+    ($($vis:vis $field:ident: $type:ty = $new:expr => $name:literal $(in $unit:ident)?, $help:literal;)*) => {
+        pub(crate) struct Metrics {
+            registry: Registry,
+            $($vis $field: $type,)*
+        }
+
+        impl Metrics {
+            fn new() -> Self {
+                let mut registry = Registry::with_prefix("proglog");
+                $(let $field: $type = $new;
+                match None$(.or(Some(Unit::$unit)))? {
+                    Some(unit) => registry.register_with_unit($name, $help, unit, $field.clone()),
+                    None => registry.register($name, $help, $field.clone()),
+                })*
+                Self { registry, $($field),* }
+            }
+        }
+    };
+}
+
+metrics! {
+    records: Counter = Counter::default() => "appended_records", "Records appended to all logs";
+    record_bytes: Counter = Counter::default()
+        => "appended" in Bytes, "Total size of the values of all appended records";
+    appends: Histogram = durations()
+        => "append" in Seconds, "Time from the arrival of an append in its log's queue to its answer";
+    commits: Histogram = durations()
+        => "commit" in Seconds, "Time to append and sync one group of requests that share a sync";
+    commit_appends: Histogram = Histogram::new(exponential_buckets(1.0, 2.0, 12))
+        => "commit_requests", "How many appending requests shared a sync";
+    requests: Histogram = durations()
+        => "request" in Seconds, "Time until the response headers were ready, including any wait for new records";
+    failures: Counter = Counter::default() => "failed_requests", "Requests answered with a status of 500 or more";
+    damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
+    restarts: Counter = Counter::default()
+        => "sandbox_restarts", "How often a wasm module was discarded and started again";
+    pub(crate) streams_open: Gauge = Gauge::default() => "open_streams", "Streams whose log is open";
+    pub(crate) readers_waiting: Gauge = Gauge::default() => "waiting_readers", "Requests that wait for new records";
+    pub(crate) connections: Gauge = Gauge::default() => "connections", "Open connections";
+    next_offset: Gauge<u64, AtomicU64> = Gauge::default() => "next_offset", "The next offset of the log at /";
+    durable_offset: Gauge<u64, AtomicU64> = Gauge::default()
+        => "durable_offset", "The offset up to which the log at / is on stable storage";
+}
+
+fn durations() -> Histogram {
+    Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
 }
 
 impl Metrics {
-    fn new() -> Self {
-        let seconds = || Histogram::new(exponential_buckets(0.000_1, 2.0, 18));
-        let metrics = Self {
-            registry: Registry::with_prefix("proglog"),
-            records: Counter::default(),
-            record_bytes: Counter::default(),
-            appends: seconds(),
-            commits: seconds(),
-            commit_appends: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
-            requests: seconds(),
-            failures: Counter::default(),
-            damage: Counter::default(),
-            restarts: Counter::default(),
-            streams_open: Gauge::default(),
-            readers_waiting: Gauge::default(),
-            connections: Gauge::default(),
-            next_offset: Gauge::default(),
-            durable_offset: Gauge::default(),
-        };
-        metrics.registered()
-    }
-
-    fn registered(mut self) -> Self {
-        let all = &mut self.registry;
-        all.register(
-            "appended_records",
-            "Records appended to all logs",
-            self.records.clone(),
-        );
-        all.register_with_unit(
-            "appended",
-            "Total size of the values of all appended records",
-            Unit::Bytes,
-            self.record_bytes.clone(),
-        );
-        all.register_with_unit(
-            "append",
-            "Time from the arrival of an append in its log's queue to its answer",
-            Unit::Seconds,
-            self.appends.clone(),
-        );
-        all.register_with_unit(
-            "commit",
-            "Time to append and sync one group of requests that share a sync",
-            Unit::Seconds,
-            self.commits.clone(),
-        );
-        all.register(
-            "commit_requests",
-            "How many appending requests shared a sync",
-            self.commit_appends.clone(),
-        );
-        all.register_with_unit(
-            "request",
-            "Time until the response headers were ready, including any wait for new records",
-            Unit::Seconds,
-            self.requests.clone(),
-        );
-        all.register(
-            "failed_requests",
-            "Requests answered with a status of 500 or more",
-            self.failures.clone(),
-        );
-        all.register(
-            "damage_found",
-            "How often a damaged record or metadata file was found",
-            self.damage.clone(),
-        );
-        all.register(
-            "sandbox_restarts",
-            "How often a wasm module was discarded and started again",
-            self.restarts.clone(),
-        );
-        all.register(
-            "open_streams",
-            "Streams whose log is open",
-            self.streams_open.clone(),
-        );
-        all.register(
-            "waiting_readers",
-            "Requests that wait for new records",
-            self.readers_waiting.clone(),
-        );
-        all.register("connections", "Open connections", self.connections.clone());
-        all.register(
-            "next_offset",
-            "The next offset of the log at /",
-            self.next_offset.clone(),
-        );
-        all.register(
-            "durable_offset",
-            "The offset up to which the log at / is on stable storage",
-            self.durable_offset.clone(),
-        );
-        self
-    }
-
     pub(crate) fn appended(&self, records: &[PostedRecord]) {
         self.records.inc_by(records.len() as u64);
         self.record_bytes

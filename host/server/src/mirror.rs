@@ -136,12 +136,9 @@ impl Mirror {
             let to = home_of(&self.to, &config.name)?;
             found.insert(Some((config.name, config.id)), (from, to));
         }
-        let gone: Vec<_> = self
-            .pairs
-            .extract_if(.., |stream, _| found.remove(stream).is_none())
-            .collect();
-        self.removed
-            .extend(gone.into_iter().filter_map(|(stream, _)| stream));
+        let is_gone = |stream: &_, _: &mut _| found.remove(stream).is_none();
+        let gone = self.pairs.extract_if(.., is_gone);
+        self.removed.extend(gone.filter_map(|(stream, _)| stream));
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
                 && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
@@ -199,13 +196,11 @@ impl Pair {
             pair.check_is_copy()?;
         }
         // Check a local original before copying. The check only costs reading the records twice.
-        if pair.from.backend.path().is_some() {
-            pair.check_fits().map_err(|error| {
-                Error::new(
-                    error.kind(),
-                    format!("{} cannot be copied: {error}", pair.from),
-                )
-            })?;
+        if pair.from.backend.path().is_some()
+            && let Err(error) = pair.check_fits()
+        {
+            let message = format!("{} cannot be copied: {error}", pair.from);
+            return Err(Error::new(error.kind(), message));
         }
         Ok(pair)
     }

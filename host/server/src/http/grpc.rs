@@ -5,7 +5,6 @@ mod messages;
 mod tests;
 
 use std::{
-    pin::Pin,
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -19,7 +18,7 @@ use axum::{
 use proglog::{Frames, Offset};
 use prost::Message;
 use tokio::{sync::mpsc, time::sleep};
-use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
+use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, server::Grpc, service::Routes};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse,
@@ -56,8 +55,6 @@ const ANSWERS_MAX: usize = 64;
 /// How long to wait for new records before checking that the client is still connected.
 const WAIT: Duration = Duration::from_secs(5);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
 /// The client of a gRPC call. Its token is checked repeatedly, because a streaming call may outlive the token.
 #[derive(Clone)]
 struct Caller {
@@ -68,25 +65,17 @@ struct Caller {
 impl Caller {
     /// Splits a call into its caller and its HTTP request. Fails if the request is not gRPC.
     fn of(call: Call) -> Outcome<(Self, HttpRequest)> {
-        let Call {
-            server,
-            head,
-            body,
-            token,
-            ..
-        } = call;
-        if !head
-            .headers
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
-        {
+        let content_type = call.head.headers.get(header::CONTENT_TYPE);
+        if !content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
             return Err(ServerError::protocol(
                 415,
                 "content_type",
                 "this path takes gRPC; use a gRPC client, or the REST API at /",
             ));
         }
-        Ok((Self { server, token }, HttpRequest::from_parts(head, body)))
+        let (server, token) = (call.server, call.token);
+        let request = HttpRequest::from_parts(call.head, call.body);
+        Ok((Self { server, token }, request))
     }
 
     /// Fails if the token no longer has a right to the log.
@@ -108,31 +97,23 @@ impl Caller {
         self.require(Right::Append)?;
         let value = request.record.unwrap_or_default().value;
         let memory = append_memory(value.len(), 1).await?;
-        let appended = self.server.root.enqueue(
-            Append {
-                records: vec![value.into()],
-                ..Append::default()
-            },
-            memory,
-            false,
-        );
+        let append = Append {
+            records: vec![value.into()],
+            ..Append::default()
+        };
+        let appended = self.server.root.enqueue(append, memory, false);
         Ok(async {
-            Ok(ProduceResponse {
-                offset: appended.await?.first.0,
-            })
+            let offset = appended.await?.first.0;
+            Ok(ProduceResponse { offset })
         })
     }
 
     /// Reads records, and returns them with the start of the next read. They count against the memory budget until they
     /// are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
-        let (chunk, frames) = self
-            .server
-            .root
-            .read(read, &self.server.stopping, |chunk| {
-                records::render(chunk, false)
-            })
-            .await?;
+        let Server { root, stopping, .. } = &*self.server;
+        let read = root.read(read, stopping, |chunk| records::render(chunk, false));
+        let (chunk, frames) = read.await?;
         self.require(Right::Read)?;
         Ok((Frames::new(frames), Start::At(chunk.next)))
     }
@@ -145,21 +126,17 @@ impl Caller {
     ) -> Outcome<()> {
         let mut start = Start::At(from.into());
         while !sender.is_closed() && !*self.server.stopping.borrow() {
-            let (frames, next) = self
-                .read(Read {
-                    start,
-                    scope: Scope::Records,
-                    bytes_max: Read::BYTES_MAX,
-                    wait: WAIT,
-                })
-                .await?;
+            let read = Read {
+                start,
+                scope: Scope::Records,
+                bytes_max: Read::BYTES_MAX,
+                wait: WAIT,
+            };
+            let (frames, next) = self.read(read).await?;
             start = next;
             for record in frames {
-                if sender
-                    .send(Ok(response(&record.map_err(|_| ServerError::Bug)?)))
-                    .await
-                    .is_err()
-                {
+                let record = record.map_err(|_| ServerError::Bug)?;
+                if sender.send(Ok(response(&record))).await.is_err() {
                     break;
                 }
             }
@@ -168,24 +145,16 @@ impl Caller {
     }
 }
 
-fn grpc<Answer, Asked>() -> Grpc<ProstCodec<Answer, Asked>>
-where
-    Answer: Message + Send + 'static,
-    Asked: Message + Default + Send + 'static,
-{
+fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<ProstCodec<A, Q>> {
     Grpc::new(ProstCodec::default())
 }
 
 pub(super) async fn produce(call: Call) -> Outcome<HttpResponse> {
     let (caller, request) = Caller::of(call)?;
     let mut grpc = grpc().max_decoding_message_size(caller.server.options.body_bytes_max);
-    let produce = service_fn(move |request: Request<ProduceRequest>| {
-        let caller = caller.clone();
-        async move {
-            Ok(Response::new(
-                caller.begin_append(request.into_inner()).await?.await?,
-            ))
-        }
+    let produce = service_fn(async |request: Request<ProduceRequest>| {
+        let appended = caller.begin_append(request.into_inner()).await?;
+        appended.await.map(Response::new)
     });
     Ok(grpc.unary(produce, request).await.into_response())
 }
@@ -206,24 +175,18 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
             }
         });
         let answers = ReceiverStream::new(appends).then(async |begun| begun?.await);
-        async { Ok(Response::new(Box::pin(answers) as Answers<ProduceResponse>)) }
+        async { Ok(Response::new(answers)) }
     });
     Ok(grpc.streaming(produce, request).await.into_response())
 }
 
 pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
     let (caller, request) = Caller::of(call)?;
-    let consume = service_fn(move |request: Request<ConsumeRequest>| {
-        let (caller, offset) = (caller.clone(), Offset(request.into_inner().offset));
-        async move {
-            let record = caller
-                .read(one_record(offset))
-                .await?
-                .0
-                .next()
-                .and_then(Result::ok);
-            Ok(Response::new(response(&record.ok_or(ServerError::Bug)?)))
-        }
+    let consume = service_fn(async |request: Request<ConsumeRequest>| {
+        let offset = Offset(request.into_inner().offset);
+        let (mut frames, _) = caller.read(one_record(offset)).await?;
+        let record = frames.next().and_then(Result::ok);
+        Ok(Response::new(response(&record.ok_or(ServerError::Bug)?)))
     });
     let mut response = grpc().unary(consume, request).await.into_response();
     if let Some(status) = response.headers_mut().get_mut(STATUS)
@@ -257,52 +220,32 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
                 let _ = sender.send(Err(error.into())).await;
             }
         });
-        async {
-            Ok(Response::new(
-                Box::pin(ReceiverStream::new(answers)) as Answers<ConsumeResponse>
-            ))
-        }
+        async { Ok(Response::new(ReceiverStream::new(answers))) }
     });
-    Ok(grpc()
-        .server_streaming(consume, request)
-        .await
-        .into_response())
+    let response = grpc().server_streaming(consume, request).await;
+    Ok(response.into_response())
 }
 
 pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
     let (_, request) = Caller::of(call)?;
-    let host = request
-        .headers()
-        .get(header::HOST)
-        .and_then(|it| it.to_str().ok());
-    let rpc_addr = request
-        .uri()
-        .authority()
-        .map(|it| it.as_str())
-        .or(host)
-        .unwrap_or_default()
-        .to_owned();
-    let servers = service_fn(move |_: Request<GetServersRequest>| {
-        let rpc_addr = rpc_addr.clone();
-        async move {
-            Ok(Response::new(GetServersResponse {
-                servers: vec![ServerMessage {
-                    id: "proglog".to_owned(),
-                    rpc_addr,
-                    is_leader: true,
-                }],
-            }))
-        }
+    let host = || request.headers().get(header::HOST)?.to_str().ok();
+    let authority = request.uri().authority().map(|it| it.as_str());
+    let server = ServerMessage {
+        id: "proglog".to_owned(),
+        rpc_addr: authority.or_else(host).unwrap_or_default().to_owned(),
+        is_leader: true,
+    };
+    let servers = service_fn(async |_: Request<GetServersRequest>| {
+        let servers = vec![server.clone()];
+        Ok(Response::new(GetServersResponse { servers }))
     });
     Ok(grpc().unary(servers, request).await.into_response())
 }
 
 pub(super) async fn health(call: Call) -> Outcome<HttpResponse> {
     let (caller, request) = Caller::of(call)?;
-    Ok(HealthServer::new(caller)
-        .oneshot(request)
-        .await
-        .into_response())
+    let service = HealthServer::new(caller);
+    Ok(service.oneshot(request).await.into_response())
 }
 
 pub(super) async fn reflection(call: Call) -> Outcome<HttpResponse> {
@@ -312,19 +255,12 @@ pub(super) async fn reflection(call: Call) -> Outcome<HttpResponse> {
                 .register_encoded_file_descriptor_set(DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        Some(
-            Routes::new(builder().build_v1().ok()?)
-                .add_service(builder().build_v1alpha().ok()?)
-                .into_axum_router(),
-        )
+        let (v1, v1alpha) = (builder().build_v1().ok()?, builder().build_v1alpha().ok()?);
+        Some(Routes::new(v1).add_service(v1alpha).into_axum_router())
     });
     let (_, request) = Caller::of(call)?;
-    Ok(SERVICES
-        .clone()
-        .ok_or(ServerError::Bug)?
-        .oneshot(request)
-        .await
-        .into_response())
+    let services = SERVICES.clone().ok_or(ServerError::Bug)?;
+    Ok(services.oneshot(request).await.into_response())
 }
 
 impl From<ServerError> for Status {
@@ -344,32 +280,25 @@ impl From<ServerError> for Status {
     }
 }
 
-impl Caller {
-    /// Returns whether the log at `/` takes appends.
-    async fn status(server: &Server) -> HealthCheckResponse {
-        let is_well = health_of(&server.root)
-            .await
-            .is_ok_and(|it| it.error.is_none());
-        let status = match is_well {
-            true => ServingStatus::Serving,
-            false => ServingStatus::NotServing,
-        };
-        HealthCheckResponse {
-            status: status.into(),
-        }
-    }
+/// Returns whether the log at `/` takes appends.
+async fn serving_status(server: &Server) -> HealthCheckResponse {
+    let status = match health_of(&server.root).await {
+        Ok(health) if health.error.is_none() => ServingStatus::Serving.into(),
+        _ => ServingStatus::NotServing.into(),
+    };
+    HealthCheckResponse { status }
 }
 
 #[tonic::async_trait]
 impl Health for Caller {
-    type WatchStream = Answers<HealthCheckResponse>;
+    type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
 
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         match &*request.into_inner().service {
-            "" | "log.v1.Log" => Ok(Response::new(Self::status(&self.server).await)),
+            "" | "log.v1.Log" => Ok(Response::new(serving_status(&self.server).await)),
             _ => Err(Status::not_found("there is no such service")),
         }
     }
@@ -383,13 +312,13 @@ impl Health for Caller {
         tokio::spawn(async move {
             let mut sent = None;
             while !sender.is_closed() && !*server.stopping.borrow() {
-                let status = Self::status(&server).await;
+                let status = serving_status(&server).await;
                 if sent.replace(status) != Some(status) && sender.send(Ok(status)).await.is_err() {
                     return;
                 }
                 sleep(WAIT).await;
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(ReceiverStream::new(answers)))
     }
 }

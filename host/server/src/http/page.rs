@@ -7,16 +7,10 @@ use std::{
 
 use axum::{
     Router,
-    http::{HeaderMap, HeaderValue, StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
 };
-
-const HTML: &str = "text/html; charset=utf-8";
-const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
-const CSS: &str = "text/css; charset=utf-8";
-const SVG: &str = "image/svg+xml";
-const WASM: &str = "application/wasm";
 
 /// Allows scripts, workers, styles, images and requests of this server only, no inline code, and no embedding in
 /// frames. `wasm-unsafe-eval` allows the page to compile the wasm module, and nothing more.
@@ -24,153 +18,87 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self' 'wa
      style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
      frame-ancestors 'none'";
 
-/// Embeds a file from `www/` or one of its subdirectories, to be served at `/` followed by `$name`.
-macro_rules! file {
-    ($name:literal, $content_type:expr) => {
-        file!("", $name, $content_type)
-    };
-    ($directory:literal, $name:literal, $content_type:expr) => {
-        File::new(
-            concat!("/", $name),
-            $content_type,
-            include_bytes!(concat!("../../../../www/", $directory, $name)),
-        )
+/// Embeds files from a directory of `www/`, each to be served at `$at` followed by its name.
+macro_rules! files {
+    ($directory:literal at $at:literal: $($name:literal),*) => {
+        [$(File::new(concat!($at, $name), include_bytes!(concat!("../../../../www/", $directory, $name)))),*]
     };
 }
 
 /// Returns the routes of all files of the page except `/`.
 pub(super) fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, file| {
-        router.route(
-            file.path,
-            get(async |request: HeaderMap| {
-                let known = request
-                    .get(header::IF_NONE_MATCH)
-                    .and_then(|tags| tags.to_str().ok());
-                if known.is_some_and(|tags| names(tags, &file.etag)) {
-                    (StatusCode::NOT_MODIFIED, headers(file)).into_response()
-                } else {
-                    file.into_response()
-                }
-            }),
-        )
+        router.route(file.path, get(async |request| file.answer(&request)))
     })
 }
 
 /// Returns the page itself, for `/`. The REST API uses the same path.
 pub(super) fn index() -> Response {
     static INDEX: LazyLock<File> =
-        LazyLock::new(|| File::new("/", HTML, include_bytes!("../../../../www/page/index.html")));
-    let mut response = INDEX.into_response();
+        LazyLock::new(|| File::new("/", include_bytes!("../../../../www/page/index.html")));
     // The same path returns JSON to clients that do not accept HTML.
-    response
-        .headers_mut()
-        .insert(header::VARY, HeaderValue::from_static("accept"));
-    response
+    ([(header::VARY, "accept")], INDEX.answer(&HeaderMap::new())).into_response()
 }
 
 static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
-    vec![
-        file!("page/", "browser.js", JAVASCRIPT),
-        file!("page/", "dom.js", JAVASCRIPT),
-        file!("page/", "dump.js", JAVASCRIPT),
-        file!("page/", "latency.js", JAVASCRIPT),
-        file!("page/", "main.js", JAVASCRIPT),
-        file!("page/", "panel.js", JAVASCRIPT),
-        file!("page/", "picture.js", JAVASCRIPT),
-        file!("page/", "power_cut_demo.js", JAVASCRIPT),
-        file!("page/", "records.js", JAVASCRIPT),
-        file!("page/", "server.js", JAVASCRIPT),
-        file!("page/", "shipping.js", JAVASCRIPT),
-        file!("page/", "storage.js", JAVASCRIPT),
-        file!("page/", "streams.js", JAVASCRIPT),
-        file!("page/", "text.js", JAVASCRIPT),
-        file!("page/", "style.css", CSS),
-        file!("page/", "icon.svg", SVG),
-        file!("frame.js", JAVASCRIPT),
-        file!("src/appended.js", JAVASCRIPT),
-        file!("src/base.js", JAVASCRIPT),
-        file!("src/check.js", JAVASCRIPT),
-        file!("src/error.js", JAVASCRIPT),
-        file!("src/exported.js", JAVASCRIPT),
-        file!("src/exports.js", JAVASCRIPT),
-        file!("src/files.js", JAVASCRIPT),
-        file!("src/index.js", JAVASCRIPT),
-        file!("src/kept.js", JAVASCRIPT),
-        file!("src/leader.js", JAVASCRIPT),
-        file!("src/open_file.js", JAVASCRIPT),
-        file!("src/open_log.js", JAVASCRIPT),
-        file!("src/report.js", JAVASCRIPT),
-        file!("src/scope.js", JAVASCRIPT),
-        file!("src/ship.js", JAVASCRIPT),
-        file!("src/shipment.js", JAVASCRIPT),
-        file!("src/sources.js", JAVASCRIPT),
-        file!("src/spawn.js", JAVASCRIPT),
-        file!("src/tabs.js", JAVASCRIPT),
-        file!("src/tar.js", JAVASCRIPT),
-        file!("src/wasm.js", JAVASCRIPT),
-        file!("src/worker.js", JAVASCRIPT),
+    let mut all = vec![
         // The package's build writes these two files to `dist/`.
-        File::new(
-            "/dist/proglog.js",
-            JAVASCRIPT,
-            proglog_modules::browser_js().as_bytes(),
-        ),
-        File::new(
-            "/dist/proglog_bg.wasm",
-            WASM,
-            proglog_modules::browser_wasm(),
-        ),
-    ]
+        File::new("/dist/proglog.js", proglog_modules::browser_js().as_bytes()),
+        File::new("/dist/proglog_bg.wasm", proglog_modules::browser_wasm()),
+    ];
+    all.extend(files!("" at "/": "frame.js"));
+    all.extend(files!("page/" at "/":
+        "browser.js", "dom.js", "dump.js", "latency.js", "main.js", "panel.js", "picture.js", "power_cut_demo.js",
+        "records.js", "server.js", "shipping.js", "storage.js", "streams.js", "text.js", "style.css", "icon.svg"
+    ));
+    all.extend(files!("src/" at "/src/":
+        "appended.js", "base.js", "check.js", "error.js", "exported.js", "exports.js", "files.js", "index.js",
+        "kept.js", "leader.js", "open_file.js", "open_log.js", "report.js", "scope.js", "ship.js", "shipment.js",
+        "sources.js", "spawn.js", "tabs.js", "tar.js", "wasm.js", "worker.js"
+    ));
+    all
 });
 
 /// An embedded file of the page.
 struct File {
     path: &'static str,
-    content_type: &'static str,
     bytes: &'static [u8],
     /// Identifies the content, so that a browser that has it cached does not download it again.
     etag: String,
 }
 
 impl File {
-    fn new(path: &'static str, content_type: &'static str, bytes: &'static [u8]) -> Self {
+    fn new(path: &'static str, bytes: &'static [u8]) -> Self {
         let mut hasher = DefaultHasher::new();
         hasher.write(bytes);
-        Self {
-            path,
-            content_type,
-            bytes,
-            etag: format!("\"{:016x}\"", hasher.finish()),
+        let etag = format!("\"{:016x}\"", hasher.finish());
+        Self { path, bytes, etag }
+    }
+
+    /// Returns the file, or "304 Not Modified" if the request shows that the browser has it.
+    fn answer(&self, request: &HeaderMap) -> Response {
+        let headers = [
+            // Make browsers revalidate their cached copy each time: another version of the server may now run at this
+            // address.
+            (header::CACHE_CONTROL, "no-cache"),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+            (header::REFERRER_POLICY, "no-referrer"),
+            (header::ETAG, &self.etag),
+        ];
+        let known = request.get(header::IF_NONE_MATCH);
+        if known.is_some_and(|tags| names(tags.to_str().unwrap_or_default(), &self.etag)) {
+            return (StatusCode::NOT_MODIFIED, headers).into_response();
         }
+        let content_type = match self.path.rsplit('.').next() {
+            Some("js") => "text/javascript; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            Some("svg") => "image/svg+xml",
+            Some("wasm") => "application/wasm",
+            _ => "text/html; charset=utf-8",
+        };
+        (headers, [(header::CONTENT_TYPE, content_type)], self.bytes).into_response()
     }
-}
-
-impl IntoResponse for &'static File {
-    fn into_response(self) -> Response {
-        let content_type = HeaderValue::from_static(self.content_type);
-        (
-            headers(self),
-            [(header::CONTENT_TYPE, content_type)],
-            self.bytes,
-        )
-            .into_response()
-    }
-}
-
-/// Returns the headers of every answer for a file, including "304 Not Modified".
-fn headers(file: &File) -> HeaderMap {
-    let mut headers = HeaderMap::new();
-    let mut fixed = |name, value| headers.insert(name, HeaderValue::from_static(value));
-    // Make browsers revalidate their cached copy each time: another version of the server may now run at this address.
-    fixed(header::CACHE_CONTROL, "no-cache");
-    fixed(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY);
-    fixed(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-    fixed(header::REFERRER_POLICY, "no-referrer");
-    if let Ok(etag) = HeaderValue::from_str(&file.etag) {
-        headers.insert(header::ETAG, etag);
-    }
-    headers
 }
 
 /// Returns whether an `If-None-Match` header contains this tag: alone, in a list, marked as weak, or as `*`.

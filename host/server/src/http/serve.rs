@@ -192,6 +192,8 @@ async fn answer(
 }
 
 async fn accept(listener: &TcpListener) -> TcpStream {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    let of_the_connection = [ConnectionRefused, ConnectionAborted, ConnectionReset];
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
@@ -199,20 +201,11 @@ async fn accept(listener: &TcpListener) -> TcpStream {
                 let _ = stream.set_nodelay(true);
                 return stream;
             }
-            Err(error) if is_of_the_connection(&error) => {}
+            Err(error) if of_the_connection.contains(&error.kind()) => {}
             // Wait and retry: the process may be out of file descriptors until other connections end.
             Err(_) => sleep(Duration::from_millis(200)).await,
         }
     }
-}
-
-fn is_of_the_connection(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::ConnectionAborted
-            | io::ErrorKind::ConnectionReset
-    )
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Encrypts connections, and asks clients for certificates.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError, RwLock},
 };
@@ -88,16 +88,11 @@ impl Tls {
 
 impl TlsFiles {
     fn read(&self) -> Result<Vec<Vec<u8>>, String> {
-        let files = [
-            Some(&self.certificate),
-            Some(&self.key),
-            self.client_authorities.as_ref(),
-        ];
-        let read = files.into_iter().flatten().map(|file| {
-            let failed = |error: io::Error| format!("could not read {}: {error}", file.display());
-            fs::read(file).map_err(failed)
-        });
-        read.collect()
+        let files = [&self.certificate, &self.key].into_iter();
+        let read = |file: &PathBuf| {
+            fs::read(file).map_err(|error| format!("could not read {}: {error}", file.display()))
+        };
+        files.chain(&self.client_authorities).map(read).collect()
     }
 
     fn config(&self, read: &[Vec<u8>]) -> Result<Arc<ServerConfig>, String> {
@@ -136,11 +131,6 @@ impl TlsFiles {
 
 fn certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    match found {
-        Ok(found) if !found.is_empty() => Ok(found),
-        _ => Err(format!(
-            "{} has no certificate; give a PEM file",
-            file.display()
-        )),
-    }
+    let found = found.ok().filter(|found| !found.is_empty());
+    found.ok_or_else(|| format!("{} has no certificate; give a PEM file", file.display()))
 }
