@@ -4,16 +4,13 @@ use std::ops::Range;
 
 use proglog::{Frame, Frames, Gap, Offset};
 
-use super::scan::{READ_BYTES, damaged};
+use super::scan::{READ_BYTES, next_frame};
 use crate::{Engine, Error, ErrorKind, Result};
 
 /// Reads frames from the start of `offsets`. Stops at the first batch boundary after about a megabyte, or at the end of
 /// the range.
 pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Frame>> {
-    let Range {
-        start: mut next,
-        end,
-    } = offsets;
+    let (mut next, end) = (offsets.start, offsets.end);
     let (mut portion, mut bytes, mut batch_end) = (Vec::new(), 0, next);
     let mut frames = Frames::default();
     while next < end && (bytes < READ_BYTES || next < batch_end) {
@@ -24,10 +21,7 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
                 None => log.read_batch(next, READ_BYTES)?,
             };
         }
-        let frame = frames
-            .next_frame()
-            .transpose()
-            .map_err(|reason| damaged(next, reason))?;
+        let frame = next_frame(&mut frames, next)?;
         let frame = match frame.filter(|frame| frame.offsets().contains(&next)) {
             Some(Frame::Gap(gap)) => {
                 Gap::of(next..=gap.last.min(Offset(end.0 - 1)), gap.cause).map(Frame::Gap)
@@ -53,10 +47,8 @@ pub fn read_portion(log: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Fram
 pub fn copy_portion(source: &dyn Engine, target: &dyn Engine, end: Offset) -> Result<u64> {
     let portion = read_portion(source, target.next_offset()?..end)?;
     target.append_frames(Frames::new(joined(&portion)))?;
-    Ok(portion
-        .iter()
-        .filter(|it| matches!(it, Frame::Record(_)))
-        .count() as u64)
+    let records = portion.iter().filter(|it| matches!(it, Frame::Record(_)));
+    Ok(records.count() as u64)
 }
 
 /// Concatenates frames.

@@ -9,13 +9,15 @@ use proglog::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result, scan::scan_batches};
 
 /// A log in a directory, whichever engine runs it. A method without documentation here has the same meaning, durability
 /// and errors as the method of [`proglog::Log`] with that name.
 #[expect(missing_docs, reason = "documented on proglog::Log")]
 pub trait Engine: Send + Sync {
-    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>>;
+    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
+        self.append_batch_with(records, AppendOptions::new())
+    }
     fn append_batch_with(
         &self,
         records: &[NewRecord<'_>],
@@ -26,14 +28,16 @@ pub trait Engine: Send + Sync {
     fn append_frames(&self, frames: Frames) -> Result<()> {
         let _ = frames;
         let message = "this engine cannot append frames; use the native engine";
-        Err(crate::Error::new(ErrorKind::Unsupported, message))
+        Err(Error::new(ErrorKind::Unsupported, message))
     }
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
     /// Iterates over the records from `from` to the end of the log, including records appended during the scan. Unlike
     /// [`proglog::Log::scan`], this scan fails if `from` is below the lowest offset, and ends after the first error.
-    fn scan(&self, from: Offset) -> Records<'_>;
+    fn scan(&self, from: Offset) -> Records<'_> {
+        scan_batches(self, from)
+    }
     /// Returns the records from `from` on, and waits for new ones. The wasm engine polls for new records, like a
     /// [`proglog::Subscription`] on a log opened read-only; appends do not wake the subscription.
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
@@ -45,10 +49,8 @@ pub trait Engine: Send + Sync {
     /// Erases one record, like [`proglog::Log::redact`]. Fails unless the engine supports it.
     fn redact(&self, offset: Offset) -> Result<bool> {
         let _ = offset;
-        Err(crate::Error::new(
-            ErrorKind::InvalidArgument,
-            "this engine cannot redact records",
-        ))
+        let message = "this engine cannot redact records";
+        Err(Error::new(ErrorKind::InvalidArgument, message))
     }
     /// Redacts a record like [`Engine::redact`], and lists the copies of the log that still contain the record.
     ///
@@ -155,8 +157,8 @@ pub trait Engine: Send + Sync {
 }
 
 /// Returns the error for reading an offset in a gap.
-pub fn gap_error(gap: Gap, offset: Offset) -> crate::Error {
-    crate::Error::from(proglog::Error::Gap {
+pub fn gap_error(gap: Gap, offset: Offset) -> Error {
+    Error::from(proglog::Error::Gap {
         offset,
         cause: gap.cause,
         first: gap.first,

@@ -41,13 +41,6 @@ macro_rules! forward {
         }}
     };
     (lifecycle) => {
-        fn append_batch(
-            &self,
-            records: &[proglog::NewRecord<'_>],
-        ) -> $crate::Result<std::ops::Range<proglog::Offset>> {
-            self.inner.append(records, proglog::AppendOptions::new())
-        }
-
         fn append_batch_with(
             &self,
             records: &[proglog::NewRecord<'_>],

@@ -93,11 +93,8 @@ where
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        match self
-            .inner
-            .log()
-            .and_then(|log| plain::check_start(&log, from))
-        {
+        let log = self.inner.log();
+        match log.and_then(|log| plain::check_start(&log, from)) {
             Ok(()) => Box::new(Following::new(&self.inner, from)),
             Err(error) => Box::new(iter::once(Err(error))),
         }

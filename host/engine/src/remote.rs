@@ -24,12 +24,9 @@ use ureq::{
     http::{Method, Request, Response, StatusCode},
 };
 
-use super::{
-    gap_error,
-    scan::{READ_BYTES, damaged, scan_batches},
-};
 use crate::{
-    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription,
+    Copies, Engine, Error, ErrorKind, Mode, Result, Subscription, gap_error,
+    scan::{READ_BYTES, next_frame},
     wire::{RecordView, kind_name},
 };
 
@@ -44,6 +41,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const STREAMS: &str = "/v1/stream/";
 /// The 5xx error kinds which guarantee that the server changed nothing.
 const REFUSALS: [&str; 3] = ["stream_full", "disk_full", "busy"];
+
+type Answer = Response<Vec<u8>>;
 
 /// How a [`RemoteLog`] connects to its server.
 #[derive(Clone, Debug, Default)]
@@ -112,10 +111,7 @@ impl RemoteLog {
             ))
         };
         let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
-        let (authority, path) = match rest.find('/') {
-            Some(at) => rest.split_at(at),
-            None => (rest, ""),
-        };
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let name = match path.strip_prefix(STREAMS) {
             Some(name) if !name.is_empty() => format!("/{name}"),
             None if matches!(path, "" | "/") => String::new(),
@@ -133,8 +129,7 @@ impl RemoteLog {
         };
         match log.info("") {
             Err(error) if mode == Mode::Write && error.kind() == ErrorKind::NotFound => {
-                let path = format!("{STREAMS}{}", &log.name[1..]);
-                log.ask(Method::PUT, &path, "application/octet-stream", Vec::new())?;
+                log.ask(Method::PUT, "stream", "", Vec::new())?;
                 if options.initial_offset > Offset(0) {
                     log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
                 }
@@ -144,26 +139,16 @@ impl RemoteLog {
         Ok(log)
     }
 
-    fn ask(
-        &self,
-        method: Method,
-        path: &str,
-        content_type: &str,
-        body: Vec<u8>,
-    ) -> Result<Vec<u8>> {
-        Ok(self.answer(method, path, content_type, body)?.into_body())
-    }
-
-    fn answer(
-        &self,
-        method: Method,
-        path: &str,
-        content_type: &str,
-        body: Vec<u8>,
-    ) -> Result<Response<Vec<u8>>> {
+    /// Sends a request for this log to a route, such as `records`.
+    fn ask(&self, method: Method, route: &str, query: &str, body: Vec<u8>) -> Result<Answer> {
+        let content_type = match route {
+            "records" => "application/x-ndjson",
+            "stream" => "application/octet-stream",
+            _ => "application/json",
+        };
         let mut request = Request::builder()
             .method(method)
-            .uri(format!("{}{path}", self.server))
+            .uri(format!("{}/v1/{route}{}{query}", self.server, self.name))
             .header("content-type", content_type);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -185,21 +170,18 @@ impl RemoteLog {
         }
     }
 
-    fn records(&self, method: Method, query: &str, body: Vec<u8>) -> Result<Vec<u8>> {
-        let path = format!("/v1/records{}{query}", self.name);
-        self.ask(method, &path, "application/x-ndjson", body)
+    fn delete(&self, query: &str) -> Result<Answer> {
+        self.ask(Method::DELETE, "records", query, Vec::new())
     }
 
     fn info(&self, query: &str) -> Result<Info> {
-        let path = format!("/v1/info{}{query}", self.name);
-        parsed(&self.ask(Method::GET, &path, "application/json", Vec::new())?)
+        parsed(&self.ask(Method::GET, "info", query, Vec::new())?)
     }
 
     /// Fetches frames starting at `from`. Also returns the offset at which to continue if no frames were returned.
     fn frames(&self, from: Offset, bytes_max: usize, wait_ms: u64) -> Result<(Frames, Offset)> {
-        let name = &self.name;
-        let path = format!("/v1/records{name}?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
-        let answer = self.answer(Method::GET, &path, "", Vec::new())?;
+        let query = format!("?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
+        let answer = self.ask(Method::GET, "records", &query, Vec::new())?;
         let next = answer.headers().get("next-offset");
         let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
         Ok((Frames::new(answer.into_body()), next.map_or(from, Offset)))
@@ -259,8 +241,8 @@ fn invalid(message: String) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
 }
 
-fn parsed<T: DeserializeOwned>(answer: &[u8]) -> Result<T> {
-    serde_json::from_slice(answer).map_err(|error| {
+fn parsed<T: DeserializeOwned>(answer: &Answer) -> Result<T> {
+    serde_json::from_slice(answer.body()).map_err(|error| {
         let message = format!("the response is not from a proglog server: {error}");
         Error::new(ErrorKind::Io, message)
     })
@@ -302,16 +284,13 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
         status if status.is_server_error() => ErrorKind::Io,
         _ => ErrorKind::Refused,
     });
-    let message = match status {
-        StatusCode::UNAUTHORIZED => Some(
-            "the server requires a valid token; the command line reads it from PROGLOG_TOKEN"
-                .to_owned(),
-        ),
-        _ => body.error,
+    let message = match (status, body.error) {
+        (StatusCode::UNAUTHORIZED, _) => {
+            "the server requires a valid token; the command line reads it from PROGLOG_TOKEN".into()
+        }
+        (_, Some(message)) => message,
+        (_, None) => format!("the server answered {status}; give the URL of a proglog server"),
     };
-    let message = message.unwrap_or_else(|| {
-        format!("the server answered {status}; give the URL of a proglog server")
-    });
     let conflict = match (body.expected_next_offset, body.last_sequence) {
         (Some(expected), _) => Some(Conflict::Offset {
             expected,
@@ -330,10 +309,6 @@ fn problem(status: StatusCode, answer: &[u8]) -> Error {
 }
 
 impl Engine for RemoteLog {
-    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
-        self.append_batch_with(records, AppendOptions::new())
-    }
-
     fn append_batch_with(
         &self,
         records: &[NewRecord<'_>],
@@ -362,7 +337,7 @@ impl Engine for RemoteLog {
                 .map_err(|error| invalid(error.to_string()))?;
             lines.push(b'\n');
         }
-        let appended: Appended = parsed(&self.records(Method::POST, &query, lines)?)?;
+        let appended: Appended = parsed(&self.ask(Method::POST, "records", &query, lines)?)?;
         Ok(appended.offset..appended.next_offset)
     }
 
@@ -372,12 +347,9 @@ impl Engine for RemoteLog {
     }
 
     fn read(&self, offset: Offset) -> Result<Record> {
-        let error = match self
-            .frames(offset, 1, 0)
-            .map(|(mut frames, _)| frames.next_frame())
-        {
-            Ok(Some(Ok(Frame::Record(record)))) if record.offset() == offset => return Ok(record),
-            Ok(Some(Err(reason))) => damaged(offset, reason),
+        let frames = self.read_batch(offset, 1);
+        let error = match frames.and_then(|mut frames| next_frame(&mut frames, offset)) {
+            Ok(Some(Frame::Record(record))) if record.offset() == offset => return Ok(record),
             Ok(_) => Error::new(
                 ErrorKind::OffsetOutOfRange,
                 format!("record {offset} was removed while it was being read"),
@@ -394,28 +366,22 @@ impl Engine for RemoteLog {
         Ok(self.frames(from, bytes_max, 0)?.0)
     }
 
-    fn scan(&self, from: Offset) -> Records<'_> {
-        scan_batches(self, from)
-    }
-
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
         Box::new(RemoteSubscription {
             log: self.clone(),
             next: from,
-            frames: None,
+            frames: Frames::default(),
             pending: None,
             ended: false,
         })
     }
 
     fn truncate_before(&self, offset: Offset) -> Result<()> {
-        self.records(Method::DELETE, &format!("?before={offset}"), Vec::new())
-            .map(drop)
+        self.delete(&format!("?before={offset}")).map(drop)
     }
 
     fn truncate_after(&self, offset: Offset) -> Result<()> {
-        self.records(Method::DELETE, &format!("?after={offset}"), Vec::new())
-            .map(drop)
+        self.delete(&format!("?after={offset}")).map(drop)
     }
 
     fn reset(&self) -> Result<()> {
@@ -424,13 +390,13 @@ impl Engine for RemoteLog {
 
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
         let query = format!("?skip_to={next}&cause={}", cause.code());
-        self.records(Method::POST, &query, Vec::new()).map(drop)
+        self.ask(Method::POST, "records", &query, Vec::new())?;
+        Ok(())
     }
 
     fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
-        let path = format!("/v1/compact{}", self.name);
         let settings = json!(compaction).to_string().into_bytes();
-        parsed(&self.ask(Method::POST, &path, "application/json", settings)?)
+        parsed(&self.ask(Method::POST, "compact", "", settings)?)
     }
 
     fn redact(&self, offset: Offset) -> Result<bool> {
@@ -438,17 +404,12 @@ impl Engine for RemoteLog {
     }
 
     fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
-        parsed(&self.records(Method::DELETE, &format!("?offset={offset}"), Vec::new())?)
+        parsed(&self.delete(&format!("?offset={offset}"))?)
     }
 
     fn removed_effects(&self) -> Result<Option<String>> {
         // Treat `NotFound` as no effects: this route does not exist for the log at `/`, or on older servers.
-        match self.ask(
-            Method::GET,
-            &format!("/v1/effects{}", self.name),
-            "",
-            Vec::new(),
-        ) {
+        match self.ask(Method::GET, "effects", "", Vec::new()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             answer => Ok(
                 Some(parsed::<serde_json::Value>(&answer?)?.to_string()).filter(|it| it != "[]")
@@ -458,24 +419,14 @@ impl Engine for RemoteLog {
 
     fn adopt_effects(&self, effects: &str) -> Result<()> {
         if !self.name.is_empty() {
-            self.ask(
-                Method::POST,
-                &format!("/v1/effects{}", self.name),
-                "application/json",
-                effects.into(),
-            )?;
+            self.ask(Method::POST, "effects", "", effects.into())?;
         }
         Ok(())
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
         let found = self.info(&format!("?since={timestamp_ms}"))?.first_since;
-        found.ok_or_else(|| {
-            Error::new(
-                ErrorKind::Io,
-                "the server's response has no offset for the requested time",
-            )
-        })
+        found.ok_or_else(|| lacking("offset for the requested time"))
     }
 
     fn durability(&self) -> Durability {
@@ -534,12 +485,7 @@ impl Engine for RemoteLog {
 
     fn locate(&self, offset: Offset) -> Result<Location> {
         let located = self.info(&format!("?locate={offset}"))?.location;
-        located.ok_or_else(|| {
-            Error::new(
-                ErrorKind::Io,
-                "the server's response has no location for the record",
-            )
-        })
+        located.ok_or_else(|| lacking("location for the record"))
     }
 
     fn refresh(&self) -> Result<()> {
@@ -558,6 +504,11 @@ impl Engine for RemoteLog {
     }
 }
 
+fn lacking(what: &str) -> Error {
+    let message = format!("the server's response has no {what}");
+    Error::new(ErrorKind::Io, message)
+}
+
 fn needs_directory() -> Error {
     invalid("this operation needs the log's directory; run it on the server".to_owned())
 }
@@ -565,7 +516,7 @@ fn needs_directory() -> Error {
 struct RemoteSubscription {
     log: RemoteLog,
     next: Offset,
-    frames: Option<Frames>,
+    frames: Frames,
     /// Receives the result of the pending request, which runs on its own thread.
     pending: Option<Receiver<Result<(Frames, Offset)>>>,
     ended: bool,
@@ -575,19 +526,13 @@ impl Subscription for RemoteSubscription {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
         let deadline = Instant::now() + timeout;
         while !self.ended {
-            if let Some(frame) = self.frames.as_mut().and_then(Frames::next_frame) {
+            let frame = next_frame(&mut self.frames, self.next);
+            if let Some(frame) = frame.inspect_err(|_| self.ended = true)? {
+                self.next = frame.offsets().end;
                 match frame {
-                    Ok(Frame::Gap(gap)) => self.next = gap.next(),
-                    Ok(Frame::Record(record)) => {
-                        self.next = record.offset().next();
-                        return Ok(Next::Record(record));
-                    }
-                    Err(reason) => {
-                        self.ended = true;
-                        return Err(damaged(self.next, reason));
-                    }
+                    Frame::Record(record) => return Ok(Next::Record(record)),
+                    Frame::Gap(_) => continue,
                 }
-                continue;
             }
             let (log, from) = (&self.log, self.next);
             let pending = self.pending.get_or_insert_with(|| {
@@ -615,9 +560,7 @@ impl Subscription for RemoteSubscription {
                 Ok(frames) => {
                     self.pending = None;
                     self.ended = frames.is_err();
-                    let (frames, next) = frames?;
-                    self.next = next;
-                    self.frames = Some(frames);
+                    (self.frames, self.next) = frames?;
                 }
             }
         }
@@ -630,7 +573,7 @@ impl Subscription for RemoteSubscription {
 
     fn seek(&mut self, to: Offset) {
         self.next = to;
-        self.frames = None;
+        self.frames = Frames::default();
         self.pending = None;
         self.ended = false;
     }

@@ -10,14 +10,10 @@ use crate::{Engine, Error, ErrorKind, Records, Result};
 pub const READ_BYTES: usize = 1 << 20;
 
 /// Implements [`Engine::scan`] with [`Engine::read_batch`].
-pub fn scan_batches(log: &dyn Engine, from: Offset) -> Records<'_> {
+pub(crate) fn scan_batches<E: Engine + ?Sized>(log: &E, from: Offset) -> Records<'_> {
     let (mut next, mut frames) = (from, Frames::default());
     let read = move || loop {
-        match frames
-            .next_frame()
-            .transpose()
-            .map_err(|reason| damaged(next, reason))?
-        {
+        match next_frame(&mut frames, next)? {
             Some(Frame::Gap(gap)) => next = gap.next(),
             Some(Frame::Record(record)) => {
                 next = record.offset().next();
@@ -44,6 +40,13 @@ pub(crate) fn until_error<'a>(
         failed = record.is_err();
         Some(record)
     }))
+}
+
+/// Takes the next frame, which begins at or after offset `from`.
+#[inline]
+pub(crate) fn next_frame(frames: &mut Frames, from: Offset) -> Result<Option<Frame>> {
+    let frame = frames.next_frame().transpose();
+    frame.map_err(|reason| damaged(from, reason))
 }
 
 pub fn damaged(from: Offset, reason: proglog::Damaged) -> Error {

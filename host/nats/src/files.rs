@@ -48,10 +48,9 @@ impl Files {
 
     /// Fails if another server has become the active one.
     pub(super) fn check_in_charge(&self) -> Result<()> {
+        let (log, file) = OWNER;
         if let Some(own) = self.owner.get()
-            && self
-                .read(OWNER.0, OWNER.1)?
-                .is_some_and(|id| id != own.as_bytes())
+            && self.read(log, file)?.is_some_and(|id| id != own.as_bytes())
         {
             let message = "another server has taken over these logs; send requests to that server";
             return Err(Error::new(ErrorKind::Locked, message));

@@ -19,7 +19,7 @@ use std::{
 
 use proglog::{Durability, Frame, Options};
 use proglog_engine::{
-    Engine, Error, ErrorKind, Mode, Records, RemoteAccess, Result, Subscription, copy, gap_error,
+    Engine, Error, ErrorKind, Mode, RemoteAccess, Result, Subscription, copy, gap_error,
     home::{CONFIG_FILE, HomeBackend, STREAMS},
     lock,
     outage::{self, OutageReporter},
@@ -225,10 +225,8 @@ impl HomeBackend for NatsHome {
     }
 
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        Ok(self
-            .files
-            .read(&self.name, file)?
-            .filter(|it| it != DISCARDED))
+        let content = self.files.read(&self.name, file)?;
+        Ok(content.filter(|it| it != DISCARDED))
     }
 
     fn write(&self, file: &str, content: &[u8]) -> Result<()> {
@@ -245,10 +243,7 @@ impl HomeBackend for NatsHome {
     }
 
     fn is_discarded(&self) -> Result<bool> {
-        Ok(self
-            .files
-            .read(&self.name, CONFIG_FILE)?
-            .is_some_and(|it| it == DISCARDED))
+        Ok(self.files.read(&self.name, CONFIG_FILE)?.as_deref() == Some(DISCARDED))
     }
 
     fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
@@ -270,10 +265,7 @@ impl HomeBackend for NatsHome {
             Err(error) if error.kind() == ErrorKind::Full => return self.erase().map(|()| None),
             written => written?,
         }
-        Ok(self
-            .delete()
-            .is_err()
-            .then(|| self.beside(self.name.clone())))
+        Ok(self.delete().err().map(|_| self.beside(self.name.clone())))
     }
 
     fn delete(&self) -> Result<()> {

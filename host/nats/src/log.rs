@@ -15,21 +15,17 @@ use proglog::{
     NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
 
-use super::{
+use crate::{
+    Engine, Error, ErrorKind, Mode, Result, Subscription,
     block::records,
+    gap_error,
     jet_stream::JetStream,
     lock,
-    reader::{Blocks, Bounds, Key, Reader},
-    writer::{Counters, Writer, find_producers},
-};
-use crate::{
-    Engine, Error, ErrorKind, Mode, Records, Result, Subscription,
     outage::OutageReporter,
+    reader::{Blocks, Bounds, Key, Reader},
+    scan::READ_BYTES,
     wire::time_of,
-    {
-        gap_error,
-        scan::{READ_BYTES, scan_batches},
-    },
+    writer::{Counters, Writer, find_producers},
 };
 
 /// How often a subscription polls for new records.
@@ -57,13 +53,9 @@ impl NatsLog {
         report: OutageReporter,
     ) -> Result<Option<Self>> {
         let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
+        let open = || Writer::open(reader.clone(), options.clone(), counters.clone(), report);
         let writer = match mode {
-            Mode::Write => Ok(Writer::open(
-                reader.clone(),
-                options.clone(),
-                counters.clone(),
-                report,
-            )?),
+            Mode::Write => Ok(open()?),
             Mode::Read => Err(proglog::Error::ReadOnly.into()),
         };
         let log = Self {
@@ -148,10 +140,6 @@ impl NatsLog {
 }
 
 impl Engine for NatsLog {
-    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
-        self.append_batch_with(records, AppendOptions::new())
-    }
-
     fn append_batch_with(
         &self,
         records: &[NewRecord<'_>],
@@ -175,10 +163,8 @@ impl Engine for NatsLog {
                     format!("cannot skip to offset {next}; give an offset from {first} to 2^64-2");
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
             }
-            let gap = next
-                .0
-                .checked_sub(1)
-                .and_then(|last| Gap::of(first..=Offset(last), cause));
+            let last = next.0.checked_sub(1).map(Offset);
+            let gap = last.and_then(|last| Gap::of(first..=last, cause));
             writer.buffer(gap.map(Frame::Gap).into_iter().collect())
         })
     }
@@ -219,10 +205,6 @@ impl Engine for NatsLog {
             }
         }
         Ok(Frames::new(batch))
-    }
-
-    fn scan(&self, from: Offset) -> Records<'_> {
-        scan_batches(self, from)
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
@@ -350,12 +332,8 @@ impl Engine for NatsLog {
 
     fn check(&self) -> Option<Result<()>> {
         let mut writer = lock(&self.writer);
-        Some(
-            writer
-                .as_mut()
-                .map_err(|it| it.clone())
-                .and_then(Writer::check),
-        )
+        let writer = writer.as_mut().map_err(|error| error.clone());
+        Some(writer.and_then(Writer::check))
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -381,9 +359,8 @@ impl Engine for NatsLog {
     /// Reports the record's block as its segment, because truncation on NATS removes whole blocks.
     fn locate(&self, offset: Offset) -> Result<Location> {
         let block = &self.block_of(offset)?[0];
-        let (before, rest) = block
-            .frames
-            .split_at(block.frames.len() - block.from(offset).len());
+        let rest = block.from(offset);
+        let before = &block.frames[..block.frames.len() - rest.len()];
         Ok(Location {
             segment: block.head.first,
             position: before.iter().map(|it| it.bytes().len() as u64).sum(),
@@ -437,10 +414,8 @@ impl Polling<'_> {
     fn read(&self) -> Result<Frames> {
         let (log, reader) = (self.log, &self.log.reader);
         if log.mode == Mode::Read {
-            reader
-                .stream
-                .cluster
-                .retry_for(Duration::ZERO, || reader.refresh())?;
+            let cluster = &reader.stream.cluster;
+            cluster.retry_for(Duration::ZERO, || reader.refresh())?;
         }
         log.read_batch(self.next, READ_BYTES)
     }

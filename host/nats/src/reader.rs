@@ -59,11 +59,8 @@ impl Reader {
 
     /// Asks the leader where the log begins and ends. The bounds never move back.
     pub(super) fn refresh(&self) -> Result<Bounds, Fault> {
-        let Bounds {
-            mut first,
-            mut last,
-            sequence,
-        } = self.bounds();
+        let known = self.bounds();
+        let (mut first, mut last, sequence) = (known.first, known.last, known.sequence);
         let status = self.stream.status()?;
         let state = &status.state;
         if state.last_seq < sequence {
@@ -137,15 +134,11 @@ impl Reader {
     fn blocks_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Block> {
         let mut read: Vec<Block> = Vec::new();
         let end = self.bounds().last.sequence;
-        for message in self
-            .stream
-            .next_of_replica(sequence, bytes_max.min(READ_BYTES))
-        {
-            let head = Head::of(&message)
-                .ok()
-                .flatten()
-                .filter(|it| it.sequence <= end);
-            let head = head.filter(|it| read.last().is_none_or(|last| last.head.next == it.first));
+        let bytes_max = bytes_max.min(READ_BYTES);
+        for message in self.stream.next_of_replica(sequence, bytes_max) {
+            let follows = |it: &Head| read.last().is_none_or(|last| last.head.next == it.first);
+            let head = Head::of(&message).ok().flatten();
+            let head = head.filter(|it| it.sequence <= end && follows(it));
             match head.and_then(|head| Block::of(&message, head).ok()) {
                 Some(block) => read.push(block),
                 None => break,
@@ -156,8 +149,7 @@ impl Reader {
 
     /// Asks the leader for the block that contains `offset`, searching forward from `sequence`.
     fn block_of_leader(&self, mut sequence: u64, offset: Offset) -> Result<Blocks> {
-        let cluster = &self.stream.cluster;
-        while let Some((message, head)) = cluster.retry(|| self.of_leader(sequence))?
+        while let Some((message, head)) = self.of_leader(sequence)?
             && head.first <= offset
         {
             if let Some(blocks) = Blocks::with([Block::of(&message, head)?].into(), offset) {
@@ -165,7 +157,10 @@ impl Reader {
             }
             sequence = head.sequence + 1;
         }
-        cluster.retry(|| self.refresh())?.check(offset)?;
+        self.stream
+            .cluster
+            .retry(|| self.refresh())?
+            .check(offset)?;
         let name = &self.stream.name;
         let message = format!("record {offset} is missing from the NATS stream {name}");
         Err(Error::new(ErrorKind::Corrupt, message))
@@ -194,11 +189,10 @@ impl Reader {
         }
         for &head in &cache.landmarks {
             if (low.sequence..high.sequence).contains(&head.sequence) {
-                *(if key.of(&head) > value {
-                    &mut high
-                } else {
-                    &mut low
-                }) = head;
+                match key.of(&head) > value {
+                    true => high = head,
+                    false => low = head,
+                }
             }
         }
         drop(cache);
@@ -236,11 +230,7 @@ impl Reader {
         };
         let mut head = of_replica();
         if head.is_none() {
-            head = self
-                .stream
-                .cluster
-                .retry(|| self.of_leader(sequence))?
-                .map(|it| it.1);
+            head = self.of_leader(sequence)?.map(|it| it.1);
         }
         if head.is_none_or(|it| it.sequence != sequence) {
             head = of_any_replica(of_replica).or(head);
@@ -250,8 +240,9 @@ impl Reader {
     }
 
     /// Asks the leader for the first block at or after `sequence`.
-    fn of_leader(&self, mut sequence: u64) -> Result<Option<(Message, Head)>, Fault> {
-        while let Some(message) = self.stream.next(sequence, SUBJECT)? {
+    fn of_leader(&self, mut sequence: u64) -> Result<Option<(Message, Head)>> {
+        let stream = &self.stream;
+        while let Some(message) = stream.cluster.retry(|| stream.next(sequence, SUBJECT))? {
             if let Some(head) = Head::of(&message)? {
                 return Ok(Some((message, head)));
             }
@@ -269,15 +260,11 @@ fn of_any_replica<T>(ask: impl Fn() -> Option<T>) -> Option<T> {
 impl Cache {
     fn advance(&mut self, first: Head, last: Head, sequence: u64) -> Bounds {
         let later = |a: Head, b: Head| if a.sequence < b.sequence { b } else { a };
-        let first = later(self.bounds.first, first);
-        let last = later(later(self.bounds.last, last), first);
-        let sequence = sequence.max(self.bounds.sequence).max(last.sequence);
-        self.bounds = Bounds {
-            first,
-            last,
-            sequence,
-        };
-        self.bounds
+        let bounds = &mut self.bounds;
+        bounds.first = later(bounds.first, first);
+        bounds.last = later(later(bounds.last, last), bounds.first);
+        bounds.sequence = sequence.max(bounds.sequence).max(bounds.last.sequence);
+        *bounds
     }
 
     fn insert(&mut self, blocks: &Arc<[Block]>) {

@@ -157,9 +157,7 @@ impl Writer {
         if !options.copied && records.iter().any(|it| it.producer.is_some()) {
             self.producers()?;
         }
-        let Head {
-            next, latest_ms, ..
-        } = self.end();
+        let (next, latest_ms) = (self.end().next, self.end().latest_ms);
         let (offsets, frames) = self.sequencer.encode(records, options, next, latest_ms)?;
         self.buffer(frames.checked_from(next)?)?;
         Ok(offsets)
@@ -251,6 +249,7 @@ impl Writer {
             Err(fault) => return Err(fault),
         }
         let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
+        let last = self.end().sequence;
         match stream.next(after + 1, ">")? {
             Some(found) if found.header.is_empty() => {
                 // Another program has published to the log's subject. Continue after its message.
@@ -264,18 +263,12 @@ impl Writer {
                 let message = "another writer has appended to the log, so this append may be missing; send it again";
                 return Err(Error::new(ErrorKind::Poisoned, message).into());
             }
-            Some(_)
-                if stream
-                    .next(self.end().sequence, ">")?
-                    .is_some_and(|it| is_ours(&it)) =>
-            {
-                return Ok(());
-            }
+            Some(_) if stream.next(last, ">")?.is_some_and(|it| is_ours(&it)) => return Ok(()),
             _ => {
                 let status = stream.status()?;
                 if status.is_single()
                     && status.state.last_seq > after
-                    && stream.next(self.end().sequence, ">")?.is_none()
+                    && stream.next(last, ">")?.is_none()
                 {
                     // Drop the claim, so that the next change claims the log again and removes the torn tail.
                     self.claim = None;
@@ -308,10 +301,8 @@ impl Writer {
             Some(_) => cluster.retry_for(Duration::ZERO, || attempt(self)),
             None => cluster.retry(|| attempt(self)),
         };
-        let error = done
-            .as_ref()
-            .err()
-            .filter(|it| it.kind() == ErrorKind::Unavailable);
+        let error = done.as_ref().err();
+        let error = error.filter(|it| it.kind() == ErrorKind::Unavailable);
         match (&self.outage, error) {
             (None, Some(error)) => (self.report)(&format!("appends are failing: {error}")),
             (Some(_), None) => (self.report)(&format!("{cluster} is available again")),
@@ -353,12 +344,9 @@ fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
 /// Reads the producers from the end of the log. Damaged records are skipped.
 pub(super) fn find_producers(reader: &Reader, options: &Options) -> Result<Sequencer> {
     let last = reader.bounds().last;
-    let by_bytes =
-        reader.first_above(Key::Bytes, last.total_bytes.saturating_sub(PRODUCERS_BYTES))?;
-    let by_frames = reader.first_above(
-        Key::Frames,
-        last.total_frames.saturating_sub(PRODUCERS_FRAMES),
-    )?;
+    let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
+    let by_bytes = back(Key::Bytes, last.total_bytes, PRODUCERS_BYTES)?;
+    let by_frames = back(Key::Frames, last.total_frames, PRODUCERS_FRAMES)?;
     let (mut next, mut failure) = (by_bytes.max(by_frames), None);
     let read = iter::from_fn(|| {
         let mut found = Vec::new();

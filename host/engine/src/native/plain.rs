@@ -26,10 +26,6 @@ where
         fn verify_with(threads_max: NonZero<usize>, seen: &mut dyn FnMut(&SegmentReport)) -> Report;
     });
 
-    fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
-        OpenLog::append(self, records, AppendOptions::new())
-    }
-
     fn append_batch_with(
         &self,
         records: &[NewRecord<'_>],
