@@ -63,25 +63,18 @@ impl GuestDir {
             Mode::Write => FsBackend::open(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
-        let open = || Dir::open_ambient_dir(directory, ambient_authority());
-        let (entries, files) = open()
-            .and_then(|entries| Ok((entries.try_clone()?, entries)))
-            .map_err(|e| {
-                let name = directory.display();
-                crate::Error::new(
-                    ErrorKind::Io,
-                    format!("could not open directory {name}: {e}"),
-                )
-            })?;
-        let files = Files::from_cap_std(files);
-        let listing = Mutex::default();
+        let failed = |e: io::Error| {
+            let message = format!("could not open directory {}: {e}", directory.display());
+            crate::Error::new(ErrorKind::Io, message)
+        };
+        let entries = Dir::open_ambient_dir(directory, ambient_authority()).map_err(failed)?;
         Ok(Self {
             shared: Arc::new(Shared {
                 mode,
                 host,
+                files: Files::from_cap_std(entries.try_clone().map_err(failed)?),
                 entries,
-                files,
-                listing,
+                listing: Mutex::default(),
                 opened: Mutex::default(),
                 bytes_read: Arc::default(),
                 names_made: AtomicU64::default(),
@@ -115,15 +108,9 @@ impl GuestDir {
 
     /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
     pub(super) fn bytes(&self) -> u64 {
-        let entries = self
-            .shared
-            .entries
-            .entries()
-            .into_iter()
-            .flatten()
-            .flatten();
+        let entries = self.shared.entries.entries().into_iter().flatten();
         entries
-            .filter_map(|entry| Some(entry.metadata().ok()?.len().max(FILE_BYTES_MIN)))
+            .filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len().max(FILE_BYTES_MIN)))
             .sum()
     }
 }
@@ -139,17 +126,29 @@ impl Shared {
 
     /// Returns whether a writable directory was moved or replaced, so that a restart would not find its files.
     fn is_moved(&self) -> Result<bool, Error> {
-        let in_place = || self.host.is_in_place().map_err(|e| for_guest(e.into()));
+        let in_place = || self.host.is_in_place().map_err(for_guest);
         Ok(self.mode == Mode::Write && !in_place()?)
     }
 
     fn sync_directory(&self) -> Result<(), Error> {
-        self.host.sync_directory().map_err(|e| for_guest(e.into()))
+        self.host.sync_directory().map_err(for_guest)
     }
 
     fn list(&self) -> Result<Vec<ReaddirEntity>, Error> {
-        let directories = [".", ".."].map(|name| (name.to_owned(), FileType::Directory));
-        let mut names = Vec::from(directories);
+        let mut entities = Vec::new();
+        let mut add = |name, filetype| {
+            let number = entities.len() as u64 + 1;
+            entities.push(ReaddirEntity {
+                next: ReaddirCursor::from(number),
+                // Use any nonzero inode. The guest ignores it, but its C library would stat every file whose inode is
+                // 0.
+                inode: number,
+                name,
+                filetype,
+            });
+        };
+        add(".".to_owned(), FileType::Directory);
+        add("..".to_owned(), FileType::Directory);
         for entry in self.entries.entries()? {
             let entry = entry?;
             let file_type = match entry.file_type()? {
@@ -159,26 +158,22 @@ impl Shared {
                 _ => FileType::Unknown,
             };
             // Skip names that are not Unicode: the guest cannot represent them, and log files never have such names.
-            names.extend(
-                entry
-                    .file_name()
-                    .into_string()
-                    .ok()
-                    .map(|name| (name, file_type)),
-            );
+            if let Ok(name) = entry.file_name().into_string() {
+                add(name, file_type);
+            }
         }
-        let entities = names
-            .into_iter()
-            .zip(1..)
-            .map(|((name, filetype), number)| ReaddirEntity {
-                next: ReaddirCursor::from(number),
-                // Use any nonzero inode. The guest ignores it, but its C library would stat every file whose inode is
-                // 0.
-                inode: number,
-                name,
-                filetype,
-            });
-        Ok(entities.collect())
+        Ok(entities)
+    }
+
+    /// Returns whether a regular file exists. Fails for other kinds of files: opening a pipe could block, and a link
+    /// could lead outside the directory.
+    async fn has_file(&self, path: &str) -> Result<bool, Error> {
+        match self.files.get_path_filestat(path, false).await {
+            Ok(stat) if stat.filetype == FileType::RegularFile => Ok(true),
+            Ok(_) => Err(Error::invalid_argument().context("not a regular file")),
+            Err(e) if matches!(e.downcast_ref(), Some(Errno::Noent)) => Ok(false),
+            Err(e) => Err(for_guest(e)),
+        }
     }
 }
 
@@ -212,19 +207,12 @@ impl WasiDir for GuestDir {
         if writes {
             shared.may_write()?;
         }
-        // Open only regular files: opening a pipe could block, and a link could lead outside the directory.
-        let is_there = match shared.files.get_path_filestat(path, false).await {
-            Ok(stat) if stat.filetype == FileType::RegularFile => true,
-            Ok(_) => return Err(Error::invalid_argument().context("not a regular file")),
-            Err(e) if is_not_found(&e) && makes => false,
-            Err(e) => return Err(for_guest(e)),
-        };
-        if is_there && oflags.contains(OFlags::EXCLUSIVE) {
-            return Err(Error::exist());
-        }
-        if !is_there {
-            let made = shared.host.open(path, Access::Create);
-            made.map_err(|e| for_guest(e.into()))?;
+        let is_there = shared.has_file(path).await?;
+        match is_there {
+            true if oflags.contains(OFlags::EXCLUSIVE) => return Err(Error::exist()),
+            true => {}
+            false if makes => drop(shared.host.open(path, Access::Create).map_err(for_guest)?),
+            false => return Err(Errno::Noent.into()),
         }
         if !fdflags.is_empty() || oflags.contains(OFlags::DIRECTORY) {
             return Err(Errno::Notsup.into());
@@ -233,13 +221,13 @@ impl WasiDir for GuestDir {
         options.read(read).write(writes);
         options.truncate(oflags.contains(OFlags::TRUNCATE));
         let file = shared.entries.open_with(path, &options);
-        let file = file.map_err(|e| for_guest(e.into()))?;
+        let file = file.map_err(for_guest)?;
         if !is_there {
             shared.names_made.fetch_add(1, Relaxed);
             shared.sync_directory()?;
         }
         // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
-        let same = file.try_clone().map_err(|e| for_guest(e.into()))?;
+        let same = file.try_clone().map_err(for_guest)?;
         let same = shared.host.adopt(same.into_std(), path);
         let bytes_read = Arc::clone(&shared.bytes_read);
         *lock(&shared.opened) = Some(OpenFile::new(same, read, write, bytes_read));
@@ -257,24 +245,16 @@ impl WasiDir for GuestDir {
         }
         // The guest takes as many entries as its buffer holds, and calls again for the rest.
         const ENTITIES_MAX: usize = 4096;
-        let rest = listing
-            .iter()
-            .skip(listed)
-            .take(ENTITIES_MAX)
-            .cloned()
-            .map(Ok)
-            .collect::<Vec<_>>();
-        Ok(Box::new(rest.into_iter()))
+        let rest = listing.iter().skip(listed).take(ENTITIES_MAX);
+        let rest: Vec<_> = rest.cloned().collect();
+        Ok(Box::new(rest.into_iter().map(Ok)))
     }
 
     async fn unlink_file(&self, path: &str) -> Result<(), Error> {
         require_plain(path)?;
         self.shared.may_write()?;
-        self.shared
-            .files
-            .unlink_file(path)
-            .await
-            .map_err(for_guest)?;
+        let removed = self.shared.files.unlink_file(path).await;
+        removed.map_err(for_guest)?;
         self.shared.sync_directory()
     }
 
@@ -287,14 +267,10 @@ impl WasiDir for GuestDir {
         if !to_dir.as_any().is::<Self>() {
             return Err(Errno::Notcapable.into());
         }
-        for path in [from, to] {
-            match shared.files.get_path_filestat(path, false).await {
-                Ok(stat) if stat.filetype == FileType::RegularFile => {}
-                Ok(_) => return Err(Error::invalid_argument().context("not a regular file")),
-                Err(e) if is_not_found(&e) && path == to => {}
-                Err(e) => return Err(for_guest(e)),
-            }
+        if !shared.has_file(from).await? {
+            return Err(Errno::Noent.into());
         }
+        shared.has_file(to).await?;
         let renamed = shared.files.rename_(from, &shared.files, to);
         renamed.map_err(for_guest)?;
         shared.names_made.fetch_add(1, Relaxed);
@@ -319,11 +295,8 @@ impl WasiDir for GuestDir {
         if let Some(stat) = stat_without_times(&self.shared.entries, path) {
             return Ok(stat);
         }
-        self.shared
-            .files
-            .get_path_filestat(path, false)
-            .await
-            .map_err(for_guest)
+        let stat = self.shared.files.get_path_filestat(path, false).await;
+        stat.map_err(for_guest)
     }
 }
 
@@ -354,27 +327,21 @@ fn stat_without_times(directory: &Dir, name: &str) -> Option<Filestat> {
 
 /// Refuses any path that is not the plain name of a file in the directory.
 fn require_plain(path: &str) -> Result<(), Error> {
-    let plain = !matches!(path, "" | "." | "..") && !path.contains(['/', '\\', '\0']);
-    if plain {
-        Ok(())
-    } else {
-        Err(Errno::Notcapable.into())
+    if matches!(path, "" | "." | "..") || path.contains(['/', '\\', '\0']) {
+        return Err(Errno::Notcapable.into());
     }
+    Ok(())
 }
 
 /// Converts an error to an errno. Returning an error that is not an errno would trap the guest.
-pub(super) fn for_guest(error: Error) -> Error {
-    match error.downcast() {
+pub(super) fn for_guest(error: impl Into<Error>) -> Error {
+    match error.into().downcast() {
         Ok(errno) => errno.into(),
         Err(other) => match other.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(io::ErrorKind::ReadOnlyFilesystem) => Errno::Rofs.into(),
             _ => Errno::Io.into(),
         },
     }
-}
-
-fn is_not_found(error: &Error) -> bool {
-    matches!(error.downcast_ref(), Some(Errno::Noent))
 }
 
 #[cfg(test)]

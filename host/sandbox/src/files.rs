@@ -38,17 +38,6 @@ impl OpenFile {
             bytes_read,
         }
     }
-
-    fn read_at(&self, bytes: &mut [u8], position: u64) -> io::Result<usize> {
-        let read = self.file.read_at(bytes, position)?;
-        self.bytes_read.fetch_add(read as u64, Relaxed);
-        Ok(read)
-    }
-
-    fn write_at(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
-        self.file.write_at(bytes, position)?;
-        Ok(bytes.len())
-    }
 }
 
 /// The guest's open files, keyed by file descriptor.
@@ -81,7 +70,10 @@ impl OpenFiles {
     pub(super) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.reads)?;
         let (part, done) = transfer.ranges(memory)?;
-        let read = file.read_at(&mut memory[part], transfer.at.cast_unsigned());
+        let position = transfer.at.cast_unsigned();
+        let read = file.file.read_at(&mut memory[part], position);
+        let bytes = read.as_ref().map_or(0, |&bytes| bytes as u64);
+        file.bytes_read.fetch_add(bytes, Relaxed);
         Some(finish(memory, done, read))
     }
 
@@ -89,8 +81,9 @@ impl OpenFiles {
     pub(super) fn write(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.writes)?;
         let (part, done) = transfer.ranges(memory)?;
-        let written = file.write_at(&memory[part], transfer.at.cast_unsigned());
-        Some(finish(memory, done, written))
+        let (bytes, position) = (part.len(), transfer.at.cast_unsigned());
+        let written = file.file.write_at(&memory[part], position);
+        Some(finish(memory, done, written.map(|()| bytes)))
     }
 
     /// Handles `fd_datasync` and `fd_sync`. Returns `None` if `fd` is not a known open file.
@@ -123,18 +116,14 @@ impl Transfer {
 
 /// Stores the number of bytes transferred in the guest's memory, and returns the errno.
 fn finish(memory: &mut [u8], done: Range<usize>, result: io::Result<usize>) -> i32 {
-    let bytes = result.map(|bytes| u32::try_from(bytes).unwrap_or(u32::MAX));
-    match bytes {
-        Ok(bytes) => {
-            memory[done].copy_from_slice(&bytes.to_le_bytes());
-            Errno::Success as i32
-        }
-        Err(e) => errno_of(Err(e)),
-    }
+    errno_of(result.map(|bytes| {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        memory[done].copy_from_slice(&bytes.to_le_bytes());
+    }))
 }
 
 fn errno_of(done: io::Result<()>) -> i32 {
-    let errno = done.map_err(|e| for_guest(e.into()).downcast().unwrap_or(Errno::Io));
+    let errno = done.map_err(|e| for_guest(e).downcast().unwrap_or(Errno::Io));
     errno.err().unwrap_or(Errno::Success) as i32
 }
 

@@ -66,6 +66,11 @@ impl Fault {
     }
 }
 
+/// Returns the fault of a guest that returned invalid data.
+fn returned(what: impl std::fmt::Display) -> Fault {
+    Fault::Broken(format!("it returned {what}"))
+}
+
 type Result<T, E = Fault> = std::result::Result<T, E>;
 
 pub(super) struct Guest {
@@ -182,9 +187,7 @@ impl Guest {
         let opened = self.scan(|exports| &exports.open, params)?;
         match self.checked(opened.into())? {
             1.. => Ok(opened),
-            _ => Err(Fault::Broken(
-                "it opened a log and returned no handle".to_owned(),
-            )),
+            _ => Err(returned("no handle for the log that it opened")),
         }
     }
 
@@ -198,10 +201,8 @@ impl Guest {
             durability: how.durability,
             copied: how.copied,
         };
-        let (promise, expected) = (
-            promise.encode(),
-            Expected(how.expected_next_offset).encode(),
-        );
+        let promise = promise.encode();
+        let expected = Expected(how.expected_next_offset).encode();
         // All records of a batch get the same time. 0 means unknown.
         let now_ms = self.options.clock.now_ms().unwrap_or(0);
         let result = if let [record] = records
@@ -269,9 +270,7 @@ impl Guest {
         match abi::pair(last) {
             Some([sequence, offset]) => Ok(Some(ProducerLast::new(sequence, Offset(offset)))),
             None if last.is_empty() => Ok(None),
-            None => Err(Fault::Broken(
-                "it returned a producer's last record that is not 16 bytes long".to_owned(),
-            )),
+            None => Err(returned("a producer's last record that is not 16 bytes")),
         }
     }
 
@@ -289,12 +288,10 @@ impl Guest {
         let result = self.call(|exports| &exports.read, (self.handle, at))?;
         let frame = Bytes::copy_from_slice(self.bytes(result)?);
         let record = Record::from_frame(frame)
-            .map_err(|damaged| Fault::Broken(format!("it returned a damaged record: {damaged}")))?;
+            .map_err(|damaged| returned(format!("a damaged record: {damaged}")))?;
         if record.offset() != offset {
-            let given = record.offset();
-            return Err(Fault::Broken(format!(
-                "it returned record {given} instead of record {offset}"
-            )));
+            let what = format!("record {} instead of record {offset}", record.offset());
+            return Err(returned(what));
         }
         Ok(record)
     }
@@ -314,8 +311,7 @@ impl Guest {
         for record in frames.clone() {
             // Record offsets must increase, though they may skip gaps.
             let Some(record) = record.ok().filter(|record| record.offset() >= expected) else {
-                let message = format!("it returned an invalid record at offset {expected}");
-                return Err(Fault::Broken(message));
+                return Err(returned(format!("an invalid record at offset {expected}")));
             };
             expected = record.offset().next();
         }
@@ -334,14 +330,8 @@ impl Guest {
 
     pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
         self.buffered_end = None;
-        let at = match i64::try_from(offset.0) {
-            Ok(at) => at,
-            Err(_) => {
-                // Clamp, after checking that the log has no records above `i64::MAX`.
-                self.next_offset()?;
-                i64::MAX
-            }
-        };
+        // Clamp, after checking that the log has no records above `i64::MAX`.
+        let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
         self.done(|exports| &exports.truncate_after, (self.handle, at))
     }
 
@@ -465,10 +455,7 @@ impl Guest {
         // The guest reads 0 as "no limit". Pass a real limit of 0 as 1, which removes the same segments: no store is
         // one byte long, and every segment is soon older than a millisecond. Pass a limit above `i64::MAX` as 0,
         // because it could never be reached.
-        let bound = |bound: Option<u128>| match bound {
-            Some(bound) => i64::try_from(bound.max(1)).unwrap_or(0),
-            None => 0,
-        };
+        let bound = |it: Option<u128>| it.map_or(0, |it| i64::try_from(it.max(1)).unwrap_or(0));
         (
             self.handle,
             bound(retention.bytes_max.map(u128::from)),
@@ -515,8 +502,7 @@ impl Guest {
     pub(super) fn locate(&mut self, offset: Offset) -> Result<Location> {
         let at = self.offset_arg(offset)?;
         let result = self.call(|exports| &exports.locate, (self.handle, at))?;
-        abi::place_of(self.bytes(result)?)
-            .ok_or_else(|| Fault::Broken("it returned an invalid location".to_owned()))
+        abi::place_of(self.bytes(result)?).ok_or_else(|| returned("an invalid location"))
     }
 
     pub(super) fn recovery_report(&mut self) -> Result<Report> {

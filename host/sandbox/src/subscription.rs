@@ -53,23 +53,19 @@ impl<'a> WasmSubscription<'a> {
         let (log, next) = (self.log, self.next);
         let scan = self.scan.get_or_insert_with(|| WasmScan::new(log, next));
         match scan.next() {
-            Some(Ok(record)) if record.offset() == next => {
-                self.next = next.next();
+            Some(Ok(record)) => {
+                // If the scan skipped offsets, read `next` to find out whether they are a gap or were truncated.
+                if record.offset() != next
+                    && let read = log.read(next)
+                    && !matches!(&read, Err(e) if e.kind() == ErrorKind::Gap)
+                {
+                    self.scan = None;
+                    return self.end_with(read.map(|_| Next::NotYet));
+                }
+                self.next = record.offset().next();
                 self.end = self.end.max(self.next);
                 Ok(Next::Record(record))
             }
-            // The scan skipped offsets. Read `next` to find out whether they are a gap or were truncated.
-            Some(Ok(record)) => match log.read(next) {
-                Err(e) if e.kind() == ErrorKind::Gap => {
-                    self.next = record.offset().next();
-                    self.end = self.end.max(self.next);
-                    Ok(Next::Record(record))
-                }
-                read => {
-                    self.scan = None;
-                    self.end_with(read.map(|_| Next::NotYet))
-                }
-            },
             Some(Err(e)) => {
                 self.scan = None;
                 match e.kind() {

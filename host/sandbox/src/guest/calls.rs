@@ -5,21 +5,19 @@ use proglog_wasm::abi::{self, Conflict, Span, Status};
 use serde::de::DeserializeOwned;
 use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 
-use super::{Fault, Guest, Result};
+use super::{Fault, Guest, Result, returned};
 use crate::{
     Error, ErrorKind,
-    {
-        module::Runtime,
-        ticker,
-        wasi::{GUEST_PATH, State, bytes_of},
-    },
+    module::Runtime,
+    ticker,
+    wasi::{GUEST_PATH, State, bytes_of, range_of},
 };
 
 /// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.
 const REQUEST_BYTES_MIN: u32 = 64 << 10;
 pub(super) const REQUEST_BYTES_KEPT: u32 = 16 << 20;
 /// Maximum size in bytes of a message from a guest.
-const MESSAGE_BYTES_MAX: u32 = 64 << 10;
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 impl Guest {
     /// Calls an export that may read the whole log once, with an extended time limit.
@@ -52,23 +50,18 @@ impl Guest {
     ) -> Result<R> {
         let runtime = Runtime::get().map_err(Fault::Broken)?;
         let _call = runtime.ticker.call();
-        self.store
-            .set_epoch_deadline(ticker::epochs(self.limits.call_timeout));
-        export(&self.exports)
-            .call(&mut self.store, params)
-            .map_err(|error| {
-                let reason = match error.downcast_ref::<Trap>() {
-                    Some(Trap::Interrupt) => {
-                        format!("it took more than {:?}", self.limits.call_timeout)
-                    }
-                    Some(trap) => match self.store.data().guest_stderr.text() {
-                        Some(words) => format!("{trap}: {words}"),
-                        None => trap.to_string(),
-                    },
-                    None => error.root_cause().to_string(),
-                };
-                Fault::Broken(reason)
+        let timeout = self.limits.call_timeout;
+        self.store.set_epoch_deadline(ticker::epochs(timeout));
+        let result = export(&self.exports).call(&mut self.store, params);
+        result.map_err(|error| {
+            let words = self.store.data().guest_stderr.text();
+            Fault::Broken(match (error.downcast_ref::<Trap>(), words) {
+                (Some(Trap::Interrupt), _) => format!("it took more than {timeout:?}"),
+                (Some(trap), Some(words)) => format!("{trap}: {words}"),
+                (Some(trap), None) => trap.to_string(),
+                (None, _) => error.root_cause().to_string(),
             })
+        })
     }
 
     /// Calls an export that returns 0 on success, or a negative error status.
@@ -85,9 +78,7 @@ impl Guest {
     pub(super) fn nothing(&mut self, result: i32) -> Result<()> {
         match self.checked(result.into())? {
             0 => Ok(()),
-            other => Err(Fault::Broken(format!(
-                "it returned {other} instead of a status"
-            ))),
+            other => Err(returned(format!("{other} instead of a status"))),
         }
     }
 
@@ -97,34 +88,29 @@ impl Guest {
         if result >= 0 {
             return Ok(result);
         }
-        let Some(status) = Status::from_result(result) else {
-            return Err(Fault::Broken(format!(
-                "it returned {result}, which is not a status"
-            )));
-        };
+        let status = Status::from_result(result)
+            .ok_or_else(|| returned(format!("{result}, which is not a status")))?;
         let message = self.call(|exports| &exports.last_error, ())?;
-        let span = Span::unpack(message).filter(|span| span.len <= MESSAGE_BYTES_MAX);
-        let bytes = span.and_then(|span| bytes_of(self.memory.data(&self.store), span));
-        let Some(message) = bytes.and_then(|bytes| std::str::from_utf8(bytes).ok()) else {
-            return Err(Fault::Broken(
-                "it failed with a message that cannot be read".to_owned(),
-            ));
-        };
-        let message = self.with_real_path(message);
-        let message = match status {
-            Status::OutOfMemory => format!(
-                "{message}; the wasm module may use {} bytes",
-                self.limits.memory_bytes_max
-            ),
-            _ => message,
-        };
+        let message = self
+            .packed_bytes(message)
+            .filter(|bytes| bytes.len() <= MESSAGE_BYTES_MAX)
+            .and_then(|bytes| str::from_utf8(bytes).ok())
+            .ok_or_else(|| Fault::Broken("it failed with a message that cannot be read".into()))?;
+        let mut message = self.with_real_path(message);
+        if status == Status::OutOfMemory {
+            let limit = self.limits.memory_bytes_max;
+            message += &format!("; the wasm module may use {limit} bytes");
+        }
         let conflict = match status {
             Status::Conflict | Status::SequenceConflict => Some(self.last_conflict(status)?),
             _ => None,
         };
-        Err(Fault::Refused(
-            Error::new(status.into(), message).with_conflict(conflict),
-        ))
+        let error = Error::new(status.into(), message).with_conflict(conflict);
+        Err(Fault::Refused(error))
+    }
+
+    fn packed_bytes(&self, packed: i64) -> Option<&[u8]> {
+        bytes_of(self.memory.data(&self.store), Span::unpack(packed)?)
     }
 
     /// Replaces [`GUEST_PATH`] in a message with the directory's path on the host.
@@ -134,12 +120,9 @@ impl Guest {
 
     pub(super) fn last_conflict(&mut self, status: Status) -> Result<Conflict> {
         let packed = self.call(|exports| &exports.last_conflict, ())?;
-        Span::unpack(packed)
-            .and_then(|span| bytes_of(self.memory.data(&self.store), span))
+        self.packed_bytes(packed)
             .and_then(|bytes| Conflict::decode(status, bytes))
-            .ok_or_else(|| {
-                Fault::Broken("it returned a conflict that is not 16 bytes long".to_owned())
-            })
+            .ok_or_else(|| returned("a conflict that is not 16 bytes long"))
     }
 
     pub(super) fn offset(&mut self, result: i64) -> Result<Offset> {
@@ -149,52 +132,42 @@ impl Guest {
     /// Returns the guest memory whose address and length are packed in `result`.
     pub(super) fn bytes(&mut self, result: i64) -> Result<&[u8]> {
         let result = self.checked(result)?;
-        Span::unpack(result)
-            .and_then(|span| bytes_of(self.memory.data(&self.store), span))
-            .ok_or_else(|| Fault::Broken("it returned bytes outside its memory".to_owned()))
+        self.packed_bytes(result)
+            .ok_or_else(|| returned("bytes outside its memory"))
     }
 
     pub(super) fn json<T: DeserializeOwned>(&mut self, result: i64) -> Result<T> {
         serde_json::from_slice(self.bytes(result)?)
-            .map_err(|e| Fault::Broken(format!("it returned a report that cannot be read: {e}")))
+            .map_err(|e| returned(format!("a report that cannot be read: {e}")))
     }
 
     /// Converts an offset for the guest, which supports offsets up to `i64::MAX`. A higher offset fails with
     /// `OffsetOutOfRange`.
     pub(super) fn offset_arg(&mut self, offset: Offset) -> Result<i64> {
-        match i64::try_from(offset.0) {
-            Ok(offset) => Ok(offset),
-            Err(_) => {
-                let lowest = self.lowest_offset()?;
-                let next = self.next_offset()?;
-                let error = proglog::Error::OffsetOutOfRange {
-                    offset,
-                    lowest,
-                    next,
-                };
-                Err(Fault::Refused(error.into()))
-            }
+        if let Ok(offset) = i64::try_from(offset.0) {
+            return Ok(offset);
         }
+        let error = proglog::Error::OffsetOutOfRange {
+            offset,
+            lowest: self.lowest_offset()?,
+            next: self.next_offset()?,
+        };
+        Err(Fault::Refused(error.into()))
     }
 
     /// Returns a buffer of `bytes` bytes in the guest's memory.
     pub(super) fn request(&mut self, bytes: u64) -> Result<Span> {
         let too_large = |why: String| Fault::Refused(Error::new(ErrorKind::TooLarge, why));
-        let len = match u32::try_from(bytes) {
-            Ok(len) if len <= abi::BUFFER_BYTES_MAX => len,
-            _ => {
-                return Err(too_large(format!(
-                    "a request of {bytes} bytes exceeds the wasm engine's limit of {}; append fewer records at a time",
-                    abi::BUFFER_BYTES_MAX
-                )));
-            }
+        let Ok(len @ ..=abi::BUFFER_BYTES_MAX) = u32::try_from(bytes) else {
+            return Err(too_large(format!(
+                "a request of {bytes} bytes exceeds the wasm engine's limit of {}; append fewer records at a time",
+                abi::BUFFER_BYTES_MAX
+            )));
         };
         if self.request.len < len {
             self.release_request()?;
-            let grown = len
-                .checked_next_power_of_two()
-                .unwrap_or(len)
-                .max(REQUEST_BYTES_MIN);
+            let grown = len.checked_next_power_of_two().unwrap_or(len);
+            let grown = grown.max(REQUEST_BYTES_MIN);
             let params = grown.cast_signed();
             let ptr = self.call(|exports| &exports.alloc, params)?.cast_unsigned();
             if ptr == 0 {
@@ -204,11 +177,7 @@ impl Guest {
                 )));
             }
             let request = Span { ptr, len: grown };
-            if bytes_of(self.memory.data(&self.store), request).is_none() {
-                return Err(Fault::Broken(
-                    "it returned a buffer outside its memory".to_owned(),
-                ));
-            }
+            self.span_mut(request)?;
             self.request = request;
         }
         Ok(Span {
@@ -222,18 +191,14 @@ impl Guest {
         if len == 0 {
             return Ok(());
         }
-        self.done(
-            |exports| &exports.dealloc,
-            (ptr.cast_signed(), len.cast_signed()),
-        )
+        let params = (ptr.cast_signed(), len.cast_signed());
+        self.done(|exports| &exports.dealloc, params)
     }
 
     pub(super) fn span_mut(&mut self, span: Span) -> Result<&mut [u8]> {
-        let start = span.ptr as usize;
-        self.memory
-            .data_mut(&mut self.store)
-            .get_mut(start..start + span.len as usize)
-            .ok_or_else(|| Fault::Broken("it returned a buffer outside its memory".to_owned()))
+        let memory = self.memory.data_mut(&mut self.store);
+        let bytes = range_of(span).and_then(|range| memory.get_mut(range));
+        bytes.ok_or_else(|| returned("a buffer outside its memory"))
     }
 }
 
