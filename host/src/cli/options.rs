@@ -127,12 +127,10 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     let is_of_number = |c: char| c.is_ascii_digit() || c == '.';
     let (number, unit) = text.split_at(text.find(|c| !is_of_number(c)).unwrap_or(text.len()));
     let unit = unit.trim_start().to_ascii_lowercase();
-    let (power, base) = match unit.strip_suffix("ib").map(|prefix| (prefix, 1024)) {
-        Some(binary) => binary,
-        None => match unit.strip_suffix('b') {
-            Some(prefix) => (prefix, 1000),
-            None => (&*unit, 1024),
-        },
+    let (power, base) = match (unit.strip_suffix("ib"), unit.strip_suffix('b')) {
+        (Some(prefix), _) => (prefix, 1024_u128),
+        (None, Some(prefix)) => (prefix, 1000),
+        (None, None) => (&*unit, 1024),
     };
     let power = match power {
         "" if base != 1024 || unit.is_empty() => 0,
@@ -144,7 +142,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     };
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let parse = |digits: &str| digits.parse::<u64>().map_err(|_| HOW.to_owned());
-    let unit_bytes = u128::from(1000_u64.max(base)).pow(power);
+    let unit_bytes = base.pow(power);
     let tenths = 10_u128.pow(u32::try_from(fraction.len().min(20)).unwrap_or(20));
     let part = u128::from(parse(fraction)?) * unit_bytes;
     if part % tenths != 0 && power == 0 {

@@ -88,11 +88,8 @@ fn text_prefix(bytes: &[u8], chars_max: usize) -> Option<&str> {
         }
         Err(_) => return None,
     };
-    let end = text
-        .char_indices()
-        .nth(chars_max)
-        .map_or(text.len(), |(at, _)| at);
-    Some(&text[..end])
+    let after = text.char_indices().nth(chars_max);
+    Some(after.map_or(text, |(at, _)| &text[..at]))
 }
 
 #[cfg(test)]

@@ -42,9 +42,9 @@ fn read_item(line: ExportFields) -> Result<Item, String> {
         if has_other_keys || line.damaged.is_some() {
             return Err("a line with `gap` must have no other keys".to_owned());
         }
-        return Gap::of(first..=last, cause).map(Item::Gap).ok_or_else(|| {
-            "the `last` offset of a `gap` must be at least `first` and below 2^64-1".to_owned()
-        });
+        let gap = Gap::of(first..=last, cause)
+            .ok_or("the `last` offset of a `gap` must be at least `first` and below 2^64-1")?;
+        return Ok(Item::Gap(gap));
     }
     if let Some(DamagedFields { first, last }) = line.damaged {
         let damaged = (!has_other_keys && first <= last).then_some(Stretch { first, last });

@@ -228,10 +228,8 @@ impl Exporter<'_> {
     /// another process has removed their records.
     fn export_gaps(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end {
-            let Some(gap) = self.log.locate(self.next)?.gap else {
-                return Err(self.removed());
-            };
-            self.export_gap(gap, end)?;
+            let gap = self.log.locate(self.next)?.gap;
+            self.export_gap(gap.ok_or_else(|| self.removed())?, end)?;
         }
         Ok(())
     }

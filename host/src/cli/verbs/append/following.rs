@@ -43,27 +43,21 @@ pub(super) fn run(append: &Append) -> Done {
         is_failing: false,
         starts: append.files.iter().map(|it| Some(Start::of(it))).collect(),
     };
-    loop {
-        let done = session.run();
-        let will_retry =
-            |failure: &Failure| append.follow && session.has_begun && is_transient(failure);
-        let Some(failure) = done.as_ref().err().filter(|failure| will_retry(failure)) else {
-            if done.is_err() {
-                rollback.restore();
+    let done = loop {
+        match session.run() {
+            Err(failure) if append.follow && session.has_begun && is_transient(&failure) => {
+                if !std::mem::replace(&mut session.is_failing, true) {
+                    note(&format!("{}; trying again until it works", failure.message));
+                }
+                if session.is_stopped(RETRY_AFTER) {
+                    break Err(failure);
+                }
             }
-            append.print_summary(session.appended, done.is_ok())?;
-            return done.map(|()| ExitCode::SUCCESS);
-        };
-        if !session.is_failing {
-            let what = &failure.message;
-            note(&format!("{what}; trying again until it works"));
+            done => break done.inspect_err(|_| rollback.restore()),
         }
-        session.is_failing = true;
-        if session.is_stopped(RETRY_AFTER) {
-            append.print_summary(session.appended, false)?;
-            return done.map(|()| ExitCode::SUCCESS);
-        }
-    }
+    };
+    append.print_summary(session.appended, done.is_ok())?;
+    done.map(|()| ExitCode::SUCCESS)
 }
 
 /// Returns whether a retry may succeed: the disk or the server failed, or another writer holds the log's lock.

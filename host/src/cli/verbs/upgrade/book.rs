@@ -117,7 +117,6 @@ impl BookLog {
 
         let mut log = open_without(directory, hidden.clone())?;
         let mut found = verify(&log)?;
-        let hidden_before = hidden.len();
         let mut indexes = Vec::new();
         for (segment, state) in found.segments.iter().map(|it| (it.base, it.index)) {
             if state != IndexState::Sound {
@@ -127,7 +126,7 @@ impl BookLog {
                 hidden.push(format!("{segment}.index"));
             }
         }
-        if hidden.len() > hidden_before {
+        if indexes.iter().any(|it| it.state == IndexState::Disagrees) {
             log = open_without(directory, hidden)?;
             found = verify(&log)?;
         }
