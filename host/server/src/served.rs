@@ -36,7 +36,7 @@ pub(crate) use self::{
     writer::{Append, Appended, flush},
 };
 use self::{open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
-use crate::{Engine, Error, Home, Outcome, blocking, lock, random};
+use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
 const STREAM_CALLS_MAX: usize = 16;
@@ -172,7 +172,11 @@ impl ServedLog {
         blocking::run(&self.calls, move || {
             let done = work(&log);
             log.limit_engine_memory();
-            done
+            done.map_err(|error| match error.log_kind() {
+                // A deletion has overtaken the request.
+                Some(ErrorKind::Closed) if !log.is_shared => log.gone(),
+                _ => error,
+            })
         })
         .await
     }

@@ -2,7 +2,10 @@
 
 use std::{
     ops::Range,
-    sync::Mutex,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -70,12 +73,18 @@ pub(super) struct Intent {
 pub(super) struct ConfigFile {
     pub(super) home: Home,
     stored: Mutex<Config>,
+    /// Whether the last write failed, so that the file may have a change that `stored` lacks.
+    is_in_doubt: AtomicBool,
 }
 
 impl ConfigFile {
     pub(super) fn new(home: Home, config: Config) -> Self {
         let stored = Mutex::new(config);
-        Self { home, stored }
+        Self {
+            home,
+            stored,
+            is_in_doubt: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn get(&self) -> Config {
@@ -87,9 +96,17 @@ impl ConfigFile {
         let mut stored = lock(&self.stored);
         let mut config = stored.clone();
         change(&mut config);
-        config.write(&self.home)?;
-        *stored = config;
-        Ok(())
+        let written = config.write(&self.home);
+        self.is_in_doubt.store(written.is_err(), SeqCst);
+        written.map(|()| *stored = config)
+    }
+
+    /// Undoes a change that has failed. Otherwise it could take effect at some later start.
+    pub(super) fn undo_failed_update(&self) -> Result<()> {
+        match self.is_in_doubt.load(SeqCst) {
+            true => self.update(|_| ()),
+            false => Ok(()),
+        }
     }
 
     /// Fails unless the home still has this stream. Without this check, opening a missing log would create an empty

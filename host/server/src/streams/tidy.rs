@@ -106,6 +106,9 @@ impl Streams {
         };
         for stream in &streams {
             let mut done = self.finish_redaction(stream);
+            if !stream.is_leaving() {
+                done = done.and_then(|()| Ok(stream.file.undo_failed_update()?));
+            }
             if is_due(stream) {
                 let _changing = self.changing();
                 let is_named = self
