@@ -1,6 +1,6 @@
 //! Options: how a log is opened, how durable its appends are, and how much of it is kept.
 
-use std::{fmt, time::Duration};
+use std::{fmt, num::NonZero, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,8 @@ use crate::{
 /// let options = Options::new().segment_bytes_max(16 << 20).durability(Durability::Written);
 /// ```
 ///
-/// With serde, a missing field gets its default value, and an unknown field is an error. The clock is not serialized.
+/// With serde, a missing field gets its default value, and an unknown field is an error. The clock and
+/// `open_segments_max` are not serialized.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -39,6 +40,9 @@ pub struct Options {
     /// See [`Options::clock`](Self::clock()).
     #[serde(skip)]
     pub clock: Clock,
+    /// See [`Options::open_segments_max`](Self::open_segments_max()).
+    #[serde(skip)]
+    pub open_segments_max: NonZero<u8>,
 }
 
 impl Default for Options {
@@ -53,6 +57,7 @@ impl Default for Options {
             verify: Verify::default(),
             retention: Retention::default(),
             clock: Clock::default(),
+            open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
         }
     }
 }
@@ -102,6 +107,14 @@ impl Options {
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
+        self
+    }
+
+    /// Sets how many sealed segments stay open for later reads, unless files are mapped. The default is 32. Lower it to
+    /// save file descriptors in a process with many logs.
+    #[must_use]
+    pub fn open_segments_max(mut self, segments: NonZero<u8>) -> Self {
+        self.open_segments_max = segments;
         self
     }
 

@@ -300,8 +300,9 @@ impl Span {
     }
 }
 
-/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. The
-/// other bits are 0.
+/// The flags of `open`. Bit 0 is read-only. Bits 1 and 2 are the durability: 0 is synced, 1 written, 2 buffered. Bits
+/// 8 to 15 are [`open_segments_max`](proglog::Options::open_segments_max()), or 0 for the default; this type leaves them
+/// out. All other bits must be 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flags {
     /// Whether to open the log for reading only. This is possible even while a writer has it open.

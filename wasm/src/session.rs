@@ -130,9 +130,12 @@ impl<S: Storage> Session<S> {
         let Flags {
             read_only,
             durability,
-        } = Flags::decode(flags)
+        } = Flags::decode(flags & !0xff00)
             .ok_or_else(|| invalid(format_args!("flags {flags:#x} have unknown bits")))?;
         let mut options = Options::new().durability(durability).clock(Clock::NONE);
+        if let Some(segments) = std::num::NonZero::new(flags.to_le_bytes()[1]) {
+            options = options.open_segments_max(segments);
+        }
         if let Some(bytes) = set("segment_bytes_max", segment_bytes_max)? {
             options = options.segment_bytes_max(bytes);
         }

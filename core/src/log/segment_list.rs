@@ -18,8 +18,6 @@ use crate::{
 /// How many sealed segments are kept open if their files are mapped. Each takes two maps. The storage limits the maps
 /// of all logs together.
 const MAPPED_OPEN_MAX: usize = 16 << 10;
-/// How many sealed segments are kept open if their files are not mapped. Each takes two open files.
-const FILES_OPEN_MAX: usize = 32;
 
 /// The segments of a log at one moment, lowest offset first. When a segment is added or removed, a new list replaces
 /// this one.
@@ -295,7 +293,7 @@ impl<B: Backend> OpenedSegments<B> {
         let open_max = if reader.is_mapped() {
             MAPPED_OPEN_MAX
         } else {
-            FILES_OPEN_MAX
+            options.open_segments_max.get().into()
         };
         if index_verified {
             opened.retain(|other| !Arc::ptr_eq(other, entry));

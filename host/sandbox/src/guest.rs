@@ -178,7 +178,7 @@ impl Guest {
         let params = (
             ptr,
             len,
-            flags.encode(),
+            flags.encode() | i32::from(options.open_segments_max.get()) << 8,
             limit(options.segment_bytes_max),
             limit(options.index_bytes_max),
             limit(options.record_bytes_max),

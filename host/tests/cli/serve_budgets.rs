@@ -16,6 +16,7 @@ on_both_engines!(
     waiting_arrays_stay_within_the_budget,
     large_messages_leave_no_memory_behind_in_their_streams,
     streams_and_connections_share_the_descriptors,
+    streams_of_many_segments_stay_within_the_descriptors,
     retention_does_not_rewrite_all_producers_for_each_segment,
 );
 
@@ -145,4 +146,33 @@ fn retention_does_not_rewrite_all_producers_for_each_segment(engine: &str) {
     let written = measured(&site, "io", "wchar") - before;
     assert!(written < 13_000_000, "{written} bytes written for 3.2 MB");
     assert!(site.ok("GET /v1/info/a", "")["lowest_offset"].as_u64() > Some(2000));
+}
+
+fn streams_of_many_segments_stay_within_the_descriptors(engine: &str) {
+    let mut site = Site::new(
+        engine,
+        &["--descriptors-max", "128", "--segment-bytes-max", "1K"],
+    );
+    let message = format!("\"{}\"", "x".repeat(900));
+    for name in (0..8).map(|it| it.to_string()) {
+        site.create(&name, &[], "");
+        for _ in 0..20 {
+            assert_eq!(
+                site.append(&format!("{name}?durability=written"), &message),
+                204
+            );
+        }
+    }
+    site.kill_and_start();
+    thread::scope(|scope| {
+        for reader in 0..24 {
+            let site = &site;
+            scope.spawn(move || {
+                assert_eq!(
+                    site.read(&(reader % 8).to_string()).matches(',').count(),
+                    19
+                )
+            });
+        }
+    });
 }

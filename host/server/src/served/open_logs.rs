@@ -20,10 +20,9 @@ use crate::{
     metrics::METRICS,
 };
 
-/// The file descriptors reserved for each open log, including two for a new segment or a metadata file.
-const DESCRIPTORS: usize = 10;
-/// How many sealed segments an engine keeps open for readers, with two descriptors each.
-const SEALED_OPEN_MAX: usize = 32;
+/// The file descriptors reserved for each open log. A sandbox needs the most: four each for its directory, the active
+/// segment and one sealed segment, and two for a new segment or a metadata file.
+const DESCRIPTORS: usize = 14;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
 /// The open logs that may be closed to free resources, keyed by their memory address.
@@ -51,26 +50,10 @@ impl OpenLog {
 
     pub(super) fn open(
         log: &Weak<ServedLog>,
-        mut open: impl FnMut() -> Outcome<Box<dyn Engine>>,
+        open: impl FnOnce() -> Outcome<Box<dyn Engine>>,
     ) -> Outcome<Arc<Self>> {
-        let mut wanted = DESCRIPTORS;
-        let (engine, descriptors) = loop {
-            let mut descriptors = take_descriptors(wanted)?;
-            let engine = open()?;
-            let sealed = engine
-                .segments()?
-                .len()
-                .saturating_sub(1)
-                .min(SEALED_OPEN_MAX);
-            let needed = DESCRIPTORS + (2 * sealed).min(BUDGET.descriptors.size / 8);
-            if let Some(more) = BUDGET.descriptors.try_take(needed.saturating_sub(wanted)) {
-                descriptors.merge(more);
-                break (Arc::new(engine), descriptors);
-            }
-            // Release the descriptors and retry. Waiting while holding them could deadlock with another opening log.
-            engine.close()?;
-            wanted = needed;
-        };
+        let descriptors = take_descriptors(DESCRIPTORS)?;
+        let engine = Arc::new(open()?);
         lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
         METRICS.streams_open.inc();
         Ok(Arc::new(Self {

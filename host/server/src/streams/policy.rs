@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     Engine, Outcome, Result, ServerError,
-    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy},
+    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, flush},
 };
 
 /// A checkpoint is written after this many appended bytes, so that opening a stream after a crash is fast.
@@ -337,6 +337,10 @@ impl Policy for StreamPolicy {
     }
 
     fn maintain(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        // A full segment keeps its files open until it is synced.
+        if engine.durable_offset()? < self.next {
+            flush(engine)?;
+        }
         self.retain(engine, &self.config.retention.of_log())?;
         if self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES {
             self.store_checkpoint(engine)?;

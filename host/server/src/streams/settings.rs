@@ -1,6 +1,6 @@
 //! The settings that all streams of a server share: how their logs are opened, their limits, and their clock.
 
-use std::sync::atomic::AtomicU64;
+use std::{num::NonZero, sync::atomic::AtomicU64};
 
 use proglog::{Offset, Options};
 
@@ -38,7 +38,11 @@ impl Settings {
         config: &Config,
         initial_offset: Offset,
     ) -> Result<Box<dyn Engine>> {
-        let mut options = self.options.clone().initial_offset(initial_offset);
+        let mut options = self
+            .options
+            .clone()
+            .initial_offset(initial_offset)
+            .open_segments_max(NonZero::<u8>::MIN);
         if let Some(bytes) = config
             .retention
             .retain_bytes
