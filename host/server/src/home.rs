@@ -10,6 +10,7 @@ use std::{fmt, sync::Arc};
 use proglog::Options;
 pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
+pub(crate) use self::json::corrected;
 pub use self::open::{EngineKind, open, open_telling};
 use crate::{Engine, Mode, Result};
 

@@ -44,7 +44,11 @@ pub use self::{
     serve::serve_tls,
     tls::{Tls, TlsFiles},
 };
-use crate::{Engine, Outcome, ServerError, Streams, Tokens, served::ServedLog};
+use crate::{
+    Engine, Outcome, ServerError, Streams, Tokens,
+    budget::{BUDGET, Charged},
+    served::ServedLog,
+};
 
 /// The content type for records or messages as newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
@@ -185,7 +189,21 @@ fn json_line(value: &impl Serialize) -> Outcome<Vec<u8>> {
 }
 
 fn json(value: &impl Serialize) -> Outcome<Response> {
-    Ok(json_response(StatusCode::OK, json_line(value)?.into()))
+    let line = json_line(value)?;
+    // A short answer may confirm a change, so it must not be refused.
+    let memory = match line.len() {
+        bytes @ 65_536.. => Some(
+            BUDGET
+                .responses(bytes)
+                .try_take(bytes)
+                .ok_or(ServerError::Busy)?,
+        ),
+        _ => None,
+    };
+    Ok(json_response(
+        StatusCode::OK,
+        Bytes::from_owner(Charged(line, memory)),
+    ))
 }
 
 fn json_response(status: StatusCode, body: Bytes) -> Response {

@@ -11,9 +11,10 @@ use percent_encoding::percent_decode_str;
 use proglog::{Offset, Options};
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
+pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
-    home::CONFIG_FILE,
+    home::{CONFIG_FILE, corrected},
     served::{Position, READERS_FILE, sound_records},
     streams::{Config, checkpoint, clock, directory_name},
 };
@@ -36,7 +37,8 @@ const FILES: [(&str, Check, &str); 4] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
-        "the stream's expiry and retention, and its content type if unreadable; clients must read from offset=-1 again",
+        "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content type, and \
+         the offsets that clients hold",
     ),
     (
         checkpoint::FILE,
@@ -51,7 +53,7 @@ const FILES: [(&str, Check, &str); 4] = [
     (
         clock::FILE,
         parses::<clock::Stored>,
-        "the last trusted time; the next start trusts the machine's clock",
+        "the last trusted time; the next start takes it from the streams' last records",
     ),
 ];
 
@@ -114,7 +116,11 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
         home.backend.write(&copy, content)?;
     }
     if file == CONFIG_FILE {
-        return salvage(directory, &content.unwrap_or_default())?.write(&home);
+        let content = content.unwrap_or_default();
+        return match corrected(&content) {
+            Some(sound) => home.backend.write(file, &sound),
+            None => salvage(directory, &content)?.write(&home),
+        };
     }
     let path = directory.join(file);
     fs::remove_file(&path).map_err(|error| {

@@ -4,6 +4,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod clock;
 mod config;
 mod create;
+pub(crate) mod offline;
 mod policy;
 mod redact;
 mod settings;
@@ -22,7 +23,7 @@ use std::{
     },
 };
 
-use proglog::Options;
+use proglog::{Offset, Options};
 use tokio::{sync::watch, time::Instant};
 
 use self::{clock::ServerClock, settings::Settings};
@@ -34,7 +35,8 @@ pub(crate) use self::{
 };
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Outcome, Result, ServerError, lock, served::READERS_FILE,
+    EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, lock,
+    served::READERS_FILE,
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -124,6 +126,9 @@ impl Streams {
                 }
             }
         }
+        if !streams.settings.clock.is_stored() {
+            streams.settings.clock.resume_from(streams.last_append_ms());
+        }
         streams.finish_operations();
         (streams, None)
     }
@@ -150,7 +155,22 @@ impl Streams {
         }
         self.settings.clock.note_life(config.lives.latest());
         let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
-        self.named().entry(config.name.clone()).or_insert(stream);
+        // If there is a copy of the stream in another directory, serve the one in the directory of the stream's name.
+        let is_in_place =
+            home_of(self.home(), &config.name).is_ok_and(|it| it.to_string() == home.to_string());
+        let mut named = self.named();
+        let ignored = match named.get(&config.name) {
+            Some(_) if !is_in_place => Some(stream),
+            _ => named.insert(config.name.clone(), stream),
+        };
+        if let Some(copy) = ignored.map(|it| it.file.home.to_string()) {
+            let message = format!(
+                "{copy} is a second copy of the stream {:?} and is not served; move it elsewhere",
+                config.name
+            );
+            tracing::warn!("{message}");
+            lock(&self.damaged).insert(copy, Error::new(ErrorKind::Io, message));
+        }
         Ok(Some(config))
     }
 
@@ -199,6 +219,26 @@ impl Streams {
         let mut streams = self.all();
         streams.retain(|stream| !stream.is_leaving() && !stream.is_expired());
         streams
+    }
+
+    /// Returns when the last record arrived in any of some streams that age or expire by the clock.
+    fn last_append_ms(&self) -> Option<u64> {
+        const STREAMS_READ_MAX: usize = 32;
+        let mut streams = self.all();
+        streams.retain(|it| {
+            it.config.retention.retain_seconds.is_some() || it.config.expiry.expires_at.is_some()
+        });
+        let last_ms = |stream: &Arc<Stream>| {
+            let log = stream.file.home.open(Mode::Read, Options::new()).ok()?;
+            log.read(Offset(log.next_offset().ok()?.0.checked_sub(1)?))
+                .ok()?
+                .appended_ms()
+        };
+        streams
+            .iter()
+            .take(STREAMS_READ_MAX)
+            .filter_map(last_ms)
+            .max()
     }
 
     pub(crate) fn damaged_count(&self) -> usize {

@@ -10,6 +10,8 @@ use crate::{
 };
 
 on_both_engines!(
+    a_repair_corrects_one_wrong_byte_of_the_configuration,
+    a_missing_last_segment_is_reported,
     the_other_messages_are_read_and_appends_continue,
     events_report_a_damaged_record,
     a_cut_works_beyond_a_damaged_record,
@@ -181,7 +183,9 @@ fn a_repaired_stream_keeps_its_deletion_its_relatives_and_its_lives(engine: &str
     site.ok("DELETE /v1/stream/deleted", "");
     site.end(Signal::TERM);
     site.cut_short("f", "stream.json");
-    flip_a_bit(&site.file("deleted", "stream.json"), b"version");
+    for text in ["version", "lives"] {
+        flip_a_bit(&site.file("deleted", "stream.json"), text.as_bytes());
+    }
     assert_eq!(site.run("repair", &[&site.dir]).0, 1);
     site.start();
     assert_eq!(site.get("deleted").status(), 410);
@@ -191,4 +195,32 @@ fn a_repaired_stream_keeps_its_deletion_its_relatives_and_its_lives(engine: &str
     site.ok("DELETE /v1/records/f?after=0", "");
     site.append("f", "[7,8,9]");
     assert_eq!(site.get(&format!("f?offset={end}")).status(), 409);
+}
+
+fn a_repair_corrects_one_wrong_byte_of_the_configuration(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[("stream-ttl", "9999")], "[1,2]");
+    site.end(Signal::TERM);
+    let (file, sound) = (
+        site.file("a", "stream.json"),
+        fs::read(site.file("a", "stream.json")).unwrap(),
+    );
+    flip_a_bit(&file, b"json");
+    assert_eq!(site.run("repair", &[&site.dir]).0, 1);
+    assert_eq!(fs::read(file).unwrap(), sound);
+}
+
+fn a_missing_last_segment_is_reported(engine: &str) {
+    let mut site = Site::new(engine, &["--segment-bytes-max", "1K"]);
+    site.create("a", &[], "");
+    for _ in 0..2 {
+        site.append("a", &format!("\"{}\"", "x".repeat(900)));
+    }
+    site.end(Signal::TERM);
+    for file in ["1.store", "1.index"] {
+        fs::remove_file(site.file("a", file)).unwrap();
+    }
+    site.start();
+    assert_eq!(site.get("a").status(), 200);
+    assert!(site.end(Signal::TERM).contains("restore its files"));
 }

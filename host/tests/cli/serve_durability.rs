@@ -10,6 +10,9 @@ use crate::{
 };
 
 on_both_engines!(
+    a_copy_beside_a_stream_does_not_replace_it,
+    a_redaction_succeeds_while_its_forks_are_cut,
+    a_busy_stream_with_retention_can_be_forked,
     a_synced_retry_makes_a_buffered_append_durable,
     a_fork_has_the_buffered_messages_of_its_source,
     a_moved_server_directory_acknowledges_nothing,
@@ -155,6 +158,9 @@ fn messages_can_be_removed_on_a_full_disk(engine: &str) {
         assert_eq!(site.produce("a", &producer.to_string(), 0, &message), 200);
     }
     fs::write(site.beside("filler"), vec![0; 16 << 20]).unwrap_err();
+    // A removal that frees nothing must not give the spare space away.
+    site.ok("DELETE /v1/records/a?before=0", "");
+    fs::write(site.beside("more"), vec![0; 16 << 20]).unwrap_err();
     assert_eq!(site.append("a", "1"), 507);
     assert_eq!(
         site.send("DELETE /v1/records/a?after=90", &[], "").status(),
@@ -179,6 +185,61 @@ fn a_stream_does_not_expire_under_its_live_readers(engine: &str) {
                 site.close(live, "1");
                 assert!(reader.join().unwrap().0.body().contains("[1]"));
             });
+        }
+    });
+}
+
+fn a_copy_beside_a_stream_does_not_replace_it(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("m", &[], "1");
+    for copy in ["a", "backup", "old", "z"] {
+        assert_eq!(
+            site.run("snapshot", &[&site.file("m", ""), &site.file(copy, "")])
+                .0,
+            0
+        );
+        fs::copy(
+            site.file("m", "stream.json"),
+            site.file(copy, "stream.json"),
+        )
+        .unwrap();
+    }
+    site.append("m", "2");
+    site.kill_and_start();
+    assert_eq!(site.read("m"), "[1,2]");
+    assert_eq!(
+        site.ok("DELETE /v1/records/m?offset=0", "")["copies_left"],
+        true
+    );
+}
+
+fn a_redaction_succeeds_while_its_forks_are_cut(engine: &str) {
+    let site = Site::new(engine, &[]);
+    for round in 0..8 {
+        let [source, first, second] = ["a", "f", "g"].map(|name| format!("{name}{round}"));
+        site.create(&source, &[], r#"[0,1,"private"]"#);
+        site.fork(&first, &source);
+        site.fork(&second, &source);
+        thread::scope(|scope| {
+            scope.spawn(|| site.ok(&format!("DELETE /v1/records/{source}?offset=2"), ""));
+            site.ok(&format!("DELETE /v1/records/{second}?after=0"), "");
+            site.append(&second, "[8,9]");
+        });
+        assert_eq!(
+            [source, first, second].map(|it| site.read(&it)),
+            ["[0,1]", "[0,1]", "[0,8,9]"]
+        );
+    }
+}
+
+fn a_busy_stream_with_retention_can_be_forked(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("a", &[("stream-retain-bytes", "65536")], "");
+    let message = format!("\"{}\"", "x".repeat(30_000));
+    thread::scope(|scope| {
+        let forks = scope.spawn(|| (0..20).for_each(|n| site.fork(&format!("f{n}"), "a")));
+        while !forks.is_finished() {
+            assert_eq!(site.append("a?durability=written", &message), 204);
         }
     });
 }

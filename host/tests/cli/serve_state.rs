@@ -1,8 +1,12 @@
 //! A stream's producers and closure follow from its requests, whatever happens to their records.
 
+use rustix::process::Signal;
+
 use crate::{program::on_both_engines, served::Site};
 
 on_both_engines!(
+    removals_in_a_streams_directory_keep_its_state_and_its_readers_true,
+    a_stream_that_begins_above_zero_is_imported_with_its_type,
     a_cut_rewinds_a_producer_only_by_the_requests_that_it_removes,
     the_copy_of_a_fork_has_none_of_its_sources_state,
     a_copy_knows_the_requests_whose_records_were_removed,
@@ -109,4 +113,46 @@ fn an_imported_old_record_does_not_age_the_fresh_ones_before_it(engine: &str) {
         0
     );
     assert_eq!(site.read("a"), "[0,1,2]");
+}
+
+fn removals_in_a_streams_directory_keep_its_state_and_its_readers_true(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("cut", &[], "[0,1,2]");
+    site.ok("PUT /v1/readers/r/cut", r#"{"offset":3}"#);
+    let end = site.get("cut").header("stream-next-offset").to_owned();
+    site.create("redacted", &[], "");
+    site.produce("redacted", "p", 0, r#""private""#);
+    site.end(Signal::KILL);
+    let (cut, more) = (site.file("cut", ""), site.beside("more"));
+    std::fs::write(&more, "7\n8\n9\n").unwrap();
+    assert_eq!(site.run("truncate", &[&cut, &"--after", &"0"]).0, 0);
+    assert_eq!(site.run("append", &[&cut, &more]).0, 0);
+    assert_eq!(site.run("redact", &[&site.file("redacted", ""), &"0"]).0, 0);
+    site.start();
+    assert_eq!(site.get(&format!("cut?offset={end}")).status(), 409);
+    assert_eq!(site.read("cut?reader=r"), "[7,8,9]");
+    assert_eq!(site.produce("redacted", "p", 0, r#""private""#), 204);
+}
+
+fn a_stream_that_begins_above_zero_is_imported_with_its_type(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("a", &[], "");
+    site.produce("a", "p", 0, "[0,1]");
+    site.ok("DELETE /v1/records/a?before=2", "");
+    site.append("a", "[2,3]");
+    site.create("copy", &[], "");
+    let file = site.beside("export");
+    assert_eq!(site.run("export", &[&site.url("a"), &file]).0, 0);
+    assert_eq!(
+        site.run(
+            "import",
+            &[&site.url("copy"), &file, &"--append", &"--keep-gaps"]
+        )
+        .0,
+        0
+    );
+    assert_eq!(
+        (site.read("copy"), site.produce("copy", "p", 0, "[0,1]")),
+        ("[2,3]".to_owned(), 204)
+    );
 }

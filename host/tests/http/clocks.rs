@@ -109,6 +109,10 @@ fn busy_streams_age_and_a_clock_that_jumps_ahead_is_doubted_for_an_hour() {
         assert!((1..=20).contains(&timed.lowest("busy")));
         timed.streams.close().unwrap();
 
+        // The first release wrote no such file.
+        if kind == EngineKind::Native {
+            std::fs::remove_file(directory.path().join("clock.json")).unwrap();
+        }
         WALL_MS.fetch_add(YEAR_MS, SeqCst);
         let timed = Timed::start(kind, directory.path());
         timed.pass(30);

@@ -6,7 +6,10 @@
 
 use std::fmt::Display;
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{
+    Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use super::Home;
 use crate::{Error, ErrorKind, Result, access::sha256, metrics::METRICS};
@@ -20,7 +23,7 @@ impl Home {
         let Some(bytes) = self.backend.read(file)? else {
             return Ok(None);
         };
-        let parsed = match has_wrong_checksum(&bytes) {
+        let parsed = match checksum_matches(&bytes) == Some(false) {
             true => Err(self.damaged(file, &"its checksum does not match")),
             false => serde_json::from_slice(&bytes).map_err(|error| self.damaged(file, &error)),
         };
@@ -72,13 +75,28 @@ fn split_braces(json: &[u8]) -> (&[u8], &[u8]) {
     )
 }
 
-fn has_wrong_checksum(json: &[u8]) -> bool {
+/// Returns whether the checksum matches, or `None` if the file has none.
+fn checksum_matches(json: &[u8]) -> Option<bool> {
     let (content, _) = split_braces(json.trim_ascii_end());
     let (covered, member) =
         content.split_at(content.len().saturating_sub(MEMBER.len() + DIGITS + 1));
-    member
-        .strip_prefix(MEMBER)
-        .is_some_and(|digits| !digits.starts_with(&sha256(covered).as_bytes()[..DIGITS]))
+    Some(
+        member
+            .strip_prefix(MEMBER)?
+            .starts_with(&sha256(covered).as_bytes()[..DIGITS]),
+    )
+}
+
+/// Returns the original of a short file in which one byte is wrong. Tries each byte until the checksum matches.
+pub(crate) fn corrected(damaged: &[u8]) -> Option<Vec<u8>> {
+    const BYTES_MAX: usize = 2048;
+    let places = (0..damaged.len()).filter(|_| damaged.len() <= BYTES_MAX);
+    let mut candidates = places.flat_map(|at| {
+        (b' '..=u8::MAX).map(move |byte| [&damaged[..at], &[byte], &damaged[at + 1..]].concat())
+    });
+    candidates.find(|it| {
+        serde_json::from_slice::<IgnoredAny>(it).is_ok() && checksum_matches(it) == Some(true)
+    })
 }
 
 #[cfg(test)]

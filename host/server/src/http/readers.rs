@@ -83,8 +83,8 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
                 durable_offset: engine.durable_offset()?,
                 segments: engine.segments()?,
                 readers: readers
-                    .into_iter()
-                    .map(|(name, position)| ReaderJson::new(name, position, &bounds))
+                    .iter()
+                    .map(|(name, &position)| ReaderJson::new(name.clone(), position, &bounds))
                     .collect(),
                 readers_error,
                 producer: producer
@@ -149,6 +149,6 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
 
 pub(super) async fn forget(call: Call) -> Outcome<Response> {
     let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
-    log.call(move |log| log.readers.forget(&name)).await?;
+    log.call(move |log| log.readers.forget(name)).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -1,13 +1,13 @@
 //! The table of all routes: each one's path, the rights that it needs, its handler and its description.
 
-use std::{pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
 use axum::{
     Router,
     extract::{RawPathParams, Request, rejection::RawPathParamsRejection},
     http::{HeaderValue, Method, header},
     response::{IntoResponse, Response},
-    routing::{MethodFilter, on},
+    routing::{MethodFilter, MethodRouter},
 };
 
 #[cfg(feature = "grpc")]
@@ -92,27 +92,30 @@ const GRPC: &[Route] = routes! {
 const GRPC: &[Route] = &[];
 
 pub(super) fn router(server: &Arc<Server>) -> Router {
-    let mut router = Router::new();
+    let mut paths = BTreeMap::<String, MethodRouter>::new();
     for route in REST
         .iter()
         .chain(GRPC)
         .filter(|it| server.streams.is_some() || !it.path.starts_with("/v1/"))
     {
-        for (path, method) in route.paths().zip(
-            MethodFilter::try_from(route.method.clone())
-                .into_iter()
-                .cycle(),
-        ) {
-            let server = Arc::clone(server);
-            router = router.route(
-                &path,
-                on(method, move |params, request| {
+        let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
+            continue;
+        };
+        for path in route.paths() {
+            let (server, methods) = (Arc::clone(server), paths.remove(&path).unwrap_or_default());
+            paths.insert(
+                path,
+                methods.on(method, move |params, request| {
                     route.answer(server, params, request)
                 }),
             );
         }
     }
-    router
+    paths
+        .into_iter()
+        .fold(Router::new(), |router, (path, methods)| {
+            router.route(&path, methods)
+        })
 }
 
 impl Route {

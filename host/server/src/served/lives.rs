@@ -3,8 +3,8 @@
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of lives stored for a stream. Beyond that, the oldest lives are merged into the first.
-const LIVES_MAX: usize = 256;
+/// The maximum number of lives stored for a stream. Beyond that, cursors of the oldest life are refused.
+const LIVES_MAX: usize = 1000;
 
 /// A reader's place in a stream: the next offset to read, and the life of the preceding record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,8 +26,6 @@ impl From<Offset> for Cursor {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lives {
     begun: Vec<Life>,
-    /// The highest life number that was merged into the first life.
-    merged_to: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,15 +39,11 @@ impl Lives {
     /// Begins a life at `start`. `number` must exceed all earlier numbers. A stream's first life always starts at 0.
     pub(crate) fn begin(&mut self, number: u64, start: Offset) {
         self.begun.retain(|life| life.start < start);
-        let start = if self.begun.is_empty() {
-            Offset(0)
-        } else {
-            start
-        };
         self.begun.push(Life { number, start });
         if self.begun.len() > LIVES_MAX {
-            self.merged_to = self.begun.remove(1).number;
+            self.begun.remove(0);
         }
+        self.begun[0].start = Offset(0);
     }
 
     pub(crate) fn latest(&self) -> u64 {
@@ -58,25 +52,17 @@ impl Lives {
 
     /// Returns the cursor of a reader that has all records below this offset.
     pub(crate) fn cursor(&self, offset: Offset) -> Cursor {
+        let later = self.begun.partition_point(|life| life.start < offset);
         let life = self
             .begun
-            .get(self.index_at(offset))
-            .map_or(0, |life| life.number);
+            .get(later.saturating_sub(1))
+            .map_or(0, |it| it.number);
         Cursor { life, offset }
     }
 
     /// Returns whether a cursor is still valid: no offset below it has been reused since its reader saw that offset.
     pub(crate) fn has(&self, cursor: Cursor) -> bool {
-        let Cursor { life, offset } = cursor;
-        let current = self.cursor(offset).life;
-        let was_merged = self.index_at(offset) == 0 && (current..=self.merged_to).contains(&life);
-        life == 0 || offset == Offset(0) || life == current || was_merged
-    }
-
-    fn index_at(&self, offset: Offset) -> usize {
-        self.begun
-            .partition_point(|life| life.start < offset)
-            .saturating_sub(1)
+        cursor.life == 0 || cursor.offset == Offset(0) || cursor == self.cursor(cursor.offset)
     }
 }
 
@@ -96,19 +82,18 @@ mod tests {
     }
 
     #[test]
-    fn cursors_stay_valid_when_their_lives_are_merged() {
-        let (mut lives, mut cursors) = (Lives::default(), Vec::new());
-        for n in 0..1000 {
+    fn a_refused_cursor_stays_refused_when_old_lives_are_dropped() {
+        let mut lives = Lives::default();
+        lives.begin(7, Offset(0));
+        let (cut, mut cursors) = (lives.cursor(Offset(2)), Vec::new());
+        for n in 1..=1500 {
             lives.begin(100 + n, Offset(n));
             cursors.push(lives.cursor(Offset(n + 1)));
+            assert!(!lives.has(cut));
         }
-        assert_eq!(lives.begun.len(), LIVES_MAX);
-        assert!(cursors.iter().all(|&it| lives.has(it)));
-        assert!(!lives.has(Cursor {
-            life: 99,
-            offset: Offset(1)
-        }));
-        lives.begin(5000, Offset(10));
-        assert_eq!(cursors.iter().filter(|&&it| lives.has(it)).count(), 10);
+        assert_eq!(
+            cursors.iter().filter(|&&it| lives.has(it)).count(),
+            LIVES_MAX
+        );
     }
 }

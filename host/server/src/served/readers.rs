@@ -2,17 +2,15 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    mem,
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
 use super::{Cursor, ServedLog};
-use crate::{ErrorKind, Home, Outcome, Result, ServerError, lock};
+use crate::{Error, ErrorKind, Home, Outcome, Result, ServerError, lock};
 
 pub(crate) const FILE: &str = "readers.json";
 /// The longest name of a stream or a reader.
@@ -25,17 +23,28 @@ const READERS_MAX: usize = 1000;
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
     home: Option<Home>,
-    is_closed: AtomicBool,
-    /// `None` until the file was read.
-    table: Mutex<Option<Table>>,
-    /// The version of the table that was last written. This lock is held during a write, so that the changes that
-    /// arrive meanwhile share the next write.
-    stored_version: Mutex<u64>,
+    /// The stored positions. `None` until the file was read.
+    positions: Mutex<Option<Arc<Positions>>>,
+    /// The edits that wait, in order. They share the next write.
+    edits: Mutex<Vec<Edit>>,
+    /// Locked during a write.
+    file: Mutex<FileState>,
 }
 
-struct Table {
-    positions: BTreeMap<String, Position>,
-    version: u64,
+type Positions = BTreeMap<String, Position>;
+type Apply = Box<dyn FnOnce(&mut Positions) -> Result<()> + Send>;
+
+struct Edit {
+    apply: Apply,
+    result: Arc<OnceLock<Result<()>>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FileState {
+    Current,
+    /// The last write failed, so the file may have other positions than those in memory.
+    Unknown,
+    Closed,
 }
 
 /// The next offset that a reader needs.
@@ -48,83 +57,114 @@ pub(crate) struct Position {
 }
 
 impl Readers {
-    pub(super) fn new(home: Option<Home>) -> Self {
+    pub(crate) fn new(home: Option<Home>) -> Self {
         Self {
             home,
-            is_closed: AtomicBool::new(false),
-            table: Mutex::default(),
-            stored_version: Mutex::default(),
+            positions: Mutex::default(),
+            edits: Mutex::default(),
+            file: Mutex::new(FileState::Current),
         }
     }
 
-    pub(crate) fn all(&self) -> Result<BTreeMap<String, Position>> {
-        self.with_table(|table| table.positions.clone())
+    pub(crate) fn all(&self) -> Result<Arc<Positions>> {
+        let positions = &mut *lock(&self.positions);
+        if let (None, Some(home)) = (&positions, &self.home) {
+            *positions = Some(Arc::new(home.read_json(FILE)?.unwrap_or_default()));
+        }
+        Ok(positions.clone().unwrap_or_default())
     }
 
     pub(crate) fn get(&self, reader: &str) -> Result<Option<Position>> {
-        self.with_table(|table| table.positions.get(reader).copied())
+        Ok(self.all()?.get(reader).copied())
     }
 
-    pub(crate) fn forget(&self, reader: &str) -> Outcome<()> {
-        check_name(reader)?;
-        self.with_table(|table| {
-            table.version += u64::from(table.positions.remove(reader).is_some())
-        })?;
-        Ok(self.store()?)
+    pub(crate) fn forget(&self, reader: String) -> Outcome<()> {
+        check_name(&reader)?;
+        Ok(self.edit(move |positions| {
+            positions.remove(&reader);
+            Ok(())
+        })?)
     }
 
     /// Lowers each position that is beyond `end` to `end`.
-    pub(super) fn move_back_to(&self, end: Offset) -> Result<()> {
-        let moved = self.with_table(|table| {
-            for position in table.positions.values_mut().filter(|it| it.offset > end) {
-                position.offset = end;
-                table.version += 1;
-            }
+    pub(crate) fn move_back_to(&self, end: Offset) -> Result<()> {
+        let moved = self.edit(move |positions| {
+            positions
+                .values_mut()
+                .for_each(|it| it.offset = it.offset.min(end));
+            Ok(())
         });
         match moved {
             // Ignore a damaged file: it must not block appends, and no reader can get a position from it.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
-            moved => moved.and_then(|()| self.store()),
+            moved => moved,
         }
     }
 
     /// Refuses all later writes, because a new stream may reuse the same home.
     pub(super) fn close(&self) {
-        let _written = lock(&self.stored_version);
-        self.is_closed.store(true, Relaxed);
+        *lock(&self.file) = FileState::Closed;
     }
 
-    fn with_table<T>(&self, call: impl FnOnce(&mut Table) -> T) -> Result<T> {
-        let table = &mut *lock(&self.table);
-        if let Some(table) = table {
-            return Ok(call(table));
+    /// Changes the positions durably. Readers see the change only once it is stored.
+    fn edit(
+        &self,
+        apply: impl FnOnce(&mut Positions) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let (apply, result) = (Box::new(apply), Arc::new(OnceLock::new()));
+        lock(&self.edits).push(Edit {
+            apply,
+            result: Arc::clone(&result),
+        });
+        let file = &mut *lock(&self.file);
+        if result.get().is_none() {
+            let (applies, results): (Vec<_>, Vec<_>) = mem::take(&mut *lock(&self.edits))
+                .into_iter()
+                .map(|it| (it.apply, it.result))
+                .unzip();
+            let applied = self.write(file, |positions| {
+                applies
+                    .into_iter()
+                    .map(|apply| apply(positions))
+                    .collect::<Vec<_>>()
+            });
+            for (at, result) in results.iter().enumerate() {
+                result.get_or_init(|| {
+                    applied
+                        .as_ref()
+                        .map_err(Clone::clone)
+                        .and_then(|it| it[at].clone())
+                });
+            }
         }
-        let stored = self
-            .home
-            .as_ref()
-            .map(|home| home.read_json(FILE))
-            .transpose()?;
-        let positions = stored.flatten().unwrap_or_default();
-        Ok(call(table.insert(Table {
-            positions,
-            version: 0,
-        })))
+        result
+            .get()
+            .cloned()
+            .unwrap_or(Err(proglog::Error::Closed.into()))
     }
 
-    /// Makes all changes so far durable.
-    fn store(&self) -> Result<()> {
-        let mut stored_version = lock(&self.stored_version);
-        if self.is_closed.load(Relaxed) {
+    fn write<T>(
+        &self,
+        file: &mut FileState,
+        change: impl FnOnce(&mut Positions) -> T,
+    ) -> Result<T> {
+        if *file == FileState::Closed {
             return Err(proglog::Error::Closed.into());
         }
-        let changed = self.with_table(|it| {
-            (it.version > *stored_version).then(|| (it.positions.clone(), it.version))
-        })?;
-        if let (Some(home), Some((positions, version))) = (&self.home, changed) {
+        let before = self.all()?;
+        let mut positions = Positions::clone(&before);
+        let changed = change(&mut positions);
+        if let Some(home) = self
+            .home
+            .as_ref()
+            .filter(|_| positions != *before || *file == FileState::Unknown)
+        {
+            *file = FileState::Unknown;
             home.write_json(FILE, &positions)?;
-            *stored_version = version;
+            *file = FileState::Current;
+            *lock(&self.positions) = Some(Arc::new(positions));
         }
-        Ok(())
+        Ok(changed)
     }
 }
 
@@ -137,34 +177,41 @@ impl ServedLog {
         now_ms: u64,
     ) -> Outcome<()> {
         check_name(&reader)?;
-        self.inspect(|engine, bounds| {
-            let offsets = bounds.lowest..bounds.next;
+        let cuts = self.inspect(|engine, bounds| {
             if cursor.offset > bounds.next || !bounds.lives.has(cursor) {
-                return Err(ServerError::UnknownOffset { offsets });
+                return Err(ServerError::UnknownOffset {
+                    offsets: bounds.lowest..bounds.next,
+                });
             }
             if cursor.offset > engine.durable_offset()? {
                 self.flush()?;
             }
-            self.readers.with_table(|table| {
-                if self.view.borrow().bounds.cuts != bounds.cuts {
-                    return Err(ServerError::UnknownOffset { offsets });
-                }
-                if table.positions.len() >= READERS_MAX && !table.positions.contains_key(&reader) {
-                    let message = format!("the log has {READERS_MAX} readers; delete unused ones");
-                    return Err(crate::Error::new(ErrorKind::InvalidArgument, message).into());
-                }
-                table.positions.insert(
-                    reader,
-                    Position {
-                        offset: cursor.offset,
-                        stored_ms: now_ms,
-                    },
-                );
-                table.version += 1;
-                Ok(())
-            })?
+            Ok(bounds.cuts)
         })?;
-        Ok(self.readers.store()?)
+        let log = self.this.clone();
+        Ok(self.readers.edit(move |positions| {
+            if log
+                .upgrade()
+                .is_none_or(|log| log.view.borrow().bounds.cuts != cuts)
+            {
+                return Err(Error::new(
+                    ErrorKind::Conflict,
+                    "the log was cut during this request; read it again",
+                ));
+            }
+            if positions.len() >= READERS_MAX && !positions.contains_key(&reader) {
+                let message = format!("the log has {READERS_MAX} readers; delete unused ones");
+                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            }
+            positions.insert(
+                reader,
+                Position {
+                    offset: cursor.offset,
+                    stored_ms: now_ms,
+                },
+            );
+            Ok(())
+        })?)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     ops::Range,
-    sync::{Arc, atomic::Ordering::SeqCst},
+    sync::{Arc, TryLockError, atomic::Ordering::SeqCst},
     time::Instant,
 };
 
@@ -265,13 +265,13 @@ impl ServedLog {
         let open = self.ready(&mut writer)?;
         let engine = open.engine();
         let is_cut = matches!(change, Change::CutAfter(_));
-        match change {
-            Change::Skip => self.settle(&mut writer, engine)?,
-            // Begin a new life even after a failed cut: that clears any intent that the cut has stored.
-            _ => writer.is_settled &= !is_cut,
+        if let Change::Skip = change {
+            self.settle(&mut writer, engine)?;
         }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
+        // Begin a new life even after a failed cut: that clears any intent that the cut has stored.
+        writer.is_settled &= !is_cut || matches!(prepared, Ok(false));
         if is_cut && prepared.is_err() {
             // The intent to cut may be stored despite the error, so clear it. If that fails, the next append clears it.
             let settled = self
@@ -323,6 +323,12 @@ impl ServedLog {
 
     /// Lets the policy enforce retention and write checkpoints, if `is_due` is set or the policy needs maintenance.
     pub(crate) fn maintain(&self, is_due: bool) {
+        // Retention must not remove records that a fork is copying. If it has to wait, the next commit asks again.
+        let _alone = match self.maintenance.try_lock() {
+            Ok(guard) => guard,
+            Err(TryLockError::WouldBlock) if !is_due => return,
+            Err(_) => self.pause_maintenance(),
+        };
         let writer = &mut *lock(&self.writer);
         if is_due || writer.policy.needs_maintenance() {
             let done = self.ready(writer).and_then(|open| {

@@ -40,6 +40,9 @@ pub(crate) struct Checkpoint {
     /// The size of the file when it was last written.
     #[serde(skip)]
     pub(super) file_bytes: u64,
+    /// The offsets that the file covered and that the log no longer had when it was loaded.
+    #[serde(skip)]
+    pub(super) missing: Option<Range<Offset>>,
 }
 
 impl Checkpoint {
@@ -73,6 +76,7 @@ impl Checkpoint {
         let was_replaced = !was_cut
             && fingerprint_before(engine, this.end)?
                 .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
+        this.missing = was_cut.then_some(next..this.end);
         let mut earlier = Vec::new();
         if was_cut || was_replaced || !adopted.is_empty() {
             // If records were replaced, keep only the effects at offsets where the log has no record now.
@@ -96,10 +100,41 @@ impl Checkpoint {
         Ok(this)
     }
 
+    /// Notes the effects of the records that a change may remove. Returns whether the file must be written first.
+    pub(super) fn note_change(
+        &mut self,
+        engine: &dyn Engine,
+        own: Offset,
+        change: Change,
+    ) -> Result<bool> {
+        match change {
+            Change::RemoveBefore(offset) => {
+                let mut has_effects = false;
+                // A crash may interrupt the removal, so note each segment's effects separately.
+                for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
+                    has_effects |= self.note_removal(
+                        engine,
+                        segment.base.max(own)..segment.next,
+                        true,
+                        |_| true,
+                    )?;
+                }
+                Ok(has_effects)
+            }
+            Change::Redact(offset) => {
+                self.note_removal(engine, offset.max(own)..offset.next(), false, |_| true)
+            }
+            Change::Compact => self.note_removal(engine, own..Offset(u64::MAX), false, |it| {
+                it.key().is_some()
+            }),
+            Change::CutAfter(_) | Change::Skip | Change::ReplaceState => Ok(false),
+        }
+    }
+
     /// Saves the effects of the records in `offsets` that are about to be removed, as selected by `goes`. Set `whole`
     /// if they are removed atomically: only each producer's last effect is then saved. Returns whether the file must be
     /// written.
-    pub(super) fn note_removal(
+    fn note_removal(
         &mut self,
         engine: &dyn Engine,
         offsets: Range<Offset>,

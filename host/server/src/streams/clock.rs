@@ -42,7 +42,7 @@ pub(crate) struct Stored {
 
 impl ServerClock {
     pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
-        // Without the file, the first reading is trusted.
+        // Without the file, the first reading is trusted, unless the caller knows an earlier time.
         let stored: Option<Stored> = server.read_json(FILE).ok().flatten();
         let wall_ms = wall.now_ms().unwrap_or_default();
         // Trust the stored wall time once the clock is an hour past it, even if the server was stopped for that hour.
@@ -53,13 +53,8 @@ impl ServerClock {
                 it.trusted_ms
             }
         });
-        let guard = AgeClock::of_log(
-            Offset(0)..Offset(1),
-            |_| trusted_ms.or(Some(wall_ms)),
-            Default::default(),
-        );
         let readings = Mutex::new(Readings {
-            guard,
+            guard: guard_from(trusted_ms.unwrap_or(wall_ms)),
             stored,
             last_life: 0,
             leap: wall_ms % LEAP_MAX,
@@ -68,6 +63,13 @@ impl ServerClock {
             wall,
             started: Instant::now(),
             readings,
+        }
+    }
+
+    /// Takes the time of a record as the last trusted time, in place of a missing `clock.json`.
+    pub(super) fn resume_from(&self, trusted_ms: Option<u64>) {
+        if let Some(trusted_ms) = trusted_ms {
+            lock(&self.readings).guard = guard_from(trusted_ms);
         }
     }
 
@@ -127,4 +129,12 @@ impl ServerClock {
         let last = &mut lock(&self.readings).last_life;
         *last = life.max(*last);
     }
+}
+
+fn guard_from(trusted_ms: u64) -> AgeClock {
+    AgeClock::of_log(
+        Offset(0)..Offset(1),
+        |_| Some(trusted_ms),
+        Default::default(),
+    )
 }

@@ -13,6 +13,7 @@ use proglog::{Offset, Options, Retention};
 use proglog_engine::wire::time_of;
 use serde::{Deserialize, Serialize};
 
+use super::clock::ServerClock;
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     access::sha256,
@@ -241,6 +242,15 @@ impl Config {
 
     pub(crate) fn write(&self, home: &Home) -> Result<()> {
         home.write_json(CONFIG_FILE, self).map(drop)
+    }
+
+    /// Begins a life at the end of the log. This completes a cut.
+    pub(super) fn begin_life(&mut self, clock: &ServerClock, end: Offset) {
+        self.lives.begin(clock.next_life(self.lives.latest()), end);
+        self.cutting = None;
+        if end < self.own_start() {
+            self.own_start = Some(end);
+        }
     }
 
     /// Returns the offset at which the stream's own records begin. In a fork, earlier records came from the source.

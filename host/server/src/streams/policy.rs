@@ -14,7 +14,8 @@ use super::{
     state::Effect,
 };
 use crate::{
-    Engine, Outcome, Result, ServerError,
+    Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    metrics::METRICS,
     served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, flush},
 };
 
@@ -181,6 +182,16 @@ impl Policy for StreamPolicy {
         self.lives = Arc::new(self.config.lives.clone());
         self.checkpoint =
             Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
+        if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
+        {
+            let message = format!(
+                "the log ends before offset {start}, but had durable records up to {end}; restore its files from a backup"
+            );
+            METRICS.report_damage(
+                &self.file.home.to_string(),
+                &Error::new(ErrorKind::Corrupt, message),
+            );
+        }
         self.changed(engine)?;
         self.note_state_size();
         // Count all stored bytes toward the next retention run. Otherwise a stream that gets only a few appends each
@@ -193,15 +204,8 @@ impl Policy for StreamPolicy {
         if self.checkpoint.is_stale {
             self.store_checkpoint(engine)?;
         }
-        self.file.update(|config| {
-            config
-                .lives
-                .begin(self.settings.clock.next_life(config.lives.latest()), end);
-            config.cutting = None;
-            if end < config.own_start() {
-                config.own_start = Some(end);
-            }
-        })?;
+        self.file
+            .update(|config| config.begin_life(&self.settings.clock, end))?;
         self.config = self.file.get();
         self.lives = Arc::new(self.config.lives.clone());
         Ok(())
@@ -282,42 +286,20 @@ impl Policy for StreamPolicy {
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
-        let (own, checkpoint) = (self.config.own_start(), &mut self.checkpoint);
-        let mut must_store = false;
         match change {
-            Change::RemoveBefore(offset) => {
-                // A crash may interrupt the removal, so note each segment's effects separately.
-                for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
-                    must_store |= checkpoint.note_removal(
-                        engine,
-                        segment.base.max(own)..segment.next,
-                        true,
-                        |_| true,
-                    )?;
-                }
-            }
-            Change::Redact(offset) => {
-                must_store = checkpoint.note_removal(
-                    engine,
-                    offset.max(own)..offset.next(),
-                    false,
-                    |_| true,
-                )?
-            }
-            Change::Compact => {
-                must_store = checkpoint
-                    .note_removal(engine, own..self.next, false, |it| it.key().is_some())?
-            }
             // Skip a cut that would remove no message. A record that only marks the closure is not a message.
             Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
             Change::CutAfter(offset) if offset.next() >= engine.lowest_offset()? => {
                 self.begin_cut(engine, offset.next())?
             }
-            Change::ReplaceState => must_store = true,
-            Change::CutAfter(_) | Change::Skip => {}
-        }
-        if must_store {
-            self.store_checkpoint(engine)?;
+            Change::ReplaceState => self.store_checkpoint(engine)?,
+            _ if self
+                .checkpoint
+                .note_change(engine, self.config.own_start(), change)? =>
+            {
+                self.store_checkpoint(engine)?
+            }
+            _ => {}
         }
         Ok(true)
     }

@@ -6,7 +6,7 @@ use proglog::{Offset, Record};
 
 use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent};
 use crate::{
-    Copies, Error, ErrorKind, Outcome, ServerError,
+    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
     access::sha256,
     lock,
     served::{Change, sound_records},
@@ -22,6 +22,15 @@ impl Streams {
         offset: Offset,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
+        // A stream stores one intent at a time.
+        if stream
+            .file
+            .get()
+            .redacting
+            .is_some_and(|it| it.offset != offset)
+        {
+            self.finish_redaction(stream)?;
+        }
         // Hold the lock, so that no fork is created during the redaction.
         let _changing = self.changing();
         let family = self.family(stream);
@@ -32,18 +41,14 @@ impl Streams {
         let mut are_left = !lock(&self.damaged).is_empty();
         let (mut dependents, mut holders) = (Vec::new(), Vec::new());
         for member in &family[1..] {
-            let has_copy = record_at(member, offset).map(|it| {
-                it.is_some_and(|other| self.is_copy((stream, &record), (member, &other)))
-            });
-            match has_copy {
-                Ok(false) => {}
-                Ok(true)
-                    if member.is_deleted()
-                        || self.sources(member).any(|it| Arc::ptr_eq(&it, stream)) =>
-                {
-                    dependents.push(member)
-                }
-                Ok(true) | Err(_) => holders.push(member),
+            let is_dependent =
+                member.is_deleted() || self.sources(member).any(|it| Arc::ptr_eq(&it, stream));
+            match record_at(member, offset)
+                .map(|it| it.filter(|other| self.is_copy((stream, &record), (member, other))))
+            {
+                Ok(None) => {}
+                Ok(Some(copy)) if is_dependent => dependents.push((member, copy)),
+                Ok(Some(_)) | Err(_) => holders.push(member),
             }
         }
         if !dependents.is_empty() {
@@ -56,8 +61,8 @@ impl Streams {
                 .file
                 .update(|config| config.redacting = Some(intent))?;
         }
-        for member in dependents {
-            match redact_in(member, offset) {
+        for (member, copy) in dependents {
+            match redact_in(member, &copy) {
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => holders.push(member),
                 redacted => drop(redacted?),
             }
@@ -65,7 +70,7 @@ impl Streams {
         are_left |= !self.delete_remains(&family) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, &record));
         // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
-        are_left |= redact_in(stream, offset)?;
+        are_left |= redact_in(stream, &record)?;
         if stream.file.get().redacting.is_some() {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
@@ -214,12 +219,18 @@ impl Streams {
 
 /// Returns `None` only if the stream certainly has no record at this offset.
 fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
-    stream.log.inspect(|engine, _| match engine.read(offset) {
+    stream
+        .log
+        .inspect(|engine, _| Ok(read_if_present(engine, offset)?))
+}
+
+fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
+    match engine.read(offset) {
         Err(error) if matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange) => {
             Ok(None)
         }
-        read => Ok(Some(read?)),
-    })
+        read => read.map(Some),
+    }
 }
 
 /// Returns whether this record may remain in a damaged store file that a repair has kept (`*.store.damaged-*`).
@@ -257,9 +268,12 @@ fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
 }
 
 /// Redacts a record in one stream. Returns whether another log shares the file that held the record.
-fn redact_in(stream: &Stream, offset: Offset) -> Outcome<bool> {
-    Ok(stream
-        .log
-        .mutate(Change::Redact(offset), |engine| engine.redact(offset))?
-        == Some(true))
+fn redact_in(stream: &Stream, record: &Record) -> Outcome<bool> {
+    let offset = record.offset();
+    // A cut may have removed the record since it was read, and another record may have its offset.
+    let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
+        Some(now) if now.frame() == record.frame() => engine.redact(offset),
+        _ => Ok(false),
+    };
+    Ok(stream.log.mutate(Change::Redact(offset), redact)? == Some(true))
 }

@@ -127,21 +127,25 @@ impl Streams {
 
     /// Runs a removal. On a full disk, first frees the spare file so that metadata can be written.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
-        let release = || {
-            self.spare_bytes.store(0, SeqCst);
-            // Ignore errors: if space is still lacking, the removal itself fails.
-            let _ = self.home().backend.set_aside(0);
+        let set_aside = |bytes| {
+            // After an error, count no spare space, so that `tidy` tries again.
+            let stored = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
+            self.spare_bytes.store(stored, SeqCst);
         };
-        if self.lacks_space() {
-            release();
+        let lacks_space = self.lacks_space();
+        if lacks_space {
+            set_aside(0);
         }
-        // Also free the spare file after an I/O error, so that a retry can succeed. The cause may be a quota, which
-        // does not show in the disk's free space.
-        remove().inspect_err(|error| {
-            if error.log_kind() == Some(ErrorKind::Io) {
-                release();
-            }
-        })
+        let removed = remove();
+        match &removed {
+            // Free the spare file, so that a retry can succeed. The cause may be a quota, which does not show in the
+            // disk's free space.
+            Err(error) if error.log_kind() == Some(ErrorKind::Io) => set_aside(0),
+            // Reserve the space again at once, before another writer takes it.
+            _ if lacks_space => set_aside(self.spare_bytes_wanted()),
+            _ => {}
+        }
+        removed
     }
 
     /// Stores the trusted time for the next start, and reserves disk space in the spare file. Ignores errors, because

@@ -4,6 +4,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
+use proglog_host::metadata::{Removal, remove_records};
 
 use crate::cli::{
     failure::{Done, Failure, exit},
@@ -69,7 +70,11 @@ impl Compact {
             .tombstones_kept(self.tombstones_kept)
             .memory_bytes_max(self.memory_bytes_max);
         let segments = log.segments()?.len();
-        let compacted = Progress::of_work(|| log.compact(&compaction));
+        let compacted = Progress::of_work(|| {
+            remove_records(&self.dir, &*log, Removal::Outdated, || {
+                log.compact(&compaction)
+            })
+        });
         let closed = log.close();
         let compacted = compacted?;
         self.print(&compacted, segments)?;

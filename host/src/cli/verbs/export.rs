@@ -115,6 +115,11 @@ impl Export {
                  use JSON for an exact copy",
             );
         }
+        if self.dir.join("stream.json").exists() {
+            note(
+                "the export of a stream's directory may not match its producers and closure; give the stream's URL instead",
+            );
+        }
         let out = Output::open(self.file.as_deref())?;
         let mut exporter = Exporter {
             export: self,

@@ -4,6 +4,7 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::Offset;
+use proglog_host::metadata::{Removal, remove_records};
 use serde_json::json;
 
 use crate::cli::{
@@ -48,7 +49,9 @@ impl Redact {
         let log = open_to_remove(&self.engine, &self.dir)?;
         let record = log.read(self.offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
-        let redacted = log.redact_and_list(self.offset);
+        let redacted = remove_records(&self.dir, &*log, Removal::At(self.offset), || {
+            log.redact_and_list(self.offset)
+        });
         let closed = log.close();
         let copies = redacted?;
         closed?;

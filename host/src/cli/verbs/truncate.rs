@@ -4,7 +4,10 @@ use std::{ops::Range, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
-use proglog_host::Engine;
+use proglog_host::{
+    Engine,
+    metadata::{Removal, remove_records},
+};
 
 use crate::cli::{
     failure::{Done, Failure},
@@ -107,8 +110,14 @@ impl Truncate {
         let log = open_to_remove(&self.engine, &self.dir)?;
         let (before, segments) = (bounds(&*log)?, log.segments()?);
         match self.limit.cut(&*log)? {
-            Cut::Before(offset) => log.truncate_before(offset)?,
-            Cut::After(offset) => log.truncate_after(offset)?,
+            Cut::Before(offset) => {
+                remove_records(&self.dir, &*log, Removal::Before(offset), || {
+                    log.truncate_before(offset)
+                })?
+            }
+            Cut::After(offset) => remove_records(&self.dir, &*log, Removal::After(offset), || {
+                log.truncate_after(offset)
+            })?,
         }
         let after = bounds(&*log)?;
         log.close()?;

@@ -1,6 +1,6 @@
 //! Opens or creates the target log of an import.
 
-use proglog::Offset;
+use proglog::{GapCause, Offset};
 
 use super::{overlap::Overlap, state::Importer};
 use crate::cli::{
@@ -28,6 +28,10 @@ impl Importer<'_> {
             return Err(Failure::new("exists", message));
         }
         let log = open_to_write(&import.engine, &import.dir, import.options(first))?;
+        // A stream must be created with its type before an import, and then begins at offset 0.
+        if import.keep_gaps && first > Offset(0) && log.next_offset()? == Offset(0) {
+            log.skip_to_because(first, GapCause::Skipped)?;
+        }
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         if first > next || (first < next && !import.resume) {
             let mut message = format!(
@@ -36,6 +40,8 @@ impl Importer<'_> {
             );
             if first < next {
                 message += ", or --resume to skip records that the log already has";
+            } else if next == Offset(0) {
+                message += ", or --keep-gaps to leave a gap before it";
             }
             return Err(Failure::new("out_of_place", message));
         }

@@ -1,0 +1,70 @@
+//! Removes records from a log's directory while no server uses it, and keeps the server's metadata true.
+
+use std::path::Path;
+
+use proglog::{Clock, Offset};
+
+use super::{Config, checkpoint::Checkpoint, clock::ServerClock};
+use crate::{
+    Engine, EngineKind, Home, Result,
+    served::{Change, Readers},
+};
+
+/// The records that [`remove_records`] removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Removal {
+    /// The segments below this offset.
+    Before(Offset),
+    /// The records above this offset.
+    After(Offset),
+    /// The record at this offset.
+    At(Offset),
+    /// The records that a compaction drops.
+    Outdated,
+}
+
+/// Calls `remove`, which removes records from `log`, the open log of `directory`. If that is a stream's directory, the
+/// stream keeps its producers and its closure, and its readers notice a cut, as if the server had removed the records.
+///
+/// # Errors
+///
+/// The errors of `remove`, and of reading and writing the metadata.
+pub fn remove_records<T>(
+    directory: &Path,
+    log: &dyn Engine,
+    removal: Removal,
+    remove: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    if !directory.is_dir() {
+        return remove();
+    }
+    let (home, end) = (
+        Home::directory(EngineKind::Native, directory),
+        log.next_offset()?,
+    );
+    let config = Config::read(&home)?;
+    if let Some(own) = config.as_ref().map(Config::own_start) {
+        let change = match removal {
+            Removal::Before(offset) => Change::RemoveBefore(offset),
+            Removal::After(offset) => Change::CutAfter(offset),
+            Removal::At(offset) => Change::Redact(offset),
+            Removal::Outdated => Change::Compact,
+        };
+        let mut checkpoint = Checkpoint::load(log, &home, own, Vec::new())?;
+        if checkpoint.note_change(log, own, change)? {
+            checkpoint.store(log, &home)?;
+        }
+    }
+    let removed = remove()?;
+    let next = log.next_offset()?;
+    if next < end {
+        Readers::new(Some(home.clone())).move_back_to(next)?;
+        if let Some(mut config) = config {
+            Checkpoint::load(log, &home, config.own_start(), Vec::new())?.store(log, &home)?;
+            config.begin_life(&ServerClock::load(&home, Clock::default()), next);
+            config.write(&home)?;
+        }
+    }
+    Ok(removed)
+}
