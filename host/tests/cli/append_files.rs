@@ -59,8 +59,8 @@ fn compressed_files_are_told_and_decompressed(engine: &str) {
     let text = "GET /\n".repeat(100_000);
     fs::write(&file, gzip(text.as_bytes())).unwrap();
     let kept = run(log.verb("append", &[&file]), b"");
-    let note = "access.log.1.gz is compressed with gzip, and its bytes are appended as they are; --decompress appends \
-                its lines\n";
+    let note = "access.log.1.gz is compressed with gzip, and its bytes are appended as they are; use --decompress to \
+                decode it\n";
     assert!(stderr(&kept).ends_with(note), "{}", stderr(&kept));
     let bytes = log.all(&["--null"]);
     assert_eq!(bytes[..3], gzip(b"")[..3]);
