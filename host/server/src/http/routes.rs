@@ -69,7 +69,7 @@ pub(super) const REST: &[Route] = routes! {
     POST   "/v1/records[/{*name}]"           APPEND         records::append,   "Append records, all or none";
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
-    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the effects of a stream's removed records";
+    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
     POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Store removed records' effects in a copy";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
     GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";

@@ -270,7 +270,7 @@ impl ServedLog {
         }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
-        // Begin a new life even after a failed cut: that clears any intent that the cut has stored.
+        // Settle even after a failed cut, to clear the pending cut from `stream.json`.
         writer.is_settled &= !is_cut || matches!(prepared, Ok(false));
         if is_cut && prepared.is_err() {
             // The intent to cut may be stored despite the error, so clear it. If that fails, the next append clears it.

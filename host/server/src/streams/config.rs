@@ -50,7 +50,7 @@ pub(crate) struct Config {
     /// Where a fork's own records begin. Set only if the fork was cut below the offset at which it was forked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_start: Option<Offset>,
-    /// The first record that an unfinished cut removes.
+    /// Set while a cut is in progress: the first record to remove.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cutting: Option<Intent>,
     /// The record that is being redacted in the stream and its forks.

@@ -49,7 +49,7 @@ impl Streams {
             }
         }
         let needs_space = self.settings.is_disk_full() || self.lacks_space();
-        // Hold the lock while deleting: on NATS, a new stream of the same name would be built in the same home.
+        // Hold the lock while deleting: on NATS, a new stream with the same name would use the same storage.
         let _changing = self.changing();
         self.delete_remains_older_than(if needs_space {
             Duration::ZERO

@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
 const LONG_POLL: Duration = Duration::from_secs(20);
-/// The length of the time intervals that the protocol's cache cursors count, starting on 9 October 2024.
+/// A cache cursor is the number of intervals of this length since 9 October 2024.
 const CURSOR_SECONDS: u64 = 20;
 const CURSORS_SINCE: u64 = 1_728_432_000;
 

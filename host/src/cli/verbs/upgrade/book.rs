@@ -46,7 +46,7 @@ pub(crate) struct BookLog {
     directory: PathBuf,
 }
 
-/// Missing offsets that the log itself does not report.
+/// A range of offsets that has no records, although the log reports no damage there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Missing {
     /// The segment before the missing offsets.
