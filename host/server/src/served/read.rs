@@ -137,7 +137,9 @@ impl ServedLog {
             let has_ended = read.scope == Scope::Messages && chunk.is_last();
             match body {
                 _ if chunk.is_empty && !has_ended && !read.wait.is_zero() => {
-                    (read.start, skipped) = (Start::At(chunk.next), chunk.skipped);
+                    // Not `chunk.next`: a cut within the gap before it would refuse a reader whose place is valid.
+                    let from = chunk.bounds.lives.cursor(chunk.from);
+                    (read.start, skipped) = (Start::At(from), chunk.skipped);
                     self.wait(&chunk.bounds, read.wait, stopping.clone()).await;
                     read.wait = Duration::ZERO;
                 }

@@ -204,7 +204,13 @@ impl Simulation {
             self.stream(random, true),
             pick(random, &[Action::RemoveBefore, Action::Delete]),
         );
-        if self.models.iter().any(|model| model.live(name).is_none()) {
+        // The space is set aside with the first stream, so one that this step has created may have none.
+        let is_older = |log: &Log| log.created_ms + 1 < self.time.now_ms;
+        if !self
+            .models
+            .iter()
+            .all(|model| model.live(name).is_some_and(is_older))
+        {
             return Ok(());
         }
         self.disk.volume().waited += PAUSE;

@@ -181,7 +181,9 @@ impl Reader {
                 let skipped = next.and_then(|next| log.slots.get(damaged..next));
                 let skips_damage =
                     skipped.is_some_and(|it| !it.is_empty() && !it.iter().any(|it| it.is_sound()));
+                // The record that only closes a stream lies beyond its end.
                 skips_damage
+                    || damaged == log.end() && next == Some(damaged)
                     || self.is_of_records()
                     || matches!(self.progress, Progress::Listening(..))
             }),
