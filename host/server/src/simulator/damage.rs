@@ -107,6 +107,8 @@ impl Simulation {
             "clock.json" => self.time.is_unguarded = true,
             "readers.json" => log.has_damaged_readers = true,
             "stream.json" => {
+                // The server cannot read the stream's lives, so only the time keeps those of a successor apart.
+                self.time.pass(self.time.until_tick_ms(1));
                 // Nobody knows any more how the stream is related to others.
                 (log.has_damaged_config, log.source) = (true, None);
                 let id = Some(log.id);

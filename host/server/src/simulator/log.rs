@@ -198,7 +198,7 @@ impl Log {
     /// Returns the log as readers may see it: without records that still wait for the sync that they asked for.
     pub(super) fn visible(&self) -> Self {
         let mut log = self.clone();
-        let waits = |it: &&Slot| it.durability == Durability::Synced;
+        let waits = |it: &&Slot| it.durability == Durability::Synced && it.is_sound();
         let waiting = self.slots[self.synced..].iter().rev().take_while(waits);
         log.cut(self.slots.len() - waiting.count());
         log.used_ms = (0, 0);

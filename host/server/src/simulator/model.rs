@@ -163,7 +163,7 @@ impl Model {
                 let slot = log.slots.get(offset).filter(|_| offset >= log.lowest);
                 let condition = slot.map_or(Condition::Removed, |slot| slot.condition);
                 if condition != Condition::Removed {
-                    outcomes = self.redact(name, offset);
+                    outcomes = self.redact(name, offset, Log::has_damage);
                     outcomes.extend(log.has_damage().then(|| refused(corrupt())));
                 }
                 let may_lack = condition != Condition::Sound || log.may_lack(offset);
@@ -311,8 +311,13 @@ impl Model {
         outcomes
     }
 
-    /// Removes a record from a stream and its forks. A fork with damage may keep it.
-    fn redact(&self, name: Name, offset: usize) -> Vec<Outcome> {
+    /// Removes a record from a stream and its forks. A fork that `may_fail` may keep it.
+    pub(super) fn redact(
+        &self,
+        name: Name,
+        offset: usize,
+        may_fail: fn(&Log) -> bool,
+    ) -> Vec<Outcome> {
         let log = self.logs[name].as_ref().unwrap();
         let remove = |log: &mut Log| log.slots[offset].condition = Condition::Removed;
         let mut models = vec![self.changed(name, remove)];
@@ -322,7 +327,7 @@ impl Model {
                 self.descends_from(fork, log.id) && message == Some(log.slots[offset].message)
             };
             if let Some(fork) = fork.as_ref().filter(has_it) {
-                let spared = if fork.has_damage() {
+                let spared = if may_fail(fork) {
                     models.clone()
                 } else {
                     Vec::new()

@@ -180,7 +180,16 @@ impl Simulation {
     }
 
     fn apply(&self, model: Model, request: &Request, answer: &Answer) -> Vec<Model> {
-        let outcomes = model.outcomes(request).into_iter();
+        let mut outcomes = model.outcomes(request);
+        if let Change::Redact(offset) = request.change
+            && self.is_failing()
+            && answer.json()["copies_left"] == true
+            && outcomes.iter().any(|(expected, _)| answer.is_as(expected))
+        {
+            // The answer admits that a fork which could not be opened still has the record.
+            outcomes = model.redact(request.name, offset, |_| true);
+        }
+        let outcomes = outcomes.into_iter();
         if (500..600).contains(&answer.status) && self.is_failing() {
             let partial = model.partial_outcomes(request);
             return [model]
