@@ -236,7 +236,8 @@ impl Audit<'_> {
             (log.settings.retain_bytes).is_some_and(|max| !is_exact || bytes + segment_bytes > max);
         let retain_ms = log.settings.retain_seconds.map(|it| it * SECOND_MS);
         let removed = &log.slots[log.removable.max(log.lowest).min(lowest)..lowest];
-        let ends_with_import = removed.last().is_some_and(|it| it.born_ms < START_MS);
+        let ends_with_import =
+            (removed.iter().rfind(|it| it.is_sound())).is_some_and(|it| it.born_ms < START_MS);
         for slot in removed {
             // A time far in the future counts as unknown, so the record goes with the next one that is too old.
             let is_old = retain_ms.is_some_and(|ms| {
