@@ -27,9 +27,9 @@ fn main() -> Result<()> {
     }
 
     let wasi = fs::read(&module)?;
-    // Compile one file per x86-64 feature level: checksums are several times faster with x86-64-v3 (about ten years
-    // old), and ten times slower without x86-64-v2 (about twenty). Debug builds and `make run` only run on the build
-    // machine, so they need just one file.
+    // Compile one file per x86-64 feature level. Checksums are several times faster with x86-64-v3 (CPUs from about the
+    // last ten years), and ten times slower without x86-64-v2 (about the last twenty). Debug builds and `make run` only
+    // run on the build machine, so they need just one file.
     println!("cargo::rerun-if-env-changed={THIS_PROCESSOR}");
     let is_for_here = env::var_os(THIS_PROCESSOR).is_some() || env::var("PROFILE")? == "debug";
     let levels: [Option<&[&str]>; 3] = match env::var("CARGO_CFG_TARGET_ARCH")?.as_str() {
@@ -64,7 +64,7 @@ fn level_here() -> &'static [&'static str] {
     &[]
 }
 
-/// The features of the levels x86-64-v2 and x86-64-v3 that the compiler can use. For the levels see
+/// The x86-64-v2 and x86-64-v3 CPU features that the compiler can use. The levels are defined at
 /// <https://gitlab.com/x86-psABIs/x86-64-ABI>.
 const X86_64_V2: [&str; 5] = [
     "has_sse3",
@@ -87,7 +87,7 @@ const X86_64_V3: [&str; 11] = [
     "has_lzcnt",
 ];
 
-/// Compiles a module to machine code for all processors of the target that have these features.
+/// Compiles a module to machine code. The code runs on any CPU of the target architecture that supports `features`.
 #[allow(unsafe_code, reason = "wasmtime cannot know what a flag does")]
 fn precompile(wasm: &[u8], features: &[&str]) -> Result<Vec<u8>> {
     let mut config = wasm_config();

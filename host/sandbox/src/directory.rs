@@ -28,8 +28,8 @@ use wasi_common::{
 use super::files::OpenFile;
 use crate::{ErrorKind, Mode, Result};
 
-/// A directory for a guest. The guest can use regular files by their plain names, but no links and no subdirectories.
-/// In [`Mode::Read`] it cannot write.
+/// The directory exposed to a guest. The guest can access regular files by bare file name, but not links or
+/// subdirectories. In [`Mode::Read`] the guest cannot write.
 #[derive(Clone)]
 pub(super) struct GuestDir {
     shared: Arc<Shared>,
@@ -44,7 +44,7 @@ struct Shared {
     files: Files,
     /// The names in the directory when the guest began to list them.
     listing: Mutex<Vec<ReaddirEntity>>,
-    /// The file that was opened last, until [`GuestDir::take_opened`] takes it.
+    /// The most recently opened file, held until [`GuestDir::take_opened`] is called.
     opened: Mutex<Option<OpenFile>>,
     /// Number of bytes that guests have read from the files.
     bytes_read: Arc<AtomicU64>,
@@ -96,8 +96,8 @@ impl GuestDir {
         self.shared.bytes_read.load(Relaxed)
     }
 
-    /// Returns how many times guests have created or renamed a file. An append does so only when it begins a new
-    /// segment.
+    /// Returns how many times guests have created or renamed a file. An append increases this count only when it starts
+    /// a new segment.
     pub(super) fn names_made(&self) -> u64 {
         self.shared.names_made.load(Relaxed)
     }

@@ -65,8 +65,8 @@ impl OpenFiles {
         self.files.remove(&fd);
     }
 
-    /// Handles `fd_pread` with a single iovec. Returns `None` for any other or invalid request, which wasi-common then
-    /// handles.
+    /// Handles `fd_pread` with a single iovec. Returns `None` if the request is invalid or has another form, leaving it
+    /// to wasi-common.
     pub(super) fn read(&self, memory: &mut [u8], fd: i32, transfer: Transfer) -> Option<i32> {
         let file = self.files.get(&fd).filter(|file| file.reads)?;
         let (part, done) = transfer.ranges(memory)?;

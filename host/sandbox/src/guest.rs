@@ -34,7 +34,7 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 /// directory.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
 
-/// Compaction keys may use 1/N of the guest's memory, where N is this value.
+/// The guest's memory limit is divided by this value to get the memory available for compaction keys.
 const COMPACT_MEMORY_PART: u64 = 4;
 
 /// The reason why a call failed.
@@ -47,7 +47,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Returns the error for a fault that occurred while a guest was started.
+    /// Converts a fault that occurred during guest startup into an error.
     pub(super) fn into_start_error(self) -> Error {
         let reason = match self {
             Self::Refused(error) => return error,
@@ -270,7 +270,7 @@ impl Guest {
         match abi::pair(last) {
             Some([sequence, offset]) => Ok(Some(ProducerLast::new(sequence, Offset(offset)))),
             None if last.is_empty() => Ok(None),
-            None => Err(returned("a producer's last record that is not 16 bytes")),
+            None => Err(returned("a `producer_last` result that is not 16 bytes")),
         }
     }
 
@@ -320,7 +320,7 @@ impl Guest {
 
     pub(super) fn truncate_before(&mut self, offset: Offset) -> Result<()> {
         if i64::try_from(offset.0).is_err() {
-            // Truncate before offset 0, which removes nothing, so that `ReadOnly` is reported ahead of
+            // Do a no-op truncation (before offset 0) first, so that `ReadOnly` takes precedence over
             // `OffsetOutOfRange`, as in the native engine.
             self.done(|exports| &exports.truncate_before, (self.handle, 0))?;
         }
@@ -416,7 +416,8 @@ impl Guest {
         self.offset(result)
     }
 
-    /// Enforces the log's own retention. Uses an [`AgeClock`], which protects records if the host's clock is wrong.
+    /// Enforces the log's configured retention. Uses an [`AgeClock`] to avoid removing records too early if the host's
+    /// clock is wrong.
     pub(super) fn enforce_retention(&mut self) -> Result<()> {
         let retention = self.options.retention.clone();
         let Some(wall_ms) = retention.age_max.and(self.options.clock.now_ms()) else {
@@ -452,9 +453,9 @@ impl Guest {
     }
 
     fn retention_args(&self, retention: &Retention, now_ms: Option<u64>) -> (i32, i64, i64, i64) {
-        // The guest reads 0 as "no limit". Pass a real limit of 0 as 1, which removes the same segments: no store is
-        // one byte long, and every segment is soon older than a millisecond. Pass a limit above `i64::MAX` as 0,
-        // because it could never be reached.
+        // The guest reads 0 as "no limit", so pass an actual limit of 0 as 1. This removes the same segments, because
+        // no store file is one byte long and every segment is soon older than a millisecond. A limit above `i64::MAX`
+        // can never be reached, so pass it as 0.
         let bound = |it: Option<u128>| it.map_or(0, |it| i64::try_from(it.max(1)).unwrap_or(0));
         (
             self.handle,
@@ -527,12 +528,12 @@ impl Guest {
 }
 
 /// Returns the maximum number of passes that a compaction makes over a log of `bytes` bytes. Each pass handles enough
-/// keys to fill at least half of `memory_bytes_max`. In memory, a key takes at most four times the size of its record
-/// plus index entry.
+/// keys to fill at least half of `memory_bytes_max`. In memory, a key takes at most four times the combined size of its
+/// record and index entry.
 pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
     /// Memory that the smallest key needs, in bytes. One key always fits.
     const KEY_BYTES_MIN: u64 = 128;
     let parts = bytes.saturating_mul(8) / memory_bytes_max.max(KEY_BYTES_MIN);
-    // Add one pass for the last keys, which do not fill the memory, and two to read and write the remaining records.
+    // Add one pass for the final, partial set of keys, and two passes to read and write the surviving records.
     parts + 3
 }

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{Error, ErrorKind, Mode, Result};
 
-/// The settings and the restart counter that all guests of one log share.
+/// The settings and restart counter shared by all guests of one log.
 #[derive(Clone)]
 pub(super) struct GuestOpener {
     pub(super) module: GuestModule,
@@ -151,8 +151,8 @@ impl OpenLog for GuestLog {
         self.runner.poison.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Closes the log in its guest, so that the next opening needs no recovery. Starts a new guest first if the
-    /// previous guest broke.
+    /// Closes the log cleanly, so that it can be reopened without recovery. If the previous guest broke, starts a new
+    /// guest to do the closing.
     fn close(self) -> Result<()> {
         let Self { timer, runner } = self;
         drop(timer);
@@ -205,8 +205,8 @@ impl Runner {
         })
     }
 
-    /// Runs a background call and returns no error. If the guest breaks or the log is poisoned, a later call reports
-    /// the failure.
+    /// Runs a background call without returning its error. If the guest breaks or the log is poisoned, a later call
+    /// reports the failure.
     fn in_background(&self, call: impl FnOnce(&mut Guest) -> Result<(), Fault>) {
         if let Err(error) = self.change(call)
             && error.kind() == ErrorKind::Trapped

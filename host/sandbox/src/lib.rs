@@ -87,7 +87,7 @@ pub struct Limits {
 
 impl Limits {
     /// Returns the default limits for these options. The memory limit is four times the maximum record size, clamped to
-    /// between 1 and 4 GiB. The call timeout is one minute.
+    /// between 1 GiB and 4 GiB. The call timeout is one minute.
     #[must_use]
     pub fn of(options: &Options) -> Self {
         let records_bytes = options.record_bytes_max.saturating_mul(4);

@@ -49,8 +49,8 @@ impl GuestModule {
             };
         }
         let load = || {
-            // Try the most optimized build first. wasmtime rejects builds that the processor cannot run, and the empty
-            // placeholders that build.rs writes for builds it skips.
+            // Try the most optimized build first. wasmtime rejects any build that the processor cannot run. It also
+            // rejects the empty placeholders that build.rs writes for skipped builds.
             load!("proglog-v3.cwasm")
                 .or_else(|_| load!("proglog-v2.cwasm"))
                 .or_else(|_| load!("proglog.cwasm"))

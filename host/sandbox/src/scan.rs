@@ -36,7 +36,7 @@ impl<'a> WasmScan<'a> {
         }
     }
 
-    /// Returns the frames from the next record on, or no frames at the end of the log.
+    /// Returns frames starting at the next record. The result is empty at the end of the log.
     fn read_on(&mut self) -> Result<Frames> {
         let log = self.log;
         // The log may have been truncated since the last read. If so, continue at the new lowest offset, or stop if the

@@ -19,7 +19,7 @@ pub(super) struct WasmSubscription<'a> {
     log: &'a WasmLog,
     next: Offset,
     scan: Option<WasmScan<'a>>,
-    /// The highest known next offset of the log. If the log ends earlier, it was truncated.
+    /// The highest next offset seen so far. If the log now ends before this offset, the log was truncated.
     end: Offset,
     ended: bool,
     /// Whether the last poll found no new record.
@@ -54,7 +54,7 @@ impl<'a> WasmSubscription<'a> {
         let scan = self.scan.get_or_insert_with(|| WasmScan::new(log, next));
         match scan.next() {
             Some(Ok(record)) => {
-                // If the scan skipped offsets, read `next` to find out whether they are a gap or were truncated.
+                // If the scan skipped offsets, read the record at `next` to distinguish a gap from a truncation.
                 if record.offset() != next
                     && let read = log.read(next)
                     && !matches!(&read, Err(e) if e.kind() == ErrorKind::Gap)

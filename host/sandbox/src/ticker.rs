@@ -13,11 +13,11 @@ use wasmtime::EngineWeak;
 
 /// The interval at which the engine's epoch increases while calls are running.
 const TICK: Duration = Duration::from_millis(10);
-/// The ticker thread parks after more than this many idle ticks. The delay saves frequent calls from having to wake the
-/// thread.
+/// The ticker thread parks once the number of idle ticks exceeds this value. The delay avoids having to wake the thread
+/// for each call when calls are frequent.
 const IDLE_TICKS: u32 = 1;
 
-/// Increases an engine's epoch while calls are running. After two ticks without a call its thread sleeps until the next
+/// Advances an engine's epoch while calls are running. After two idle ticks, the ticker thread sleeps until the next
 /// call.
 pub(super) struct Ticker {
     shared: Arc<Shared>,

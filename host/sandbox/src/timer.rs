@@ -13,8 +13,8 @@ use std::{
 
 use proglog_engine::lock;
 
-/// A timer that syncs the log a fixed interval after being armed. Its thread starts on first use. Dropping the timer
-/// waits for a running sync.
+/// A timer that syncs the log once a fixed interval has passed since the timer was armed. Its thread starts on first
+/// use. Dropping the timer waits for any sync in progress.
 pub(super) struct SyncTimer {
     interval: Duration,
     sync: Arc<dyn Fn() + Send + Sync>,

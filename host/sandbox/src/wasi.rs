@@ -43,8 +43,8 @@ pub(super) struct State {
     pub(super) memory: Option<Memory>,
 }
 
-/// The path at which the guest sees the log's directory, which hides the host's path. The name is distinctive, so that
-/// the host can safely replace it in error messages.
+/// The path under which the guest sees the log's directory. The real host path stays hidden. The name is distinctive,
+/// so the host can safely replace it in error messages.
 pub(super) const GUEST_PATH: &str = "/directory-of-this-log";
 
 impl State {
@@ -80,7 +80,7 @@ macro_rules! call {
     }};
 }
 
-/// Links a function with these parameters, which returns an errno.
+/// Links an errno-returning function with the given parameters.
 macro_rules! link {
     ($linker:ident, $name:ident($($arg:ident: $type:ty),*) $(if $parts:ident)?) => {
         $linker.func_wrap(
@@ -96,7 +96,7 @@ macro_rules! link {
     };
 }
 
-/// Links `fd_pread` or `fd_pwrite`, which first tries the fast path in [`OpenFiles`].
+/// Links `fd_pread` or `fd_pwrite`. The linked function first tries the fast path in [`OpenFiles`].
 macro_rules! link_transfer {
     ($linker:ident, $name:ident, $fast:ident) => {
         $linker.func_wrap(
@@ -179,7 +179,7 @@ fn path_open(
     if caller.data().open_files >= OPEN_FILES_MAX {
         return Ok(Errno::Mfile as i32);
     }
-    // Drop a file left over from a guest that trapped while opening it.
+    // Drop any file left behind by a guest that trapped in the middle of opening a file.
     caller.data().directory.take_opened();
     let errno = call!(
         caller,

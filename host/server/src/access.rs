@@ -29,14 +29,14 @@ pub(crate) enum LogName<'a> {
     Stream(&'a str),
 }
 
-/// A line of a tokens file: the hash of a token, and the logs for which it has each right.
+/// One line of a tokens file: a token's hash and, for each right, the logs that the right applies to.
 ///
 /// Each entry is a stream's name or a pattern. `orders/*` means all streams whose names begin with `orders/`, `/` means
 /// the log at `/`, and `*` means all logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Token {
-    /// The name of the token's owner. Error messages contain it.
+    /// The name of the token's owner, shown in error messages.
     pub name: String,
     /// The logs that the token may read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -92,7 +92,7 @@ fn covers(pattern: &str, log: LogName<'_>) -> bool {
     }
 }
 
-/// The tokens that a server accepts. They are in a file with a line of JSON for each [`Token`].
+/// The tokens that a server accepts, loaded from a file with one line of JSON per [`Token`].
 #[derive(Debug)]
 pub struct Tokens {
     file: PathBuf,
@@ -203,11 +203,11 @@ fn read(file: &Path) -> Result<String, String> {
     let name = file.display();
     match read {
         Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => Err(format!(
-            "{name} is larger than 16 MiB; give a file that `proglog token` made"
+            "{name} is larger than 16 MiB; use a file created by `proglog token`"
         )),
         Ok(_) => Ok(text),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
-            "could not read the tokens in {name}: {error}; `proglog token` creates it"
+            "could not read the tokens in {name}: {error}; create the file with `proglog token`"
         )),
         Err(error) => Err(format!("could not read the tokens in {name}: {error}")),
     }
@@ -223,13 +223,13 @@ fn parse(text: &str) -> impl Iterator<Item = Result<Token, String>> {
             Ok(token) if token.sha256.len() == 64 && token.sha256.bytes().all(is_digit) => {
                 return Ok(token);
             }
-            Ok(_) => "sha256 does not have 64 lower-case hexadecimal digits".to_owned(),
+            Ok(_) => "`sha256` must be 64 lower-case hexadecimal digits".to_owned(),
             Err(error) => error.to_string(),
         };
         // Drop serde's position, whose line number is always 1.
         let reason = reason.split(" at line ").next().unwrap_or_default();
         Err(format!(
-            "line {number}: {reason}; correct it, or let `proglog token` write it"
+            "line {number}: {reason}; fix the line, or generate it with `proglog token`"
         ))
     })
 }

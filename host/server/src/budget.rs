@@ -10,9 +10,10 @@ use tokio::{
 use crate::{Outcome, ServerError, blocking::WAIT_MAX};
 
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
-/// Responses up to this size use a separate pool, so that clients that stall on large responses cannot block them.
+/// Responses up to this size use a separate pool, so that small responses are not blocked by clients that stall on
+/// large ones.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
-/// The cap on the descriptor limit, and its value if the system sets no limit.
+/// Upper bound on the file descriptor limit. Also used as the limit if the system sets none.
 const DESCRIPTORS_MAX: usize = 1 << 20;
 
 static MEMORY_BYTES: OnceLock<u64> = OnceLock::new();
@@ -33,21 +34,21 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     }
 });
 
-/// Limits the total memory of requests, responses and the engines of open streams in this process. The default is 1
-/// GiB. At the limit, clients wait or get status 503. The limit is exceeded only when a single request needs more than
-/// the whole share reserved for its kind of use.
+/// Limits the total memory used in this process by requests, responses and the engines of open streams. The default is
+/// 1 GiB. At the limit, clients wait or get status 503. The memory is split into pools by purpose, and the limit is
+/// exceeded only when a single request needs more than its entire pool.
 ///
 /// Returns `false`, and changes nothing, if a server has started or the limit was set before.
 pub fn limit_memory(bytes: u64) -> bool {
     MEMORY_BYTES.set(bytes).is_ok()
 }
 
-/// The limits on memory and file descriptors. Each use of memory has its own pool, so that no use can starve or
-/// deadlock another.
+/// The limits on memory and file descriptors. Memory is split into pools by purpose, so that one kind of work cannot
+/// starve or deadlock another.
 pub(crate) struct Budget {
     /// Memory for request bodies, from their first byte until they are parsed.
     pub(crate) bodies: Pool,
-    /// Memory for parsed appends, until they are answered.
+    /// Memory for parsed append requests, held until the append completes.
     pub(crate) appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
@@ -75,7 +76,7 @@ pub(crate) struct Pool {
     pub(crate) size: usize,
 }
 
-/// A part of a [`Pool`], which is returned on drop.
+/// A reservation from a [`Pool`], released on drop.
 pub(crate) type Share = SemaphorePermit<'static>;
 
 impl Pool {
@@ -103,7 +104,8 @@ impl Pool {
     }
 }
 
-/// A buffer with its share of the memory budget. Wrapped in `Bytes`, it holds the share until the buffer has been sent.
+/// A buffer together with its share of the memory budget. When this is wrapped in `Bytes`, the share is held until the
+/// buffer has been sent.
 pub(crate) struct Charged(
     pub(crate) Vec<u8>,
     #[expect(dead_code, reason = "held until the drop")] pub(crate) Option<Share>,

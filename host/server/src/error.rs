@@ -27,7 +27,7 @@ pub(crate) enum ServerError {
     #[error("the messages at this offset were removed; read from offset=-1")]
     Removed { offsets: Range<Offset> },
     #[error(
-        "this offset is beyond the end of the log, or the log was cut or recreated; \
+        "this offset is beyond the end of the log, or the log was truncated or recreated; \
          read from the beginning (offset=-1) or the end (offset=now)"
     )]
     UnknownOffset { offsets: Range<Offset> },
@@ -69,7 +69,7 @@ pub(crate) enum ServerError {
     DiskFull,
     #[error("no position is stored for this reader; store one with PUT")]
     NoSuchReader,
-    #[error("the log knows of no record from this producer; append the producer's first record")]
+    #[error("no record from this producer was found; append the producer's first record")]
     NoSuchProducer,
     #[error("too many requests at the same time; try again in a second")]
     Busy,

@@ -14,7 +14,7 @@ pub(crate) use self::json::corrected;
 pub use self::open::{EngineKind, open, open_telling};
 use crate::{Engine, Mode, Result};
 
-/// The location of a log. A server's home also holds its streams and the positions of its named readers.
+/// The storage location of a log. A server's home also holds the server's streams and the positions of named readers.
 #[derive(Clone)]
 pub struct Home {
     pub(crate) backend: Arc<dyn HomeBackend>,
@@ -30,7 +30,8 @@ impl Home {
         Ok(self.backend.streams()?.into_iter().map(Self::of).collect())
     }
 
-    /// Returns the home of the log of this name on NATS. Like a path, `./shop/` means `shop`.
+    /// Returns the home (storage location) of the NATS log called `name`. The name is normalized like a path, so
+    /// `./shop/` means `shop`.
     ///
     /// # Errors
     ///

@@ -52,7 +52,8 @@ use crate::{
 
 /// The content type for records or messages as newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
-/// The limit on concurrent blocking calls that belong to no single log, such as creating a stream or parsing a body.
+/// The limit on concurrent blocking calls that are not tied to a particular log, such as creating a stream or parsing a
+/// body.
 const CALLS_MAX: usize = 64;
 /// How long a browser may cache the answer to a CORS preflight request.
 const CORS_AGE_MAX: Duration = Duration::from_secs(60 * 60);
@@ -62,7 +63,8 @@ const CORS_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 pub struct HttpOptions {
     /// Maximum size of a request's body in bytes.
     pub body_bytes_max: usize,
-    /// Origins whose pages may append and read, such as `https://app.example`. Pages of the server itself always may.
+    /// Origins whose pages may append and read, such as `https://app.example`. The server's own pages are always
+    /// allowed.
     pub allowed_origins: Vec<HeaderValue>,
 }
 
@@ -181,7 +183,8 @@ impl Server {
     }
 }
 
-/// Returns JSON with a newline at the end, as Go does. The newline keeps a terminal's prompt off the answer's line.
+/// Returns JSON with a trailing newline, as Go does. The newline makes a shell prompt start on its own line after the
+/// response.
 fn json_line(value: &impl Serialize) -> Outcome<Vec<u8>> {
     let mut line = serde_json::to_vec(value).map_err(|_| ServerError::Bug)?;
     line.push(b'\n');
@@ -190,7 +193,7 @@ fn json_line(value: &impl Serialize) -> Outcome<Vec<u8>> {
 
 fn json(value: &impl Serialize) -> Outcome<Response> {
     let line = json_line(value)?;
-    // A short answer may confirm a change, so it must not be refused.
+    // Short responses bypass the memory budget: they may confirm a change, so they must never be refused.
     let memory = match line.len() {
         bytes @ 65_536.. => Some(
             BUDGET

@@ -129,7 +129,7 @@ impl Guest {
         Ok(Offset(self.checked(result)?.cast_unsigned()))
     }
 
-    /// Returns the guest memory whose address and length are packed in `result`.
+    /// Returns the slice of guest memory described by `result`, which packs an address and a length.
     pub(super) fn bytes(&mut self, result: i64) -> Result<&[u8]> {
         let result = self.checked(result)?;
         self.packed_bytes(result)

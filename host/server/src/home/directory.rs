@@ -18,7 +18,7 @@ use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 /// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
 const UNFINISHED: &str = ".unfinished-";
 const REMOVED: &str = ".removed-";
-/// The file that reserves disk space for removals on a full disk.
+/// The file that reserves disk space so that data can still be removed when the disk is full.
 const SPARE_FILE: &str = "streams.spare";
 
 struct Directory {
@@ -69,7 +69,8 @@ impl Directory {
         self.sync_name(to)
     }
 
-    /// Renames like [`Directory::rename`], but only syncs if an earlier, failed call has already done the rename.
+    /// Like [`Directory::rename`], but safe to retry. If an earlier call failed after renaming, this only syncs the
+    /// directory.
     fn rename_once(&self, from: &Path, to: &Path) -> io::Result<()> {
         match self.exists(to) && !self.exists(from) {
             true => self.sync_name(to),
@@ -158,7 +159,7 @@ impl HomeBackend for Directory {
     }
 
     fn set_aside(&self, bytes: u64) -> Result<()> {
-        // Replace the file as a whole, so that a failure leaves the space that was set aside before.
+        // Replace the whole file at once, so that the previously reserved space is kept if the write fails.
         if let Ok(bytes @ 1..) = usize::try_from(bytes) {
             return self.write(SPARE_FILE, &vec![0; bytes]);
         }

@@ -52,7 +52,7 @@ impl Home {
         Ok(sealed.len() as u64)
     }
 
-    /// Copies a metadata file to another home, if it exists.
+    /// Copies a metadata file to another home (storage location). Does nothing if the file does not exist.
     pub(crate) fn copy_file(&self, file: &str, to: &Home) -> Result<()> {
         self.backend
             .read(file)?
@@ -87,7 +87,8 @@ fn checksum_matches(json: &[u8]) -> Option<bool> {
     )
 }
 
-/// Returns the original of a short file in which one byte is wrong. Tries each byte until the checksum matches.
+/// Recovers the content of a short file that has one corrupt byte. Tries single-byte substitutions until the checksum
+/// matches.
 pub(crate) fn corrected(damaged: &[u8]) -> Option<Vec<u8>> {
     const BYTES_MAX: usize = 2048;
     let places = (0..damaged.len()).filter(|_| damaged.len() <= BYTES_MAX);

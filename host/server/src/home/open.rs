@@ -40,8 +40,9 @@ pub fn open(
     open_telling(kind, directory, mode, options, |_| ())
 }
 
-/// Opens the log like [`open`]. Also calls `tell` with a line of text when appends begin to fail, when the log is
-/// opened again, and when appends succeed again. This informs the operator of a server, who does not see the errors.
+/// Opens the log like [`open`]. Also calls `tell` with a one-line message when appends start failing, when the log is
+/// reopened, and when appends succeed again. Use this to notify a server's operator, who would not otherwise see the
+/// errors.
 ///
 /// # Errors
 ///

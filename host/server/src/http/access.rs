@@ -100,8 +100,8 @@ fn token_in(headers: &HeaderMap) -> Option<String> {
         .then(|| password.to_owned())
 }
 
-/// Refuses requests for hosts that are not in the list. This stops DNS rebinding, by which a foreign page could use
-/// the server as its own origin.
+/// Refuses requests for hosts that are not in the list. This prevents DNS rebinding, which would let another site's
+/// page send same-origin requests to this server.
 pub(super) async fn check_host(
     State(hosts): State<Arc<[String]>>,
     request: Request,

@@ -1,4 +1,5 @@
-//! The API of the book *Distributed Services with Go* for the log at `/`, and its producers.
+//! Implements the API from the book *Distributed Services with Go* for the log at `/`, plus the routes for that log's
+//! producers.
 
 mod request;
 mod ship;

@@ -1,4 +1,4 @@
-//! Parses the requests of the book's API.
+//! Parses requests to the API from the book *Distributed Services with Go*.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Appends records that another log ships as frames, in the format of its store files.
+//! Appends records shipped from another log. They arrive as frames in the store file format.
 
 use axum::{body::Bytes, response::Response};
 use proglog::{Clock, Damaged, Durability, Frame, Frames, Header, Offset, ProducerLast, Record};
@@ -18,7 +18,7 @@ use crate::{
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
 /// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients read this header
-/// because older servers replaced the timestamp of a late record with that of the preceding record.
+/// because older servers gave a late record the preceding record's timestamp.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
 /// A record gets the header `source-timestamp-ms` only if it arrives more than this long after its timestamp. The
 /// margin allows for clock skew between machines.
@@ -27,7 +27,7 @@ const ARRIVES_WITHIN_MS: u64 = 1000;
 /// The result of a request that sends records.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct Shipped {
-    /// The source's last record in this log.
+    /// The last record that this log has received from the sending log.
     #[serde(flatten)]
     last: Option<ProducerLast>,
     /// Number of records in the request that were appended.
@@ -51,7 +51,7 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
 /// each record's producer id. The record's offset in the sending log becomes its sequence. All records counted in the
 /// result are durable.
 ///
-/// Batches stay together: if the end of a batch is missing in `frames`, none of it is appended.
+/// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
 fn append_new(log: &ServedLog, source: &[u8], frames: &Bytes) -> Outcome<Shipped> {
     let mut batches = Batches::of(frames.clone());
     // Check all frames before appending anything, so that an invalid request changes nothing.
@@ -135,7 +135,7 @@ struct Batch {
     records: Vec<Record>,
     /// The last offset of the batch, even if its record was removed.
     last: Offset,
-    /// Whether it is certain that no other record of the batch follows.
+    /// Whether the batch is known to be complete.
     is_whole: bool,
 }
 
@@ -216,7 +216,7 @@ impl Batches {
         };
         if last < self.next || last.0 == u64::MAX {
             return Err(bad(format!(
-                "offset {first} does not come after the offsets before it in the body"
+                "offset {first} does not come after the preceding offsets in the body"
             )));
         }
         self.next = last.next();
