@@ -1,4 +1,4 @@
-//! Streams: named logs, each in its own home. The server offers them at `/v1/stream/{name}`.
+//! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
@@ -50,11 +50,11 @@ pub struct Streams {
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
     hasher: RandomState,
-    /// Held while a stream is created, removed or redacted. Holds the time and error of the last cluster outage during
-    /// such a change.
+    /// Held while a stream is created, removed or redacted. The value is the time and error of the last cluster outage
+    /// during such a change.
     changing: Mutex<Option<(Instant, Error)>>,
-    /// The homes of removed streams that still have files, each with the time of its removal. Streams removed before
-    /// this run have the server's start time.
+    /// The homes of removed streams whose files still exist, each with its removal time. For streams removed before
+    /// this run, that time is the server's start time.
     removed: Mutex<Vec<(Instant, Home)>>,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
@@ -137,7 +137,8 @@ impl Streams {
     /// for deletion instead. Ignores a home that has no stream.
     fn adopt(&self, home: &Home) -> Result<Option<Config>> {
         if home.backend.is_discarded()? {
-            // Note the last life, so that a new stream of the same name does not reuse a life number.
+            // Remember the last life (generation of offsets), so that a new stream with this name does not reuse its
+            // number.
             if let Ok(Some(config)) = Config::read(home) {
                 self.settings.clock.note_life(config.lives.latest());
             }
@@ -155,7 +156,7 @@ impl Streams {
         }
         self.settings.clock.note_life(config.lives.latest());
         let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
-        // If there is a copy of the stream in another directory, serve the one in the directory of the stream's name.
+        // If two directories contain the same stream, serve the one that is named after the stream.
         let is_in_place =
             home_of(self.home(), &config.name).is_ok_and(|it| it.to_string() == home.to_string());
         let mut named = self.named();
@@ -174,8 +175,8 @@ impl Streams {
         Ok(Some(config))
     }
 
-    /// Returns whether a record header of this name holds stream state, such as a producer or the closure. Remove such
-    /// headers from records that you append to another stream.
+    /// Returns whether the record header with this name holds stream state, such as a producer or the closed flag.
+    /// Remove such headers before appending a record to another stream.
     #[must_use]
     pub fn is_state_header(name: &str) -> bool {
         state::HEADERS.contains(&name)
@@ -221,7 +222,7 @@ impl Streams {
         streams
     }
 
-    /// Returns when the last record arrived in any of some streams that age or expire by the clock.
+    /// Returns the latest append time in a sample of the streams that have retention by age or a fixed expiry time.
     fn last_append_ms(&self) -> Option<u64> {
         const STREAMS_READ_MAX: usize = 32;
         let mut streams = self.all();
@@ -261,7 +262,7 @@ impl Streams {
         }
     }
 
-    /// Returns the error that keeps a stream of this name from being read, including a failure to list the streams.
+    /// Returns the error that makes the named stream unreadable, if any. A failure to list the streams also counts.
     fn damage_of(&self, name: &str) -> Option<Error> {
         let home = home_of(self.home(), name).ok()?;
         let damaged = lock(&self.damaged);

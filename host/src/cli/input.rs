@@ -206,7 +206,7 @@ fn send_files(sources: Vec<Source>, decode: bool, decoded: &Decoded, sender: &Sy
     }
 }
 
-/// Sends a whole file. Stops without an error if the receiver is gone; the caller's next send detects that.
+/// Sends a whole file. Returns `Ok` early if the receiver was dropped; the caller detects that on its next send.
 fn send_blocks(mut source: impl Read, sender: &SyncSender<Piece>) -> io::Result<()> {
     loop {
         let mut block = vec![0; BLOCK_BYTES];

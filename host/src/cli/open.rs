@@ -174,7 +174,8 @@ pub(crate) fn open_to_serve(
     Ok((log, home))
 }
 
-/// Opens a log like [`open_to_write`] in order to remove records. Does not require a NATS cluster to sync its writes.
+/// Like [`open_to_write`], but for removing records. On NATS, uses `Durability::Written`, so it also works on clusters
+/// that do not sync writes.
 pub(crate) fn open_to_remove(
     engine: &EngineArgs,
     directory: &Path,
@@ -237,8 +238,8 @@ impl Rollback {
         }
     }
 
-    /// Removes the log and its directories again, if they were created after [`Rollback::before`] and the log is still
-    /// empty. Call this after a failure, once the log is closed.
+    /// Removes the log and its directories if they were created after [`Rollback::before`] and the log is still empty.
+    /// Call this after a failure, once the log is closed.
     pub(crate) fn restore(&self) {
         if self.had_log || !self.directory.is_dir() {
             return;

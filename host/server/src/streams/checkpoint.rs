@@ -1,4 +1,4 @@
-//! `state.json`: a checkpoint of a stream's state, and the effects of the records that were removed.
+//! `state.json`: a checkpoint of a stream's state, plus the effects (state changes) of removed records.
 //!
 //! The state results from replaying all effects in offset order, including the effects of removed records. With a
 //! checkpoint, only the records after it need to be read.
@@ -40,7 +40,7 @@ pub(crate) struct Checkpoint {
     /// The size of the file when it was last written.
     #[serde(skip)]
     pub(super) file_bytes: u64,
-    /// The offsets that the file covered and that the log no longer had when it was loaded.
+    /// The offsets that the checkpoint covered but that were missing from the log at load time.
     #[serde(skip)]
     pub(super) missing: Option<Range<Offset>>,
 }
@@ -50,7 +50,7 @@ impl Checkpoint {
     fn read(home: &Home) -> Result<Self> {
         let mut this = match home.read_json::<Self>(FILE) {
             Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
-            // `read_json` has reported the damage. A replay restores all but the effects of removed records.
+            // `read_json` has reported the damage. A replay restores everything except removed records' effects.
             Err(error) if error.kind() == ErrorKind::Corrupt => Self {
                 is_stale: true,
                 ..Self::default()
@@ -131,9 +131,8 @@ impl Checkpoint {
         }
     }
 
-    /// Saves the effects of the records in `offsets` that are about to be removed, as selected by `goes`. Set `whole`
-    /// if they are removed atomically: only each producer's last effect is then saved. Returns whether the file must be
-    /// written.
+    /// Saves the effects of the records in `offsets` that `goes` selects for removal. Set `whole` if the records are
+    /// removed atomically; only each producer's last effect is then saved. Returns whether the file must be written.
     fn note_removal(
         &mut self,
         engine: &dyn Engine,
@@ -165,7 +164,7 @@ impl Checkpoint {
         let removed = self.removed.get_or_insert_default();
         removed.sort_by_key(|it| it.offset);
         removed.dedup();
-        // Below the lowest offset, keep only the latest effects: no cut can undo them.
+        // Below the lowest offset, keep only the latest effects, because no truncation can undo them.
         let mut above = removed.split_off(removed.partition_point(|it| it.offset < lowest));
         drop_overridden(removed);
         removed.retain(|it| {
@@ -192,7 +191,8 @@ impl Stream {
             .unwrap_or_default())
     }
 
-    /// Stores the source's removed effects in a copied stream. Ignores effects at offsets where the copy has a record.
+    /// Stores the effects of the source's removed records in this copy of the stream. Ignores effects at offsets where
+    /// the copy has a record.
     pub(crate) fn adopt_effects(&self, mut effects: Vec<Effect>) -> Outcome<()> {
         let adopt = |engine: &dyn Engine| {
             let (home, own, next) = (

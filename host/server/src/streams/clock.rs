@@ -10,9 +10,11 @@ use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// The start of 2020. Life numbers count hundredths of a second since then, so that they increase across restarts.
+/// The start of 2020. A life (a generation of offsets) is numbered by the hundredths of a second since then, so that
+/// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
-/// The highest life number derived from the time. It stays well below 10¹², the limit for a life in an offset's text.
+/// The highest life number derived from the clock. Well below 10¹², the limit that the text form of an offset imposes
+/// on life numbers.
 const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
 const LEAP_MAX: u64 = 1_000_003;
 
@@ -66,7 +68,7 @@ impl ServerClock {
         }
     }
 
-    /// Takes the time of a record as the last trusted time, in place of a missing `clock.json`.
+    /// Uses a record's timestamp as the last trusted time when `clock.json` is missing.
     pub(super) fn resume_from(&self, trusted_ms: Option<u64>) {
         if let Some(trusted_ms) = trusted_ms {
             lock(&self.readings).guard = guard_from(trusted_ms);
@@ -111,7 +113,7 @@ impl ServerClock {
         Ok(())
     }
 
-    /// Returns a new life number, which is higher than `after` and than every number returned before.
+    /// Returns a new life number that is higher than both `after` and every number returned so far.
     pub(super) fn next_life(&self, after: u64) -> u64 {
         let by_time = (self.wall_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
         let readings = &mut *lock(&self.readings);

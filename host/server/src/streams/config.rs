@@ -1,4 +1,4 @@
-//! `stream.json`: how a stream was created, its lives, and the operations on it that are not finished.
+//! `stream.json`: a stream's creation settings, its lives (generations of offsets), and its unfinished operations.
 
 use std::{
     ops::Range,
@@ -47,10 +47,10 @@ pub(crate) struct Config {
     /// its forks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) was_repaired: bool,
-    /// Where a fork's own records begin. Set only if the fork was cut below the offset at which it was forked.
+    /// The offset where a fork's own records begin. Set only if the fork was truncated below its fork offset.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_start: Option<Offset>,
-    /// Set while a cut is in progress: the first record to remove.
+    /// The first record to remove. Set only while a cut (a truncation of the log's end) is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cutting: Option<Intent>,
     /// The record that is being redacted in the stream and its forks.
@@ -60,8 +60,7 @@ pub(crate) struct Config {
     pub(super) lives: Lives,
 }
 
-/// The stored intent to run an operation of several steps. Once the intent is stored, the operation is committed:
-/// recovery finishes it after a crash.
+/// A pending multi-step operation. Storing the intent commits the operation: after a crash, recovery finishes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Intent {
     pub(super) offset: Offset,
@@ -74,7 +73,7 @@ pub(super) struct Intent {
 pub(super) struct ConfigFile {
     pub(super) home: Home,
     stored: Mutex<Config>,
-    /// Whether the last write failed, so that the file may have a change that `stored` lacks.
+    /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
     is_in_doubt: AtomicBool,
 }
 
@@ -102,7 +101,7 @@ impl ConfigFile {
         written.map(|()| *stored = config)
     }
 
-    /// Undoes a change that has failed. Otherwise it could take effect at some later start.
+    /// Rolls back a failed update, which could otherwise take effect after a restart.
     pub(super) fn undo_failed_update(&self) -> Result<()> {
         match self.is_in_doubt.load(SeqCst) {
             true => self.update(|_| ()),
@@ -168,7 +167,7 @@ pub(crate) struct Fork {
     /// The name and the id of the source.
     pub(crate) from: String,
     pub(crate) id: u64,
-    /// The records of the source below this offset are in the fork.
+    /// The fork inherits the source's records below this offset.
     pub(crate) offset: Offset,
     /// How much the fork inherits beyond `offset`: a number of bytes of the next message or, for a JSON stream, a
     /// number of values.
@@ -218,7 +217,7 @@ impl Config {
         }
     }
 
-    /// Reads the file like [`Config::read`], but reports it as damaged if it is missing beside a log with records.
+    /// Like [`Config::read`], but reports the file as damaged if it is missing even though the log has records.
     pub(crate) fn of_log(home: &Home) -> Result<Option<Self>> {
         let next = || home.open(Mode::Read, Options::new())?.next_offset();
         match Self::read(home)? {
@@ -244,7 +243,7 @@ impl Config {
         home.write_json(CONFIG_FILE, self).map(drop)
     }
 
-    /// Begins a life at the end of the log. This completes a cut.
+    /// Starts a new life (a generation of offsets) at the end of the log, completing any pending truncation.
     pub(super) fn begin_life(&mut self, clock: &ServerClock, end: Offset) {
         self.lives.begin(clock.next_life(self.lives.latest()), end);
         self.cutting = None;

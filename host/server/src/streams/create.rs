@@ -72,8 +72,8 @@ impl Streams {
         Ok((stream, bounds, is_new))
     }
 
-    /// Returns the stream of this name. If that stream is expired or deleted, removes it and returns `None`, or fails
-    /// if it still has forks.
+    /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
+    /// Fails if such a stream still has forks.
     fn existing(&self, name: &str, home: &Home) -> Outcome<Option<Arc<Stream>>> {
         if !self.named().contains_key(name)
             && let Some(config) = self.adopt(home)?
@@ -230,7 +230,7 @@ impl Streams {
     }
 }
 
-/// Returns whether this request could have created the stream.
+/// Returns whether the settings in `create` match the existing stream's `config`.
 fn is_like(config: &Config, create: &Create) -> bool {
     let is_same_fork = match (&config.fork, &create.fork) {
         (Some(own), Some(wanted)) => {
@@ -265,7 +265,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
     let cursor = cursor.unwrap_or(bounds.end().into());
     if cursor.offset > bounds.end() || !bounds.lives.has(cursor) {
         return Err(ServerError::invalid(format!(
-            "Stream-Fork-Offset is not an offset of {name:?}; give one that a read has returned"
+            "Stream-Fork-Offset is not an offset of {name:?}; use an offset returned by a read"
         )));
     }
     config.fork = Some(Fork {
@@ -312,8 +312,8 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
     Ok(messages)
 }
 
-/// Returns an inherited record without its state headers, or `None` if it has none. The headers describe the fork's
-/// source, so a copy of the fork must not get them.
+/// Returns an inherited record with its state headers removed, or `None` if it has no state headers. Those headers
+/// describe the fork's source, so a copy of the fork must not include them.
 pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
     if Effect::of(record).is_none() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Removes records from a log's directory while no server uses it, and keeps the server's metadata true.
+//! Removes records from a log's directory while no server is using it, and keeps the server's metadata consistent.
 
 use std::path::Path;
 
@@ -24,8 +24,9 @@ pub enum Removal {
     Outdated,
 }
 
-/// Calls `remove`, which removes records from `log`, the open log of `directory`. If that is a stream's directory, the
-/// stream keeps its producers and its closure, and its readers notice a cut, as if the server had removed the records.
+/// Calls `remove` to remove records from `log`, which is the open log in `directory`. If the directory belongs to a
+/// stream, the result is the same as if the server had removed the records: the stream keeps its producers and its
+/// closed state, and its readers detect a truncation.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! The [`Policy`] of a stream: tracks its producers and closure, and enforces its limits and retention.
+//! The [`Policy`] of a stream: tracks its producers and closed state, and enforces its limits and retention.
 
 use std::{
     ops::Range,
@@ -29,7 +29,7 @@ const PRODUCER_BYTES: u64 = 200;
 pub(super) struct StreamPolicy {
     settings: Arc<Settings>,
     file: Arc<ConfigFile>,
-    /// A copy of `stream.json`, refreshed at each recovery and whenever a life begins.
+    /// A copy of `stream.json`, refreshed at each recovery and whenever a new life (generation of offsets) begins.
     config: Config,
     lives: Arc<Lives>,
     checkpoint: Checkpoint,
@@ -78,7 +78,7 @@ impl StreamPolicy {
         }
     }
 
-    /// Fails if the disk is full, or if `bytes` more do not fit in the stream even after enforcing retention.
+    /// Fails if the disk is full, or if the stream cannot fit another `bytes` bytes even after enforcing retention.
     fn make_space(&mut self, engine: &dyn Engine, bytes: u64) -> Outcome<()> {
         if self.is_disk_full {
             return Err(ServerError::DiskFull);
@@ -86,7 +86,7 @@ impl StreamPolicy {
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
         if self.store_bytes.saturating_add(bytes) > bytes_max {
             let mut retention = self.config.retention.of_log();
-            // With retention by size, remove enough extra to fit this append, unless it exceeds half the limit.
+            // With retention by size, also make room for this append, unless the append exceeds half the limit.
             if bytes <= bytes_max / 2 {
                 retention.bytes_max = retention.bytes_max.map(|it| it.min(bytes_max - bytes));
             }
@@ -106,7 +106,7 @@ impl StreamPolicy {
                 engine,
                 Change::RemoveBefore(engine.retained_from(&retention, Some(now_ms))?),
             )?;
-            // This also begins a new segment if the active one is old, so that a busy stream's messages can age.
+            // This also starts a new segment if the active one is old, so that a busy stream's messages can expire.
             engine.enforce_retention_with(&retention, Some(now_ms))?;
         }
         self.changed(engine)
@@ -125,7 +125,7 @@ impl StreamPolicy {
         Ok(())
     }
 
-    /// Stores the intent to cut, so that recovery can finish the cut after a crash.
+    /// Durably marks a cut (a truncation of the log's end) as pending, so that recovery can finish it after a crash.
     fn begin_cut(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
         // Check for space first: to cut, the engine must copy the segment in which the log will end.
         let segments = engine.segments()?;
@@ -287,7 +287,7 @@ impl Policy for StreamPolicy {
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
         match change {
-            // Skip a cut that would remove no message. A record that only marks the closure is not a message.
+            // Skip a truncation that would remove no messages. A close marker does not count as a message.
             Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
             Change::CutAfter(offset) if offset.next() >= engine.lowest_offset()? => {
                 self.begin_cut(engine, offset.next())?

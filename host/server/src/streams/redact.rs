@@ -22,7 +22,7 @@ impl Streams {
         offset: Offset,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
-        // A stream stores one intent at a time.
+        // A stream can store only one pending redaction at a time.
         if stream
             .file
             .get()
@@ -104,7 +104,7 @@ impl Streams {
             .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)
     }
 
-    /// Returns whether two streams have the same message at an offset. After a cut they may have different ones.
+    /// Returns whether two streams have the same message at an offset. The messages may differ after a truncation.
     fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
         // A fork with a sub-offset has appended the inherited part as new records, so compare values, not frames.
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
@@ -115,7 +115,7 @@ impl Streams {
         a.1.frame() == b.1.frame() || is_part_of(a, b.1) || is_part_of(b, a.1)
     }
 
-    /// Returns a stream's source, the source of that, and so on.
+    /// Returns a stream's ancestors: its source, its source's source, and so on.
     fn sources(&self, stream: &Stream) -> impl Iterator<Item = Arc<Stream>> {
         iter::successors(self.source_of(stream), |it| self.source_of(it))
     }
@@ -270,7 +270,7 @@ fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
 /// Redacts a record in one stream. Returns whether another log shares the file that held the record.
 fn redact_in(stream: &Stream, record: &Record) -> Outcome<bool> {
     let offset = record.offset();
-    // A cut may have removed the record since it was read, and another record may have its offset.
+    // Since the record was read, a truncation may have removed it and its offset may have been reused.
     let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
         Some(now) if now.frame() == record.frame() => engine.redact(offset),
         _ => Ok(false),

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::{Config, checkpoint, clock, home_of};
 use crate::{EngineKind, Error, ErrorKind, Home, Result, served::READERS_FILE};
 
-/// The maximum number of attempts to copy a stream. An attempt is repeated if the stream was cut meanwhile.
+/// The maximum number of attempts to copy a stream. The copy is retried if the stream is truncated during an attempt.
 const ATTEMPTS: usize = 5;
 
 /// Copies all streams from a server's directory to `copy`, which must have no streams. Each stream is copied as of one
@@ -66,6 +66,6 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
     }
     Err(Error::new(
         ErrorKind::Conflict,
-        format!("{from} was cut during each attempt to copy it; try again"),
+        format!("{from} was truncated during every attempt to copy it; try again"),
     ))
 }

@@ -28,7 +28,7 @@ pub(super) const HEADERS: [&str; 5] = [
 /// A stream remembers at least this many producers. Beyond that, it forgets the least recently active producers.
 const PRODUCERS_MAX: usize = 100_000;
 
-/// A producer's number for a request. Each epoch begins with sequence 0.
+/// The epoch and sequence number that a producer assigns to a request. Each epoch begins with sequence 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProducerSeq {
     pub(crate) id: String,
@@ -226,7 +226,8 @@ impl State {
         }
     }
 
-    /// Prepares a replay from the beginning. Keeps a producer only if `stays` accepts the offset of its last request.
+    /// Prepares for a replay from the beginning. Keeps a producer only if `stays` returns `true` for the offset of that
+    /// producer's last request.
     pub(super) fn rewind(&mut self, mut stays: impl FnMut(Offset) -> bool) {
         self.producers.retain(|_, last| stays(last.offset));
         (self.closed, self.stream_seq) = (None, None);

@@ -13,7 +13,7 @@ use super::{
 use crate::{Home, served::ServedLog};
 
 pub(crate) struct Stream {
-    /// The configuration at the time when the stream was loaded or created. Read fields that can change from `file`.
+    /// The configuration as of when the stream was loaded or created. For fields that can change, use `file` instead.
     pub(crate) config: Config,
     pub(crate) is_json: bool,
     pub(crate) log: Arc<ServedLog>,

@@ -128,7 +128,7 @@ impl Streams {
     /// Runs a removal. On a full disk, first frees the spare file so that metadata can be written.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
         let set_aside = |bytes| {
-            // After an error, count no spare space, so that `tidy` tries again.
+            // After an error, record the spare space as 0, so that `tidy` tries to reserve it again.
             let stored = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
             self.spare_bytes.store(stored, SeqCst);
         };

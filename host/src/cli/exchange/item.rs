@@ -85,8 +85,8 @@ pub(crate) fn continues_batch(batch: &[CopiedRecord], record: &CopiedRecord) -> 
 /// `before`.
 pub(crate) fn continues(before: &CopiedRecord, records: u64, record: &CopiedRecord) -> bool {
     before.batch_remaining.checked_sub(1) == Some(record.batch_remaining)
-        // The last record of a batch must declare a size above the count so far. Otherwise `record` is a standalone
-        // record that follows an incomplete batch.
+        // The last record of a batch must declare a batch size greater than `records`. Otherwise `record` is a
+        // standalone record that follows an incomplete batch.
         && (record.batch_remaining > 0 || u64::from(record.batch_records) > records)
         && match (&before.fields.producer, &record.fields.producer) {
             (None, None) => true,

@@ -68,7 +68,7 @@ impl Coding {
             }),
             Self::Xz => Box::new(XzReader::new(source, true)),
             Self::Other(program) => {
-                let advice = format!("give the output of `{program} FILE`");
+                let advice = format!("decode it first with `{program} FILE`");
                 return Err(io::Error::other(format!("unsupported encoding; {advice}")));
             }
             Self::Utf16Le | Self::Utf16Be => Box::new(Utf16 {
@@ -175,7 +175,7 @@ impl<R: Read> Utf16<R> {
         let unit = |bytes: &[u8]| match *bytes {
             [a, b] if self.is_big_endian => u16::from_be_bytes([a, b]),
             [a, b] => u16::from_le_bytes([a, b]),
-            // An odd byte at the end becomes an unpaired surrogate, and so U+FFFD.
+            // Map a trailing odd byte to an unpaired surrogate, which decodes as U+FFFD.
             _ => 0xd800,
         };
         let is_high_surrogate = |unit: u16| (0xd800..0xdc00).contains(&unit);

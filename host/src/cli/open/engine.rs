@@ -16,7 +16,7 @@ use crate::cli::{
 pub(crate) struct EngineArgs {
     /// Engine that runs the log
     ///
-    /// The wasm and native engines use the same files. With nats, give a log name instead of a directory.
+    /// The `wasm` and `native` engines use the same files. With `nats`, give a log name instead of a directory.
     #[arg(long, value_enum, default_value_t)]
     engine: EngineArg,
     #[command(flatten)]
@@ -58,7 +58,7 @@ impl EngineArgs {
     pub(crate) fn name(&self, log: &Path) -> &'static str {
         match self.engine {
             _ if self.is_nats(log) => "nats",
-            _ if self.is_remote(log) => "that of the server",
+            _ if self.is_remote(log) => "chosen by the server",
             EngineArg::Wasm => "wasm",
             _ => "native",
         }

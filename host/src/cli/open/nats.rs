@@ -10,7 +10,8 @@ use crate::cli::{
     options::{parse_bytes, parse_duration},
 };
 
-pub(crate) const HEADING: &str = "NATS (also as variables, such as PROGLOG_NATS_MONITOR)";
+pub(crate) const HEADING: &str =
+    "NATS (also settable as environment variables, such as PROGLOG_NATS_MONITOR)";
 
 /// How to connect to NATS, and how to create logs there.
 #[derive(Clone, Debug, Default, Args)]
@@ -27,7 +28,7 @@ pub(crate) struct NatsArgs {
     /// Number of replicas of a log [default: 3 in a cluster, otherwise 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(1..=5))]
     nats_replicas: Option<u8>,
-    /// Storage type of a new log; memory needs --durability written
+    /// Storage type for a new log; `memory` requires --durability written
     #[arg(long, value_name = "STORAGE", default_value = "file", value_parser = ["file", "memory"])]
     nats_storage: String,
     /// Size at which a new log refuses appends; 0 for no limit
@@ -45,7 +46,7 @@ pub(crate) struct NatsArgs {
     /// Require TLS, and use the client certificate in this PEM file
     #[arg(long, value_name = "FILE", requires = "nats_key")]
     nats_cert: Option<PathBuf>,
-    /// PEM file with the key of --nats-cert
+    /// PEM file with the private key for --nats-cert
     #[arg(long, value_name = "FILE", requires = "nats_cert")]
     nats_key: Option<PathBuf>,
 }
