@@ -48,7 +48,7 @@ impl SizeArgs {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Storage")]
 pub(crate) struct StorageArgs {
-    /// What acknowledged records survive: power loss (synced), a killed process (written), or neither (buffered)
+    /// Whether acknowledged records survive power loss (`synced`), only a kill (`written`), or neither (`buffered`)
     ///
     /// Whichever you choose, all records are on stable storage once the log is closed: at the end of the input, and
     /// after the first Ctrl-C or SIGTERM.
@@ -161,7 +161,7 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
         .is_ok_and(|ms: u64| (1..100_000_000_000).contains(&ms))
     {
         return Err(format!(
-            "a number alone is milliseconds since 1970, and this one is too small; {advice}"
+            "a bare number means milliseconds since 1970, and this value is too small; {advice}"
         ));
     }
     parse_since(text).ok_or_else(|| advice.to_owned())

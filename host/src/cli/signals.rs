@@ -56,7 +56,7 @@ impl Signals {
     }
 }
 
-/// Makes a write beyond the limit on file sizes (`ulimit -f`) fail with an error. Otherwise a signal would end the
+/// Catches SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) returns an error instead of killing the
 /// process.
 pub(crate) fn take_file_size_signal() {
     #[cfg(unix)]

@@ -46,7 +46,7 @@ fn index_note(state: IndexState) -> Option<&'static str> {
         IndexState::Sound => None,
         IndexState::Unfinished => Some("is incomplete; the next append will complete it"),
         IndexState::Missing => Some("is missing; the next append will rebuild it"),
-        // The message promises no rebuild, because a sealed segment keeps an index that shows missing records.
+        // Do not promise a rebuild: a sealed segment's index is kept if it shows that records are missing.
         IndexState::Disagrees => Some("does not match its store; records are read from the store"),
         _ => Some("is in a state unknown to this version"),
     }

@@ -51,7 +51,7 @@ impl Progress {
     }
 
     /// Creates a progress tracker for reading a log. Calls `bytes_total` only if the bar may be shown. The bar is
-    /// hidden if `prints` is set and standard output is a terminal.
+    /// hidden if the command writes to standard output (`prints`) and that is a terminal.
     pub(crate) fn of_log(prints: bool, bytes_total: impl FnOnce() -> Option<u64>) -> Self {
         let mut progress = Self::new(!(prints && io::stdout().is_terminal()), None);
         progress.bytes_total = progress.is_wanted.then(bytes_total).flatten();

@@ -26,9 +26,9 @@ pub(crate) struct OutputArgs {
     raw: bool,
     /// Print each record as a line of JSON
     ///
-    /// The line has value and offset, and also timestamp_ms, appended_ms, key, headers and producer if the record has
-    /// them. Values, keys and header values are base64. appended_ms, the time of the append, is omitted if it equals
-    /// timestamp_ms.
+    /// Each line has the fields `value` and `offset`, plus `timestamp_ms`, `appended_ms`, `key`, `headers` and
+    /// `producer` if the record has them. Values, keys and header values are base64. `appended_ms`, the time of the
+    /// append, is omitted if it equals `timestamp_ms`.
     #[arg(long)]
     pub(crate) json: bool,
     /// Print each record's time before its value
@@ -48,7 +48,7 @@ pub(crate) struct OutputArgs {
 pub(crate) struct RecordWriter {
     out: BufWriter<StdoutLock<'static>>,
     format: OutputArgs,
-    /// Whether control characters are escaped, because the output is a terminal.
+    /// Whether to escape control characters. True if the output is a terminal.
     escapes: bool,
 }
 

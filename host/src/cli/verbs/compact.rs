@@ -24,7 +24,7 @@ use crate::cli::{
 /// Other processes may read the log in the meantime, but no other writer may have it open.
 ///
 /// Damaged segments are not changed, and the exit code is then 1. If a segment could not be written, the exit code is
-/// 4. The compaction always runs as native code; --engine selects the engine that checks whether there is a log.
+/// 4. The compaction always runs as native code; --engine only selects the engine used to check that the log exists.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -37,8 +37,8 @@ pub(crate) struct Compact {
     dir: PathBuf,
     /// Keep records that delete a key (tombstones) for this long
     ///
-    /// Readers that follow the log need tombstones to see the deletion. The time counts from the append of the
-    /// tombstone. With 0s, tombstones are removed at once.
+    /// Readers that follow the log need tombstones to see the deletion. The time is measured from when the tombstone
+    /// was appended. With `0s`, tombstones are removed at once.
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_duration)]
     tombstones_kept: Duration,
     /// Memory for keys

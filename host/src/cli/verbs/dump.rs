@@ -31,7 +31,7 @@ const READ_BYTES: usize = 1 << 20;
 /// How many characters of a value, key or header value are shown.
 const PREVIEW_CHARS: usize = 60;
 
-/// Show the frames in a log's store files, with damage, gaps and torn tails in place
+/// Show the frames in a log's store files, marking damage, gaps and torn tails where they occur
 ///
 /// Damage does not stop the command, but the exit code is then 1.
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub(crate) struct Dump {
     count: Option<u64>,
     /// Print each item as a line of JSON
     ///
-    /// The `type` of an item is segment, record, gap, damage, torn_tail or, with --segment, index.
+    /// The `type` of an item is `segment`, `record`, `gap`, `damage`, `torn_tail` or, with --segment, `index`.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -73,9 +73,10 @@ enum Item<'a> {
     Record {
         segment: Offset,
         position: u64,
-        /// The size of the frame: eight bytes of length, and the record.
+        /// The size of the frame: the 8-byte length prefix plus the record.
         bytes: usize,
-        /// `sound`, or `none` for a record without a checksum, as the book's Go program writes them.
+        /// `sound` if the checksum is valid, or `none` if the record has no checksum (the book's Go program writes
+        /// none).
         checksum: &'static str,
         batch_remaining: u32,
         /// With `--segment`, the record's index entry. `Some(None)` if the index has no entry for it.
@@ -163,7 +164,7 @@ struct Dumper<'a> {
     index: Option<IndexFile>,
     next: Offset,
     records_left: u64,
-    /// The result of verifying the log. Computed at the first damage, because it reads the whole log.
+    /// The result of verifying the log. Computed only once damage is found, because verification reads the whole log.
     verified: Option<Report>,
     met_damage: bool,
     /// The segment and position where the last item ends.

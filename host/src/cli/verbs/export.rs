@@ -33,8 +33,8 @@ const WRITE_BYTES: usize = 256 << 10;
 /// "producer":{"id":"…","sequence":7},"batch_remaining":2}
 ///
 /// Keys, values, header values and producer ids are base64. Fields that a record does not have are left out.
-/// batch_remaining is the number of records that follow in the same batch. The last record of a batch has batch_records
-/// instead, the size of the batch. appended_ms is the time of the append, if it differs from timestamp_ms.
+/// `batch_remaining` is the number of records that follow in the same batch. The last record of a batch instead has
+/// `batch_records`, the size of the batch. `appended_ms` is the time of the append, if it differs from `timestamp_ms`.
 ///
 /// Offsets that were compacted, lost or skipped are exported as a gap. In JSON, a gap is a line like this:
 ///
@@ -80,8 +80,8 @@ pub(crate) struct Export {
     skip_damaged: bool,
     /// Print the summary as JSON
     ///
-    /// The format is {"first":0,"last":41,"records":42,"absent":0,"damaged":[]}, where absent is the number of offsets
-    /// in gaps. The summary goes to standard error if the records go to standard output.
+    /// The format is {"first":0,"last":41,"records":42,"absent":0,"damaged":[]}, where `absent` is the number of
+    /// offsets in gaps. The summary goes to standard error if the records go to standard output.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -111,13 +111,14 @@ impl Export {
         let effects = log.removed_effects()?;
         if effects.is_some() && matches!(self.format, Format::Binary) {
             note(
-                "the binary format omits the producer state and closed state that the stream's removed records set; \
+                "the binary format omits the stream's producer state and closed state that came from removed records; \
                  use JSON for an exact copy",
             );
         }
         if self.dir.join("stream.json").exists() {
             note(
-                "the export of a stream's directory may not match its producers and closure; give the stream's URL instead",
+                "an export from a stream's directory may not match the stream's producer state and closed state; \
+                 give the stream's URL instead",
             );
         }
         let out = Output::open(self.file.as_deref())?;
@@ -179,7 +180,7 @@ struct Exporter<'a> {
     /// The `batch_remaining` of the last exported record. Above 0 if the export ends in the middle of a batch.
     last_remaining: u32,
     damaged: Vec<Stretch>,
-    /// The result of verifying the log. Computed at the first damage, because it reads the whole log.
+    /// The result of verifying the log. Computed only once damage is found, because verification reads the whole log.
     verified: Option<Report>,
 }
 
@@ -239,7 +240,7 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Exports the gaps from the next offset on, up to a damaged record or to `end`.
+    /// Exports consecutive gaps, starting at the next offset and stopping at a damaged record or at `end`.
     fn export_gaps_to_damage(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end
             && let Ok(Location { gap: Some(gap), .. }) = self.log.locate(self.next)
@@ -282,8 +283,8 @@ impl Exporter<'_> {
         Ok(())
     }
 
-    /// Returns the last offset of the damage at `self.next`, at most `limit`. A remote log cannot be verified, so this
-    /// reads each offset.
+    /// Returns the last offset of the damaged range that starts at `self.next`, capped at `limit`. Tries to read each
+    /// offset in turn, because a remote log cannot be verified.
     fn probe_damage(&self, limit: Offset) -> Offset {
         let is_damaged = |offset| {
             self.log
@@ -323,8 +324,8 @@ impl Exporter<'_> {
     fn removed(&self) -> Failure {
         let next = self.next;
         Failure::out_of_range(format!(
-            "record {next} was removed before it was exported; the records before it were exported: export the rest \
-             separately"
+            "record {next} was removed before it was exported; the records before it were exported, so export the \
+             rest separately"
         ))
     }
 

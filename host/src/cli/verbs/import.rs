@@ -199,7 +199,7 @@ impl Importer<'_> {
         self.take_record(record)
     }
 
-    /// Returns a producer's last sequence in the log before this import.
+    /// Returns the last sequence that the log held for a producer before this import began.
     fn sequence_before(&mut self, id: &[u8]) -> Result<Option<u64>, Failure> {
         let Some(log) = self.log.as_ref().filter(|_| !self.is_new) else {
             return Ok(None);
@@ -280,7 +280,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Extends the pending gap. If the causes differ, first writes the pending gap to the log.
+    /// Adds `gap` to the pending gap. If the two have different causes, first writes the pending gap to the log.
     fn widen_gap(&mut self, gap: Option<Gap>) -> Result<(), Failure> {
         let Some(mut gap) = gap else { return Ok(()) };
         match self.gap {

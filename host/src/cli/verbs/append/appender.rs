@@ -21,7 +21,7 @@ const BATCH_RECORDS_MAX: u64 = 8192;
 /// How many characters of a line or value an error message shows.
 const SHOWN_CHARS: usize = 60;
 
-/// The number of low bits of a followed file's sequence that hold the byte position. The high bits count rotations.
+/// In a followed file's sequence numbers, this many low bits hold the byte position. The high bits count rotations.
 pub(super) const POSITION_BITS: u32 = 44;
 
 /// The state of a running append.
@@ -42,7 +42,7 @@ pub(super) struct Appender<'a> {
     pub(super) progress: Progress,
 }
 
-/// The producer of a followed file. A record's sequence encodes the byte position after its line in that file.
+/// The producer of a followed file. Each record's sequence encodes the file position at which its line ends.
 pub(super) struct Followed {
     pub(super) path: PathBuf,
     pub(super) id: String,
@@ -183,7 +183,7 @@ impl<'a> Appender<'a> {
         self.append_if_full()
     }
 
-    /// Fails if the last skipped lines were not found in the log, even though the log has higher sequences of the
+    /// Fails if the most recently skipped lines are missing from the log although it has later records from the same
     /// producer. Called before the first append and at the end of the input.
     fn check_found(&self) -> Result<(), Failure> {
         if self.appended.offsets.is_some() || self.taken == self.passed_over {
@@ -266,7 +266,8 @@ impl<'a> Appender<'a> {
         options.expected_next_offset = first.map(|first| first.plus(self.taken));
         let offsets = match self.log.append_batch_with(&batch, options) {
             Ok(offsets) => offsets,
-            // Nothing was appended. Retry each half, to append all records before the oversized one.
+            // Nothing was appended. Retry each half of the batch, so that the records before the oversized one still
+            // get appended.
             Err(error) if error.kind() == ErrorKind::TooLarge && batch.len() > 1 => {
                 self.append_first(records / 2)?;
                 return self.append_first(records - records / 2);

@@ -31,7 +31,7 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// line exactly once, even across kills, because the log stores the position in each file. It follows rotations, by
 /// rename or by copy and truncate. After a restart it reads missed lines from the rotated files (parts), such as
 /// access.log.1 or access.log-20261231.gz. If the log cannot be written or the server is unreachable, it retries.
-/// --resume does the same, but ends at the end of the files.
+/// --resume does the same, but exits once it has read the files to the end.
 ///
 /// --producer-id numbers the lines of any input, such as a pipe, so that you can safely repeat the command: lines that
 /// the log already has are skipped. A line whose record was removed is skipped too, but only if the log has a later
@@ -57,7 +57,7 @@ pub(crate) struct Append {
     pub(super) files: Vec<PathBuf>,
     /// Keep running, and append new lines as they are written
     ///
-    /// A line without a newline at the end of a file is appended when it is complete, or when the file was replaced.
+    /// A line without a newline at the end of a file is appended once its newline arrives or the file is replaced.
     /// Ctrl-C and SIGTERM end the command, with exit code 0.
     #[arg(short, long, requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
     pub(super) follow: bool,
@@ -92,7 +92,7 @@ pub(crate) struct Append {
     /// Use a different id for each file. An id has 1 to 32 bytes.
     #[arg(long, value_name = "ID", value_parser = parse_producer_id)]
     pub(super) producer_id: Option<String>,
-    /// Producer sequence of the first line; it rises by one with each line
+    /// Producer sequence of the first line; incremented for each following line
     #[arg(long, value_name = "N", value_parser = parse_number, default_value_t = 0, requires = "producer_id")]
     pub(super) producer_sequence: u64,
     /// With --producer-id, append the last line even if it has no newline

@@ -1,4 +1,4 @@
-//! Follows one growing file through its rotations, starting after its last line in the log.
+//! Follows one growing file through its rotations, resuming after the last line already appended to the log.
 //!
 //! Each rotation starts a new *part* of the file. Each followed file has its own producer id. A record's sequence
 //! combines the part number and the byte position after the record's line, so no state is stored outside the log.
@@ -36,9 +36,10 @@ const RETRY_FILE_AFTER: Duration = Duration::from_secs(10);
 /// How long a rotated part must be unchanged to count as finished. A program keeps writing to the rotated part until it
 /// reopens the file.
 const QUIET: Duration = Duration::from_secs(1);
-/// How many bytes before the read position are read again, to detect that the file was truncated and rewritten.
+/// How many already-read bytes to read again in order to detect that the file was truncated and rewritten.
 const CHECKED_BYTES: u16 = 256;
-/// How many offsets to search backwards from a producer's last record, to collect lines that identify its part.
+/// How many offsets to search backwards from a producer's last record, to collect lines that identify which part of the
+/// file was being read.
 const SEARCHED: u64 = 1000;
 
 /// The command's start time and the file's identity at that time. Used to find the file if it is rotated before its
@@ -262,7 +263,8 @@ impl<'a> FollowedFile<'a> {
         self.open_and_begin(next, number + 1)
     }
 
-    /// Resumes after the records of [`Self::other_id`], if they are newer than `own` and match the local file.
+    /// Resumes after the records appended under [`Self::other_id`], if they match the local file and are newer than
+    /// `own`, the last record under the current id.
     fn continue_other(
         &mut self,
         own: Option<ProducerLast>,
@@ -288,7 +290,7 @@ impl<'a> FollowedFile<'a> {
         self.begin(part, file, number, known.end).map(Some)
     }
 
-    /// Starts a file that has no lines in the log.
+    /// Starts reading a file from which no lines are in the log yet.
     fn begin_new(&mut self) -> Result<Option<Reading>, Failure> {
         let failed = |error| unreadable(&self.path, &error);
         let may_be_removed = self.log.lowest_offset()? > self.append.storage.initial_offset;

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait before trying again after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Appends the files until they end, or with `--follow` until a signal comes.
+/// Appends the files' lines. Stops at the end of the files or, with `--follow`, when a signal arrives.
 pub(super) fn run(append: &Append) -> Done {
     if append.files.iter().any(|file| file.as_os_str() == "-") {
         return Err(Failure::usage(
@@ -148,8 +148,8 @@ impl Session<'_> {
     }
 }
 
-/// Fails if a file is listed twice or is a rotated part of another listed file, as `access.log*` can cause. Its lines
-/// would be appended twice.
+/// Fails if a file is listed twice or is a rotated part of another listed file, because its lines would be appended
+/// twice. A glob such as `access.log*` can cause this.
 fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
     for (at, part) in files.iter().enumerate() {
         let twice = files[..at].iter().find(|it| it.path == part.path);

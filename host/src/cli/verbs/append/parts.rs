@@ -17,7 +17,7 @@ use crate::cli::{
 
 /// Tolerance for modification times, which compression tools may round down.
 const SLACK: Duration = Duration::from_secs(2);
-/// The extensions of compressed parts that can be read, and of those that cannot.
+/// File extensions of the supported and the unsupported compression formats.
 const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 
@@ -76,13 +76,13 @@ impl Part {
         let trusts_time = if self.is_current() || other.is_current() {
             false
         } else if self.is_compressed() || other.is_compressed() {
-            // Trust a compressed file's modification time only if it predates the file's creation, which shows that it
-            // was copied from the original.
+            // Trust a compressed file's modification time only if it predates the file's creation: such a timestamp
+            // must have been copied from the original.
             let is_kept = |it: &Self| !it.is_compressed() || Some(it.modified) < it.created;
             apart > SLACK && is_kept(self) && is_kept(other)
         } else {
-            // Use the names if the creation times confirm their order, because a late write can change an older part's
-            // modification time.
+            // A late write can change an older part's modification time, so order by name if the creation times agree
+            // with that order.
             let are_named_alike = self.rank.signum() == other.rank.signum();
             let confirms_name = self.created.cmp(&other.created) == self.rank.cmp(&other.rank);
             !(apart.is_zero() || are_named_alike && confirms_name)
@@ -181,7 +181,7 @@ fn find_in(parts: &[Part], known: &Known) -> io::Result<Option<(Part, File)>> {
     Ok(None)
 }
 
-/// Returns whether `file` has the last 64 KiB of `copy` at the same position.
+/// Returns whether `file` starts with the contents of `copy`. Compares only the last 64 KiB of `copy`.
 fn begins_with(file: &File, copy: &File) -> io::Result<bool> {
     let end = copy.metadata()?.len();
     let bytes = end.min(64 << 10);
@@ -215,8 +215,8 @@ pub(super) fn before(file: &Path, part: &Part) -> io::Result<Option<Part>> {
     Ok(parts.find(|it| it.bytes > 0 && part.follows(it)))
 }
 
-/// Returns the successor of `part`, and the files skipped in between because they are unreadable or only named like
-/// parts. `end` is the length of `part`, and `last` holds its final bytes.
+/// Returns the part after `part`, and any files skipped on the way. A file is skipped if it is unreadable or merely has
+/// a name that looks like a part's. `end` is the length of `part`, and `last` holds its final bytes.
 pub(super) fn after(
     file: &Path,
     part: &Part,
@@ -263,8 +263,8 @@ pub(super) fn after(
     Ok((next, skipped))
 }
 
-/// Returns whether `part` is a backup copy, meaning that a file with a different naming scheme starts with its
-/// contents.
+/// Returns whether `part` is a backup copy: its contents are a prefix of another file that uses a different naming
+/// scheme.
 fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
     let Some(copy) = part.open()?.filter(|_| part.bytes > 0) else {
         return Ok(false);
@@ -283,7 +283,7 @@ fn is_copy(part: &Part, parts: &[Part]) -> io::Result<bool> {
 
 /// Returns the file itself, if it exists, and its older parts, the latest first.
 fn all(file: &Path) -> io::Result<Vec<Part>> {
-    // A listing during a rotation can miss a part, so repeat it until it is stable.
+    // Listing the directory during a rotation can miss a part, so repeat until the result stops changing.
     let key = |part: &Part| (part.path.clone(), part.identity);
     let mut parts = list(file)?;
     loop {
@@ -372,7 +372,7 @@ fn is_digit(character: char) -> bool {
     character.is_ascii_digit()
 }
 
-/// Returns the digits of a text as one number.
+/// Concatenates the digits in `text` and parses them as one number.
 fn number(text: &str) -> Option<i128> {
     text.replace(|c| !is_digit(c), "").parse().ok()
 }

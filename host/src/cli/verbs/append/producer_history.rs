@@ -47,7 +47,7 @@ impl<'a> ProducerHistory<'a> {
         }))
     }
 
-    /// Returns the record with a sequence, or `None` if it was removed, is damaged or never existed.
+    /// Returns the record with the given `sequence`, or `None` if it was removed, is damaged or never existed.
     pub(super) fn record(&mut self, sequence: u64) -> Result<Option<Record>> {
         while let Some(record) = self.next.take().map(Ok).or_else(|| self.records.next()) {
             let record = record?;
@@ -90,8 +90,8 @@ pub(super) fn last_of(
     Ok(last)
 }
 
-/// Calls `visit` for the records before `end`, a segment at a time, the last segment first. Stops after the segment in
-/// which `visit` returned true.
+/// Calls `visit` for each record before `end`, going through the segments from newest to oldest. Once `visit` returns
+/// true, finishes that segment and stops.
 fn search_back(
     log: &dyn Engine,
     mut end: Offset,
