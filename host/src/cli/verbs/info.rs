@@ -60,7 +60,7 @@ struct Summary<'a> {
     needs_recovery: bool,
     #[serde(skip)]
     is_remote: bool,
-    /// The report on the segments that opening the log has scanned.
+    /// The report on the segments that were scanned when the log was opened.
     scanned: &'a Report,
 }
 
@@ -110,7 +110,7 @@ fn missing(log: &dyn Engine, segments: &[SegmentSummary]) -> Vec<Stretch> {
     between.collect()
 }
 
-/// Returns whether opening the log checked all records. This is true for an empty log.
+/// Returns whether all records were checked when the log was opened. Always true for an empty log.
 fn is_verified(segments: &[SegmentSummary], scanned: &Report) -> bool {
     let is_scanned = |base| scanned.segments.iter().any(|it| it.base == base);
     let mut not_empty = segments.iter().filter(|it| it.store_bytes > 0);
@@ -118,7 +118,7 @@ fn is_verified(segments: &[SegmentSummary], scanned: &Report) -> bool {
 }
 
 fn index_bytes(directory: &Path, segment: &SegmentSummary) -> u64 {
-    // A missing index has no bytes.
+    // Count a missing index as 0 bytes.
     fs::metadata(directory.join(format!("{}.index", segment.base))).map_or(0, |found| found.len())
 }
 

@@ -30,7 +30,7 @@ Examples:
   proglog man append | man -l -
   proglog man --dir ~/.local/share/man/man1 && man proglog-append")]
 pub(crate) struct Man {
-    /// Command to print the page of [default: proglog itself]
+    /// Command whose manual page to print [default: proglog itself]
     command: Option<String>,
     /// Write all pages into this directory, created if missing
     ///

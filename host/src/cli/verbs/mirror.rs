@@ -58,7 +58,7 @@ pub(crate) struct Mirror {
     follow: bool,
     /// Print the summary as JSON
     ///
-    /// The format is {"logs":1,"records":42,"lag":0}, where lag is the number of offsets that are not copied yet.
+    /// The format is {"logs":1,"records":42,"lag":0}, where `lag` is the number of offsets not yet copied.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -106,7 +106,7 @@ impl Mirror {
         }
         for name in mirror.left_over()? {
             note(&format!(
-                "only the copy has the stream {name}; delete it there if it is not needed"
+                "the stream {name} exists only in the copy; delete it if it is not needed"
             ));
         }
         match self.json {

@@ -32,7 +32,7 @@ pub(crate) struct Read {
     /// Offset of the first record to print
     #[arg(value_parser = parse_offset, required_unless_present = "since", conflicts_with = "since")]
     offset: Option<Offset>,
-    /// Start at the first record since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
+    /// Start at this time: an age such as `90m` or `7d`, or a UTC time such as `2026-12-31 23:59:59`
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     since: Option<u64>,
     /// Print at most this many records
@@ -53,7 +53,7 @@ impl Read {
         };
         if self.offset.is_none() && next >= log.next_offset()? {
             return Err(Failure::out_of_range(
-                "the log has no record since that time; give an earlier one",
+                "the log has no record at or after that time; give an earlier time",
             ));
         }
         // Read an out-of-range offset directly to get the log's error. A scan from the end of the log would not fail.

@@ -36,7 +36,8 @@ pub(crate) struct Redact {
     offset: Offset,
     /// Print the summary as JSON
     ///
-    /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, copies_in lists them.
+    /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, `copies_in` lists those
+    /// streams.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -57,8 +58,8 @@ impl Redact {
         closed?;
         if last.is_some_and(|last| last.offset == self.offset) {
             note(
-                "this was the last record of its producer, so the producer may append it again; also remove it at the \
-                 source, such as a followed file",
+                "this was the producer's last record, so the producer may append it again; also remove it at the \
+                 source, such as the file that `append --follow` reads",
             );
         }
         if self.dir.join("stream.json").exists() {
@@ -73,7 +74,7 @@ impl Redact {
             ));
         } else if copies.are_left {
             note(
-                "a copy of the log shares the old file, such as a snapshot, and still has the record; redact it there \
+                "a snapshot or other copy of the log shares the old file and still has the record; redact it there \
                  too",
             );
         }

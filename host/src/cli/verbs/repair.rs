@@ -21,10 +21,10 @@ use crate::cli::{
 
 /// Replace damaged records with gaps, so that the log is sound again
 ///
-/// The command prints which offsets are lost, why, and where their bytes are kept. Before it rewrites a damaged
-/// segment, it copies the store to SEGMENT.store.damaged-N in the same directory. Reading a lost offset then fails with
-/// exit code 3. All other records keep their exact bytes, and segments without damage are not touched. If the repair is
-/// interrupted, run it again.
+/// The command prints which offsets are lost, why, and where their bytes are kept. Before rewriting a damaged segment,
+/// it copies the segment's store file to SEGMENT.store.damaged-N in the same directory. Reading a lost offset then
+/// fails with exit code 3. All other records keep their exact bytes, and segments without damage are not touched. If
+/// the repair is interrupted, run it again.
 ///
 /// In a server's directory, this also repairs all streams and the metadata files.
 ///
@@ -155,7 +155,7 @@ impl Outcome {
     }
 }
 
-/// Copies a log with its metadata and its streams, damaged or not.
+/// Copies a log, its metadata and its streams, even if they are damaged.
 fn copy_with_streams(from: &Path, to: &Path) -> Result<(), Failure> {
     snapshot(from, to)?;
     metadata::copy(from, to)?;

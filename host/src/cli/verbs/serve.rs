@@ -85,7 +85,7 @@ pub(crate) struct Serve {
     /// With --tokens, clients also need a token. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
     listen: String,
-    /// Reject larger request bodies [default: 4/3 of --record-bytes-max, plus 64K]
+    /// Maximum request body size [default: 4/3 of --record-bytes-max, plus 64K]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
     body_bytes_max: Option<u64>,
     /// Let web pages of this origin read and append; may be repeated
@@ -118,7 +118,7 @@ pub(crate) struct Serve {
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_client_ca: Option<PathBuf>,
-    /// Format of the log on standard error
+    /// Format of log messages on standard error
     #[arg(long, value_enum, default_value_t)]
     log_format: LogFormat,
     /// Least severe level that is logged
@@ -129,7 +129,7 @@ pub(crate) struct Serve {
     /// An append that would exceed this size is refused. The limit does not apply to the main log, served at /.
     #[arg(long, value_name = "BYTES", default_value = "10G", value_parser = parse_bytes, allow_hyphen_values = true)]
     stream_bytes_max: u64,
-    /// Refuse stream appends below this much free disk space
+    /// Refuse appends to streams when free disk space is below this
     ///
     /// The main log, served at /, may still fill the disk.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
@@ -225,7 +225,8 @@ impl Serve {
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
-        // Reload files and tidy streams in separate tasks, so that a blocked stream cannot delay revoking a token.
+        // Run file reloading and stream cleanup as separate tasks, so that a blocked stream cannot delay token
+        // revocation.
         tokio::spawn(repeat(move || reloaded.read()));
         let to_tidy = Arc::clone(&streams);
         tokio::spawn(repeat(move || tidy(&to_tidy)));
@@ -365,7 +366,7 @@ async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
 fn tidy(streams: &Streams) {
     match streams.check_in_charge() {
         Ok(()) => streams.tidy(),
-        // Exiting at once is safe: the NATS cluster has every record acknowledged as written or synced.
+        // Exiting at once is safe: every record that was acknowledged as written or synced is already on NATS.
         Err(error) if error.kind() == ErrorKind::Locked => {
             note(&error.to_string());
             std::process::exit(exit::LOCKED.into());
@@ -431,7 +432,7 @@ fn parse_origin(text: &str) -> Result<HeaderValue, String> {
     }
 }
 
-/// Closes the log and the streams, even if a request that was cut off still uses them.
+/// Closes the log and the streams, even if an aborted request is still using them.
 async fn close(log: Arc<Box<dyn Engine>>, streams: Arc<Streams>, within: Duration) -> Done {
     let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
     match timeout(within, closing).await {

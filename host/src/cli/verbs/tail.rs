@@ -28,10 +28,10 @@ const RECORDS_UNCHECKED_MAX: u32 = 4096;
 ///
 /// The command stops before a damaged record, with exit code 1.
 ///
-/// With --follow, the command continues when another process truncates or resets the log. If the next records are gone,
-/// it says so on standard error and continues at the log's new end, or at its lowest offset if that is higher. It
-/// notices a truncation within a tenth of a second. Records that reuse the truncated offsets within that time are not
-/// printed.
+/// With --follow, the command continues when another process truncates or resets the log. If unread records were
+/// removed, the command reports this on standard error and continues at the log's new end, or at the log's lowest
+/// offset if that is higher. The command notices a truncation within a tenth of a second. Records that reuse the
+/// truncated offsets within that time are not printed.
 ///
 /// With --follow, the exit code is 4 if the directory is removed or replaced.
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ pub(crate) struct Tail {
     /// Print all records from this offset on
     #[arg(long, value_name = "OFFSET", value_parser = parse_offset)]
     from: Option<Offset>,
-    /// Print all records since this time: 90m or 7d ago, or a time such as 2026-12-31 23:59:59, in UTC
+    /// Print all records since this time: an age such as `90m` or `7d`, or a UTC time such as `2026-12-31 23:59:59`
     ///
     /// The command starts at the first record whose timestamp is at or after this time.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from", "count"])]
@@ -184,7 +184,7 @@ fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Off
     }
 }
 
-/// Returns the offset at which to continue after a truncation, at either end of the log, has put `next` out of range.
+/// Returns the offset to resume from when `next` is out of range because either end of the log was truncated.
 fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     let mut end = log.next_offset()?;
     if next > end {
@@ -206,8 +206,8 @@ fn resume_offset(log: &dyn Engine, next: Offset) -> Result<Offset, Failure> {
     Ok(next.max(lowest))
 }
 
-/// Returns whether the output's reader has closed the pipe. Polls, because an idle log causes no write that would
-/// detect this.
+/// Returns whether the output's reader has closed the pipe. Polling is needed because nothing is printed while the log
+/// is idle, so no write error would reveal the closed pipe.
 #[cfg(unix)]
 fn is_closed(output: &impl std::os::fd::AsFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};

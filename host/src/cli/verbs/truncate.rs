@@ -71,10 +71,10 @@ struct Limit {
     /// Only store files count towards the size. The active segment, which takes appends, is never removed.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     bytes_max: Option<u64>,
-    /// Remove segments whose records were appended longer ago than this, such as 36h or 7d
+    /// Remove segments whose records are all older than this, such as `36h` or `7d`
     ///
-    /// The age is measured by this machine's clock. The records' own timestamps do not matter. A segment without append
-    /// times is removed when a later segment is old enough to remove.
+    /// Age counts from the time of the append, by this machine's clock. The records' own timestamps do not matter. A
+    /// segment without append times is removed when a later segment is old enough to remove.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
 }
@@ -185,7 +185,8 @@ impl Limit {
             return format!("no record is above {after}");
         }
         if self.older_than.is_some() {
-            return "only whole segments are removed, and the first has a newer record".to_owned();
+            return "only whole segments are removed, and the first segment is not old enough"
+                .to_owned();
         }
         match (self.before, bases.get(1)) {
             (None, None) => "the last segment always stays, and this log has no other".to_owned(),

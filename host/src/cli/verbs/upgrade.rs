@@ -27,7 +27,7 @@ use crate::cli::{
 /// The maximum record size and index size of the copy, in bytes. High enough for any batch of the source.
 const BYTES_MAX: u64 = 1 << 30;
 
-/// Copy a log of the book's Go program, and add a checksum to each record
+/// Copy a log written by the book's Go program, adding a checksum to each record
 ///
 /// The book is "Distributed Services with Go". Records keep their offsets and values. Records that already have a
 /// checksum also keep their timestamps, keys, headers, producers and batches.
@@ -69,7 +69,7 @@ struct Outcome<'a> {
     records: u64,
     /// How many records of the source had no checksum.
     unchecked_records: u64,
-    /// Lost records: damage, as `proglog verify` reports it for the source, and missing segments.
+    /// Records lost to missing segments, or to damage that `proglog verify` would report in the source.
     lost: Vec<Lost<'a>>,
     /// Complete records whose offset is invalid or already used by another record.
     orphans: Vec<Orphan>,
@@ -313,7 +313,7 @@ impl Copier<'_> {
         if !is_whole_batch(&self.batch) {
             let (first, last) = (first.offset, last.offset);
             self.progress.note(&format!(
-                "records {first}..={last} are only a part of a batch; in the copy they are a batch of their own"
+                "records {first}..={last} are an incomplete batch; the copy stores them as a complete batch"
             ));
         }
         let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
@@ -387,7 +387,8 @@ fn changed(offset: Offset) -> Failure {
     Failure::new("copy_differs", message)
 }
 
-/// Returns whether a record of the book's program has fields besides value and offset, judging by its frame's length.
+/// Returns whether a record written by the Go program has fields other than `value` and `offset`. Infers this from the
+/// frame length.
 fn has_other_fields(record: &Record) -> bool {
     // Protobuf omits a field whose value is 0. Any other value takes a tag byte and a varint.
     let field_bytes = |number: u64| {

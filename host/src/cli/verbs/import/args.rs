@@ -12,14 +12,15 @@ use crate::cli::{exchange::Format, open::engine::EngineArgs, options::SizeArgs};
 /// Timestamps, keys, headers, producers, batches and gaps are the same too. A new log begins at the first offset of the
 /// input. When the command ends, all imported records are on stable storage.
 ///
-/// Compressed input (gzip, zstd, xz) is decompressed, and UTF-16 converted.
+/// Compressed input (gzip, zstd, xz) is decompressed, and UTF-16 input is converted to UTF-8.
 ///
 /// Each batch is imported as a whole or not at all. If there is an error in the input, everything before it stays
 /// imported. Correct the input, then continue with --resume.
 ///
-/// A JSON export says in its first line where it ends. If the input ends earlier, because the export failed or was cut
-/// short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with --to.
-/// With --format binary, the import detects an export that failed, but not one that was cut exactly between two frames.
+/// The first line of a JSON export declares its end offset. If the input ends earlier, because the export failed or was
+/// cut short, its records are imported, but the exit code is 4. To import only a part of a log, export that part with
+/// --to. With --format binary, the import detects an export that failed, but not one that was cut exactly between two
+/// frames.
 ///
 /// Records keep their offsets. If the input omits offsets without declaring a gap, or marks offsets as damaged, the
 /// import stops with exit code 4. With --keep-gaps, the log gets a gap there instead: reading such an offset fails with
@@ -43,10 +44,10 @@ pub(crate) struct Import {
     /// The lines of `proglog read --json` can be imported too.
     #[arg(long, value_enum, default_value_t)]
     pub(super) format: Format,
-    /// Add to an existing log, if the input begins at its next offset
+    /// Add to an existing log; the input must begin at the log's next offset
     #[arg(long)]
     pub(super) append: bool,
-    /// Give the records new offsets, after those of an existing log
+    /// Give the records new offsets, continuing from the end of an existing log
     ///
     /// Gaps in the input are dropped, and so are the headers that store a stream's producer state and closed state. A
     /// record is imported without its producer field if the log already has the same or a higher sequence from that
@@ -72,8 +73,8 @@ pub(crate) struct Import {
     pub(super) cut_batch: bool,
     /// Print the summary as JSON
     ///
-    /// The format is {"first":0,"last":41,"records":42,"absent":0,"passed_over":0,"not_compared":0}. absent is the
-    /// number of offsets in gaps. passed_over is the number of skipped records, and not_compared counts the skipped
+    /// The format is {"first":0,"last":41,"records":42,"absent":0,"passed_over":0,"not_compared":0}. `absent` is the
+    /// number of offsets in gaps. `passed_over` is the number of skipped records, and `not_compared` counts the skipped
     /// records that could not be compared with the log.
     #[arg(long)]
     pub(crate) json: bool,

@@ -28,7 +28,7 @@ impl Importer<'_> {
             return Err(Failure::new("exists", message));
         }
         let log = open_to_write(&import.engine, &import.dir, import.options(first))?;
-        // An empty target, such as a newly created stream, skips to the input's first offset.
+        // If the target is empty, such as a newly created stream, advance it to the input's first offset.
         if import.keep_gaps && first > Offset(0) && log.next_offset()? == Offset(0) {
             log.skip_to_because(first, GapCause::Skipped)?;
         }

@@ -134,7 +134,7 @@ impl Overlap {
         Ok(())
     }
 
-    /// Searches the log for records with the offsets `from..to`, which are missing from the input. Returns the part of
+    /// Checks whether the log has records in `from..to`, a range of offsets that the input omits. Returns the part of
     /// the range that starts at the first record found, or `None` if no record is found.
     pub(super) fn pass_left_out(
         &mut self,
@@ -192,8 +192,8 @@ struct Batch {
 }
 
 impl Batch {
-    /// Adds a record. `found` has the `batch_remaining` and `batch_records` of the log's record, or is `None` if the
-    /// log does not have it.
+    /// Adds a record. `found` holds the stored record's `batch_remaining` and `batch_records`, or is `None` if the log
+    /// has no record at that offset.
     fn add(&mut self, record: &CopiedRecord, found: Option<(u32, u32)>) {
         if let Some((remaining, records)) = found {
             self.parts.add(self.records, remaining, records);
@@ -244,7 +244,8 @@ struct Parts {
     start: u64,
     /// The index of the last record of the current log batch.
     end: u64,
-    /// Whether the records of a batch disagree on where it ends, or a batch declares more records than it can have.
+    /// Whether a log batch is inconsistent: its records disagree on where the batch ends, or its declared record count
+    /// is too high.
     is_invalid: bool,
     /// Whether compaction has removed records from a finished log batch.
     is_incomplete: bool,

@@ -28,15 +28,15 @@ pub(super) struct Importer<'a> {
     pub(super) read_to: Offset,
     /// With `--resume`, compares the input with the existing records.
     pub(super) overlap: Option<Overlap>,
-    /// With `--renumber`: each input producer's last sequence in the log before the import.
+    /// With `--renumber`, maps each producer in the input to the last sequence it had in the log before the import.
     pub(super) sequences: HashMap<Vec<u8>, Option<u64>>,
     /// The records of the current batch, which is not complete yet.
     pub(super) batch: Vec<CopiedRecord>,
     pub(super) batch_bytes: u64,
     /// The pending gap, which is written to the log before the next record.
     pub(super) gap: Option<Gap>,
-    /// The offsets in `gap` that are missing from the input, or damaged. `None` if the exported log had this gap
-    /// itself.
+    /// The offsets in `gap` that the input omits or marks as damaged. `None` if the gap already existed in the exported
+    /// log.
     pub(super) left_out: Option<Stretch>,
     /// Whether the current batch follows a gap of the exported log. If so, the batch's first records may have been
     /// removed.

@@ -20,7 +20,7 @@ pub(crate) enum LogFormat {
     /// Lines that begin with `proglog:`
     #[default]
     Text,
-    /// Lines of JSON with the time
+    /// JSON lines with timestamps
     Json,
 }
 
@@ -29,7 +29,7 @@ pub(crate) enum LogLevel {
     /// Failures, recoveries and other operational events
     #[default]
     Info,
-    /// Also each request
+    /// Like `info`, plus every request
     Debug,
 }
 

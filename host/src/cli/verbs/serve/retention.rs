@@ -26,10 +26,10 @@ pub(crate) struct RetentionArgs {
     /// checks this every ten seconds.
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     retain_bytes: Option<u64>,
-    /// Remove records this long after their append, such as 36h or 7d
+    /// Remove records older than this, such as `36h` or `7d`
     ///
-    /// Records are removed in whole segments, so some stay up to 25% longer. The records' own timestamps are ignored.
-    /// The server checks this every ten seconds.
+    /// Records are removed in whole segments, so some stay up to 25% longer. Age counts from the time of the append;
+    /// the records' own timestamps are ignored. The server checks this every ten seconds.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     retain_age: Option<Duration>,
 }

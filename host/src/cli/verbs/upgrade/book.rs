@@ -32,14 +32,14 @@ pub(crate) struct BookFiles {
 /// A log that the book's program has written.
 pub(crate) struct BookLog {
     pub(crate) log: Log<BookFiles>,
-    /// The report of verifying the log.
+    /// The verification report for the log.
     pub(crate) found: Report,
     /// The indexes that are missing, incomplete or wrong.
     pub(crate) indexes: Vec<FoundIndex>,
     /// The base offsets of empty segments that lie within an earlier segment. These segments are hidden from the log.
     pub(crate) hidden_empty: Vec<Offset>,
-    /// The offsets lost between the last record and a trailing empty segment, whose base offset shows that they were
-    /// used.
+    /// The offsets lost between the last record and a trailing empty segment. That segment's base offset shows that
+    /// these offsets once held records.
     pub(crate) missing: Option<Missing>,
     /// The base offsets of all empty segments.
     empty: Vec<Offset>,
@@ -182,8 +182,8 @@ impl BookLog {
         Ok(orphans)
     }
 
-    /// Returns the records with the offset [`INVALID_OFFSET`]. Looks for them after the last valid offset, and in the
-    /// segment with that base offset.
+    /// Returns the records with the offset [`INVALID_OFFSET`]. Searches the bytes after the record at the highest valid
+    /// offset, and the segment whose base offset is `INVALID_OFFSET`.
     fn records_at_invalid_offset(&self) -> Result<Vec<Orphan>, Failure> {
         let last = Offset(u64::MAX - 1);
         let after_all = self.log.read(last).ok().and_then(|record| {
