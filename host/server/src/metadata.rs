@@ -53,7 +53,7 @@ const FILES: [(&str, Check, &str); 4] = [
     (
         clock::FILE,
         parses::<clock::Stored>,
-        "the last trusted time; the next start takes it from the streams' last records",
+        "the last trusted time; at its next start, the server recovers it from the streams' last records",
     ),
 ];
 
@@ -150,8 +150,8 @@ fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
     home.read_json::<T>(file).map(drop)
 }
 
-/// Rebuilds a configuration from the readable members of a damaged file. Omits members such as expiry and retention,
-/// whose wrong values could make the server remove messages.
+/// Rebuilds a configuration from the readable fields of a damaged file. Omits fields such as expiry and retention,
+/// because a wrong value there could make the server remove messages.
 fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
     fn member<T: DeserializeOwned>(json: &[u8], name: &str) -> Option<T> {
         let key = format!("\"{name}\":");

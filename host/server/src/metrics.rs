@@ -50,7 +50,7 @@ metrics! {
     record_bytes: Counter = Counter::default()
         => "appended" in Bytes, "Total size of the values of all appended records";
     appends: Histogram = durations()
-        => "append" in Seconds, "Time from the arrival of an append in its log's queue to its answer";
+        => "append" in Seconds, "Time from queuing an append to answering it";
     commits: Histogram = durations()
         => "commit" in Seconds, "Time to append and sync one group of requests that share a sync";
     commit_appends: Histogram = Histogram::new(exponential_buckets(1.0, 2.0, 12))

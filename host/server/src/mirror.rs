@@ -1,4 +1,4 @@
-//! Keeps an exact copy of a log, and of a server's streams and readers, in another home.
+//! Maintains an exact copy of a log, including a server's streams and readers, in another home (storage location).
 
 use std::{collections::BTreeMap, ops::ControlFlow};
 
@@ -34,10 +34,10 @@ pub struct Mirror {
     from: Home,
     to: Home,
     options: Options,
-    /// The open logs, by the name and id of their stream. `None` is the home's own log.
+    /// The open logs, keyed by stream name and id. The key `None` is the top-level log, which is not a stream.
     pairs: BTreeMap<Option<(String, u64)>, Pair>,
-    /// The ids of mirrored streams that were removed from the source, by name. If a new stream gets such a name, its
-    /// copy replaces the old copy.
+    /// The ids of mirrored streams that were removed from the source, keyed by name. If a new stream reuses one of
+    /// these names, its copy replaces the old copy.
     removed: BTreeMap<String, u64>,
     progress: Mirrored,
 }
@@ -50,7 +50,7 @@ pub struct Mirrored {
     pub logs: u64,
     /// The number of records that this mirror has copied.
     pub records: u64,
-    /// The number of offsets that the copies lack, as of the last poll of the originals.
+    /// The total number of offsets by which the copies trail the originals, as of the last poll.
     pub lag: u64,
 }
 
@@ -182,7 +182,9 @@ impl Pair {
         };
         let exists = match (id, pair.to.backend.path()) {
             (Some(id), _) => match Config::read(&pair.to)? {
-                Some(copy) if copy.id != id => return Err(pair.differs("it is another stream")),
+                Some(copy) if copy.id != id => {
+                    return Err(pair.differs("it holds a different stream"));
+                }
                 copy => copy.is_some(),
             },
             (None, Some(directory)) => directory.exists(),
@@ -250,11 +252,14 @@ impl Pair {
         home.open(Mode::Write, options.clone().initial_offset(lowest))
     }
 
-    /// Creates an empty copy. `id` identifies the stream, or is `None` for the home's own log.
+    /// Creates an empty copy. `id` identifies the stream, or is `None` for the top-level log.
     fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
         if let Some(id) = id {
             let Some(config) = Config::read(&self.from)?.filter(|it| it.id == id) else {
-                let message = format!("{} was removed while it was copied; try again", self.from);
+                let message = format!(
+                    "{} was removed while it was being copied; try again",
+                    self.from
+                );
                 return Err(Error::new(ErrorKind::NotFound, message));
             };
             let unfinished = Home::of(self.to.backend.begin(id)?);
@@ -296,7 +301,8 @@ impl Pair {
         Ok(())
     }
 
-    /// Fails unless the copy's end is within the original's offsets, and the last record that both logs have is equal.
+    /// Checks that the copy ends within the original's offset range, and that the logs agree on their last common
+    /// record.
     fn check_is_copy(&self) -> Result<()> {
         let Some(target) = &self.target else {
             return Ok(());

@@ -1,6 +1,6 @@
-//! A log with what a server adds to it: a queue of appends that share syncs, the end that is visible to readers, and
-//! the readers that wait for records. The log at `/` and every stream are a [`ServedLog`]. This layer knows nothing
-//! about protocols or streams.
+//! Wraps a log with the state that a server needs: a queue of appends that share syncs, the end offset visible to
+//! readers, and the readers waiting for records. The log at `/` and each stream are served through a [`ServedLog`].
+//! This layer knows nothing about protocols or streams.
 //!
 //! Take locks in this order: `maintenance`, `writer`, then the locks of `readers` and `view`.
 
@@ -56,8 +56,8 @@ pub(crate) struct ServedLog {
     /// Held during a removal or a fork. Appends continue meanwhile.
     maintenance: Mutex<()>,
     view: watch::Sender<View>,
-    /// The offset of the first record that waits for a shared sync, or `u64::MAX`. Records from there on are hidden
-    /// from readers, because their offsets could be reused after a crash.
+    /// The offset of the first record awaiting a shared sync, or `u64::MAX` if there is no such record. This record and
+    /// all later ones are hidden from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
     pub(crate) readers: Readers,
     calls: Arc<Semaphore>,
@@ -75,15 +75,15 @@ pub(crate) struct ServedLog {
 #[derive(Default)]
 struct View {
     bounds: Bounds,
-    /// `false` before the log was first opened, and during a cut.
+    /// `false` until the log is first opened, and while its end is being truncated.
     is_current: bool,
-    /// `None` while the log is closed, and during a cut.
+    /// `None` while the log is closed, and while its end is being truncated.
     open: Option<Arc<OpenLog>>,
     /// The error of the last append, if the log itself failed.
     failure: Option<Error>,
 }
 
-/// The offsets that readers may get.
+/// The range of offsets that is visible to readers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bounds {
     pub(crate) lowest: Offset,
@@ -108,7 +108,7 @@ impl Bounds {
     }
 }
 
-/// A guard that marks a log as in use by a request. The stream's time to live does not run while the guard exists.
+/// A guard that marks a log as in use by a request. The stream's time to live is suspended while the guard exists.
 pub(crate) struct InUse(Arc<ServedLog>);
 
 impl Drop for InUse {
@@ -173,7 +173,7 @@ impl ServedLog {
             let done = work(&log);
             log.limit_engine_memory();
             done.map_err(|error| match error.log_kind() {
-                // A deletion has overtaken the request.
+                // The stream was deleted while this request was in progress.
                 Some(ErrorKind::Closed) if !log.is_shared => log.gone(),
                 _ => error,
             })
@@ -215,7 +215,7 @@ impl ServedLog {
         call(open.engine(), bounds)
     }
 
-    /// Blocks cuts, redactions and compactions until the returned guard is dropped.
+    /// Blocks truncations, redactions and compactions until the returned guard is dropped.
     pub(crate) fn pause_maintenance(&self) -> MutexGuard<'_, ()> {
         lock(&self.maintenance)
     }

@@ -1,5 +1,5 @@
-//! A request as passed to a handler. Gives access to the log that the path names, the query, and the body, whose size,
-//! transfer time and memory are limited.
+//! The request that a handler receives. Provides the target log, the query and the body. Limits the body's size,
+//! transfer time and memory use.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -91,7 +91,7 @@ impl Call {
         Ok((Arc::clone(log), stream))
     }
 
-    /// Checks a right that the route needs only for some requests.
+    /// Checks that the token has `right`. Use this when only some of a route's requests need that right.
     pub(super) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
         self.token
             .as_ref()
@@ -158,8 +158,8 @@ impl Call {
         .await
     }
 
-    /// Reserves the memory that the append needs until it is answered, then parses the body. Set `is_list` if the body
-    /// may have one record per comma or line.
+    /// Reserves memory for the whole duration of the append, then parses the body. Set `is_list` if the body may hold
+    /// several records, separated by commas or newlines.
     pub(super) async fn parse<T: Send + 'static>(
         &mut self,
         body: Charged,
@@ -197,8 +197,8 @@ pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share
         .await
 }
 
-/// Returns the whole body, if it is within its limit. Takes memory only for bytes that have arrived, whatever length
-/// the client announced.
+/// Receives the whole body, failing if it exceeds the size limit. Reserves memory only for bytes that have arrived,
+/// regardless of the length that the client announced.
 async fn receive(
     head: &Parts,
     mut body: Body,
@@ -226,7 +226,7 @@ async fn receive(
         ServerError::protocol(
             415,
             "content_encoding",
-            "this server takes no compressed bodies; send the body without Content-Encoding",
+            "this server does not accept compressed bodies; send the body without Content-Encoding",
         )
     } else if announced.is_some_and(|bytes| bytes > bytes_max as u64) {
         // Refuse without draining the body, because reading it would send "100 Continue".

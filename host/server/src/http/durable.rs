@@ -136,7 +136,7 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
     struct Listed<'a> {
         name: &'a str,
         content_type: &'a str,
-        /// `None` until the stream was used.
+        /// `None` until the stream is first used.
         #[serde(skip_serializing_if = "Option::is_none")]
         next_offset: Option<Offset>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -171,7 +171,7 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
     })
 }
 
-/// Returns the headers with a stream's type and end.
+/// Returns the response headers that report a stream's content type and end offset.
 fn describe(stream: &Stream, bounds: &Bounds) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.extend(
@@ -240,7 +240,7 @@ pub(super) fn add_security_headers(headers: &mut HeaderMap) {
     headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
 }
 
-/// Allows the methods and headers that pages of other origins need for streams.
+/// Allows the methods and headers that cross-origin pages need to use streams.
 pub(super) fn cors(cors: CorsLayer) -> CorsLayer {
     cors.allow_methods([
         Method::GET,

@@ -47,7 +47,7 @@ use crate::{
 
 /// The compiled descriptors of `log.proto`. A test checks that they match that file.
 const DESCRIPTORS: &[u8] = include_bytes!("grpc/log.binpb");
-/// The status of a read beyond the end, which the book's clients expect. gRPC itself has no such code.
+/// The status code that the book's clients expect for a read past the end of the log. It is not a standard gRPC code.
 const NO_SUCH_OFFSET: HeaderValue = HeaderValue::from_static("404");
 const STATUS: &str = "grpc-status";
 /// The maximum number of appends in one `ProduceStream` call whose answers have not been sent yet.
@@ -70,7 +70,7 @@ impl Caller {
             return Err(ServerError::protocol(
                 415,
                 "content_type",
-                "this path takes gRPC; use a gRPC client, or the REST API at /",
+                "this path accepts only gRPC; use a gRPC client, or the REST API at /",
             ));
         }
         let (server, token) = (call.server, call.token);
@@ -78,7 +78,7 @@ impl Caller {
         Ok((Self { server, token }, request))
     }
 
-    /// Fails if the token no longer has a right to the log.
+    /// Fails if the token no longer grants `right` on the log.
     fn require(&self, right: Right) -> Outcome<()> {
         let Some((tokens, token)) = self.server.tokens.as_ref().zip(self.token.as_ref()) else {
             return Ok(());
@@ -108,8 +108,8 @@ impl Caller {
         })
     }
 
-    /// Reads records, and returns them with the start of the next read. They count against the memory budget until they
-    /// are dropped.
+    /// Returns a batch of records and the starting point for the next read. The records count against the memory budget
+    /// until they are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let Server { root, stopping, .. } = &*self.server;
         let read = root.read(read, stopping, |chunk| records::render(chunk, false));
@@ -197,7 +197,7 @@ pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
     Ok(response)
 }
 
-/// Returns only the fields that the book has, because its clients compare whole records.
+/// Builds a response with only the fields that the book defines, because the book's clients compare whole records.
 fn response(record: &proglog::Record) -> ConsumeResponse {
     ConsumeResponse {
         record: Some(Record {

@@ -1,5 +1,5 @@
-//! Describes the routes at `/openapi.json`. The table of routes gives the paths; `openapi.json` has the parameters and
-//! responses of each operation, and the rest of the document.
+//! Serves the API description at `/openapi.json`. The paths come from the route table. Everything else, including each
+//! operation's parameters and responses, comes from the file `openapi.json`.
 
 use std::sync::LazyLock;
 

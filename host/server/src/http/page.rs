@@ -1,4 +1,4 @@
-//! Serves the page for browsers from inside the binary: the files of `www/` and the browser's wasm module.
+//! Serves the web page, which is embedded in the binary: the files in `www/` and the wasm module for browsers.
 
 use std::{
     hash::{DefaultHasher, Hasher},
@@ -12,7 +12,7 @@ use axum::{
     routing::get,
 };
 
-/// Allows scripts, workers, styles, images and requests of this server only, no inline code, and no embedding in
+/// Allows scripts, workers, styles, images and requests only from this origin. Forbids inline code and embedding in
 /// frames. `wasm-unsafe-eval` allows the page to compile the wasm module, and nothing more.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; \
      style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \

@@ -5,7 +5,7 @@ use proglog::Durability;
 use super::parse_since;
 use crate::{Outcome, ServerError, posted::WHOLE_NUMBER, served::Start};
 
-/// The parameters of a query that were not taken yet.
+/// The query parameters that the handler has not consumed yet.
 pub(super) struct Query {
     left: Vec<(String, String)>,
     known: Vec<&'static str>,
@@ -94,7 +94,7 @@ impl Query {
         match (starts.next(), starts.next()) {
             (start, None) => Ok(start),
             _ => Err(ServerError::invalid(
-                "the query has more than one start; give only one of an offset, `since`, `last` and `reader`",
+                "the query has more than one starting point; give only one: an offset, `since`, `last` or `reader`",
             )),
         }
     }
@@ -107,7 +107,7 @@ impl Query {
             Some("buffered") => Some(Durability::Buffered),
             Some(_) => {
                 return Err(ServerError::invalid(
-                    "unknown durability; give synced, written or buffered",
+                    "unknown durability; give `synced`, `written` or `buffered`",
                 ));
             }
         })

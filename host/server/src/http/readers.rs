@@ -115,7 +115,7 @@ pub(super) async fn position(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn store(mut call: Call) -> Outcome<Response> {
-    /// An offset as a number, or as text in the form that streams return.
+    /// An offset, given either as a number or as a string in the `Stream-Next-Offset` format.
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Given {

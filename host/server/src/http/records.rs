@@ -47,7 +47,7 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
     let read = read_request(
         query,
         start,
-        "the query has no start; give from=OFFSET, since=TIME, last=N or reader=NAME",
+        "the query has no starting point; give from=OFFSET, since=TIME, last=N or reader=NAME",
     )?;
     let as_lines = call.accepts(LINES);
     answer(call, read, as_lines).await

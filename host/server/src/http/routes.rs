@@ -17,7 +17,7 @@ use crate::{Outcome, ServerError, access::Right};
 
 pub(super) struct Route {
     pub(super) method: Method,
-    /// A path that ends with `[/{*name}]` is two routes: for the log at `/`, and for the stream of that name.
+    /// A path that ends with `[/{*name}]` defines two routes: one for the log at `/`, and one for the named stream.
     path: &'static str,
     /// The token must have one of these rights to the log. An empty list accepts any valid token. `None` makes the
     /// route public.
@@ -32,7 +32,7 @@ const PUBLIC: Option<&[Right]> = None;
 const ANY_TOKEN: Option<&[Right]> = Some(&[]);
 const READ: Option<&[Right]> = Some(&[Right::Read]);
 const APPEND: Option<&[Right]> = Some(&[Right::Append]);
-/// For routes that appending clients also need, to find out where to resume.
+/// For routes that append-only clients also use, to find out where to resume.
 const APPEND_OR_READ: Option<&[Right]> = Some(&[Right::Append, Right::Read]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
@@ -70,7 +70,7 @@ pub(super) const REST: &[Route] = routes! {
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
     GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
-    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Store removed records' effects in a copy";
+    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
     GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";
     PUT    "/v1/readers/{reader}[/{*name}]"  READ           readers::store,    "Store a reader's position";

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
-/// 60-second idle timeout of load balancers, so that they close first and never send a request on a closed connection.
+/// 60-second idle timeout of load balancers, so the load balancer closes first and never reuses a closed connection.
 const HEAD_WAIT: Duration = Duration::from_secs(75);
 /// How long a connection may be silent. It must exceed [`HEAD_WAIT`], after which HTTP/1 closes an idle connection and
 /// HTTP/2 sends a ping.

@@ -60,8 +60,8 @@ impl Tls {
         Ok(Self { files, loaded })
     }
 
-    /// Reads the files again. Returns a message for the operator if they have changed. New connections use the new
-    /// certificate. If the files are invalid, the earlier certificate stays.
+    /// Reloads the files and, if they have changed, returns a message for the operator. New connections use the new
+    /// certificate. If the files are invalid, the previous certificate remains in use.
     pub fn reload(&self) -> Option<String> {
         let read = self.files.read();
         let mut loaded = self.loaded.write().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Lets a thread of the runtime wait for a disk, without stopping the server if the disk hangs.
+//! Lets a runtime thread block on disk I/O without stalling the whole server if the disk hangs.
 
 use std::{
     sync::{
@@ -13,11 +13,11 @@ use tokio::runtime::Handle;
 
 use crate::lock;
 
-/// The longest time that other requests wait because a thread is blocked.
+/// The longest time for which a blocked thread can delay other requests.
 const WAKE_EVERY: Duration = Duration::from_millis(10);
 
 static IS_TAKEN: AtomicBool = AtomicBool::new(false);
-/// The runtimes of the threads that have ever taken the permit.
+/// The runtime of every thread that has ever taken the permit.
 static RUNTIMES: Mutex<Vec<Weak<Handle>>> = Mutex::new(Vec::new());
 static WATCHER: LazyLock<Option<JoinHandle<()>>> =
     LazyLock::new(|| Builder::new().spawn(watch).ok());

@@ -1,4 +1,4 @@
-//! Tracks a stream's lives. A life is a generation number that distinguishes records that have had the same offset.
+//! Tracks a stream's lives. A life is a generation of offsets: its number tells apart records that share an offset.
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};

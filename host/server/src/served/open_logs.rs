@@ -118,7 +118,8 @@ impl ServedLog {
         self.view.send_modify(|view| view.bounds.is_deleted = true);
     }
 
-    /// Returns the error for a log that is closed for good. It may exist after a restart, until its deletion is durable.
+    /// Returns the error for a permanently closed log. Reports `Busy` until the deletion is durable, because the log
+    /// could still reappear after a restart.
     pub(super) fn gone(&self) -> ServerError {
         match self.view.borrow().bounds.is_deleted {
             true => ServerError::NoSuchStream,

@@ -39,7 +39,8 @@ pub(crate) trait Policy: Send {
         Ok(())
     }
 
-    /// Durably notes that the offsets from `end` on, which clients may have seen, are about to be reused.
+    /// Starts a new life (a generation of offsets). Durably records that the offsets from `end` onward, which clients
+    /// may have seen, are about to be reused.
     fn begin_life(&mut self, _engine: &dyn Engine, _end: Offset) -> Outcome<()> {
         Ok(())
     }
@@ -47,7 +48,7 @@ pub(crate) trait Policy: Send {
     /// Called once per commit, before any of its requests is checked.
     fn begin_commit(&mut self) {}
 
-    /// Checks a request. Returns `None` if it must be appended, its answer if it is a retry, or an error to refuse it.
+    /// Checks a request. Returns `None` to append it, the answer to send if it is a retry, or an error to refuse it.
     fn check(&mut self, _engine: &dyn Engine, _request: &Append) -> Outcome<Option<Appended>> {
         Ok(None)
     }

@@ -17,7 +17,7 @@ use crate::{blocking, lock, metrics::METRICS};
 /// A job that takes less time than this may block one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
 
-/// How long to wait for clients that were just answered.
+/// How long to wait for follow-up requests from clients that were just answered.
 const GATHER: Duration = Duration::from_micros(120);
 /// Wait for more jobs only after a batch of at least this size. After a smaller batch, the wait costs as much time as
 /// the shared sync saves.

@@ -1,4 +1,5 @@
-//! The read loop of all protocols: finds the start, reads up to the visible end, and waits for new records or memory.
+//! The read loop shared by all protocols. Finds the start offset, reads up to the visible end, and waits for new
+//! records or free memory.
 
 use std::{
     ops::Range,
@@ -137,7 +138,8 @@ impl ServedLog {
             let has_ended = read.scope == Scope::Messages && chunk.is_last();
             match body {
                 _ if chunk.is_empty && !has_ended && !read.wait.is_zero() => {
-                    // Not `chunk.next`: a cut within the gap before it would refuse a reader whose place is valid.
+                    // Resume from `chunk.from`, not `chunk.next`. If the log were truncated inside the gap between the
+                    // two, `chunk.next` would be rejected even though the reader's position is still valid.
                     let from = chunk.bounds.lives.cursor(chunk.from);
                     (read.start, skipped) = (Start::At(from), chunk.skipped);
                     self.wait(&chunk.bounds, read.wait, stopping.clone()).await;
@@ -167,7 +169,7 @@ impl ServedLog {
         is_at_end.then(|| Chunk::empty(end, bounds))
     }
 
-    /// Reads a chunk without waiting for new records. A chunk never mixes records from before and after a cut.
+    /// Reads a chunk without waiting for new records. A chunk never mixes records from before and after a truncation.
     pub(crate) fn read_chunk(&self, read: &Read) -> Outcome<Chunk> {
         loop {
             let chunk = self.inspect(|engine, mut bounds| {
@@ -263,7 +265,7 @@ impl ServedLog {
         }
     }
 
-    /// Waits until the log has grown beyond `seen`, or was cut or deleted.
+    /// Waits until the log grows beyond `seen`, is truncated or is deleted.
     async fn wait(
         self: &Arc<Self>,
         seen: &Bounds,

@@ -1,4 +1,4 @@
-//! Named readers, whose positions in a log the server stores in `readers.json`.
+//! Named readers. The server stores their positions in the log's `readers.json`.
 
 use std::{
     collections::BTreeMap,
@@ -25,7 +25,7 @@ pub(crate) struct Readers {
     home: Option<Home>,
     /// The stored positions. `None` until the file was read.
     positions: Mutex<Option<Arc<Positions>>>,
-    /// The edits that wait, in order. They share the next write.
+    /// The pending edits, in order. The next write stores them all at once.
     edits: Mutex<Vec<Edit>>,
     /// Locked during a write.
     file: Mutex<FileState>,
@@ -42,7 +42,7 @@ struct Edit {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FileState {
     Current,
-    /// The last write failed, so the file may have other positions than those in memory.
+    /// The last write failed, so the positions in the file may differ from those in memory.
     Unknown,
     Closed,
 }
@@ -101,7 +101,7 @@ impl Readers {
         }
     }
 
-    /// Refuses all later writes, because a new stream may reuse the same home.
+    /// Refuses all later writes, because a new stream may reuse the same storage location.
     pub(super) fn close(&self) {
         *lock(&self.file) = FileState::Closed;
     }
@@ -196,7 +196,7 @@ impl ServedLog {
             {
                 return Err(Error::new(
                     ErrorKind::Conflict,
-                    "the log was cut during this request; read it again",
+                    "the log was truncated during this request; read the log again",
                 ));
             }
             if positions.len() >= READERS_MAX && !positions.contains_key(&reader) {

@@ -58,9 +58,10 @@ pub(crate) struct Job {
 pub(super) struct Writer {
     pub(super) policy: Box<dyn Policy>,
     pub(super) open: Option<Arc<OpenLog>>,
-    /// The engine's generation from which the policy's state was derived. `None` if it must be derived again.
+    /// The engine generation that the policy's state was built from. `None` if the state must be rebuilt.
     pub(super) generation: Option<u64>,
-    /// `false` if a client may have seen an offset beyond the log's end. A new life then begins before the next append.
+    /// `false` if a client may have seen an offset beyond the log's end. In that case, a new life (a generation of
+    /// offsets) starts before the next append.
     is_settled: bool,
     pub(super) is_deleted: bool,
     /// The error of the last append, if the log itself failed.
@@ -93,13 +94,13 @@ impl Writer {
     }
 }
 
-/// Appends that share a sync. None may be answered before the commit has finished.
+/// A group of appends that share one sync. No append may be answered until the commit has finished.
 pub(crate) struct Commit<'a> {
     log: &'a ServedLog,
     writer: &'a mut Writer,
     is_shared: bool,
-    /// The durability that the commit must reach before it answers, and the engine's generation when a request first
-    /// needed that.
+    /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
+    /// durability was first requested.
     owed: Option<(Durability, u64)>,
     has_appended: bool,
 }
@@ -176,7 +177,7 @@ impl Commit<'_> {
             self.log.hidden_from.store(u64::MAX, SeqCst);
         }
         if self.has_appended || self.owed.is_some() {
-            // If one append has failed, the state must be recovered before the others can be published.
+            // If an append failed, the policy's state must be recovered before the other appends can be published.
             let published = self
                 .log
                 .ready(self.writer)
@@ -190,7 +191,8 @@ impl Commit<'_> {
 }
 
 impl ServedLog {
-    /// Appends a request, and holds `memory` until the answer. Requests that arrive during a sync share the next sync.
+    /// Appends the request's records, holding the `memory` reservation until the append completes. Requests that arrive
+    /// during a sync share the next sync.
     pub(crate) async fn append(
         self: &Arc<Self>,
         request: Append,
@@ -254,7 +256,8 @@ impl ServedLog {
         finished.map(|()| answers)
     }
 
-    /// Prepares `change`, then calls `apply` to make it on the engine. Returns `None` if the policy skips the change.
+    /// Lets the policy prepare for `change`, then calls `apply` to change the engine. Returns `None` if the policy
+    /// skips the change.
     pub(crate) fn mutate<T>(
         &self,
         change: Change,
@@ -270,10 +273,11 @@ impl ServedLog {
         }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
-        // Settle even after a failed cut, to clear the pending cut from `stream.json`.
+        // Force a new life even if the truncation fails: that clears the pending truncation from `stream.json`.
         writer.is_settled &= !is_cut || matches!(prepared, Ok(false));
         if is_cut && prepared.is_err() {
-            // The intent to cut may be stored despite the error, so clear it. If that fails, the next append clears it.
+            // The pending truncation may have been stored despite the error, so clear it now. If clearing fails, the
+            // next append tries again.
             let settled = self
                 .ready(&mut writer)
                 .and_then(|_| self.settle(&mut writer, engine));
@@ -323,7 +327,7 @@ impl ServedLog {
 
     /// Lets the policy enforce retention and write checkpoints, if `is_due` is set or the policy needs maintenance.
     pub(crate) fn maintain(&self, is_due: bool) {
-        // Retention must not remove records that a fork is copying. If it has to wait, the next commit asks again.
+        // Retention must not remove records that a fork is copying. If skipped now, it is retried on the next commit.
         let _alone = match self.maintenance.try_lock() {
             Ok(guard) => guard,
             Err(TryLockError::WouldBlock) if !is_due => return,
@@ -391,7 +395,8 @@ impl ServedLog {
         Ok(open)
     }
 
-    /// Begins a new life if offsets may be reused, so that no reader mistakes new records for those it has seen.
+    /// Starts a new life (a generation of offsets) if offsets may be reused, so that readers cannot mistake new records
+    /// for ones they have already seen.
     fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
         if !writer.is_settled {
             let end = engine.next_offset()?;
@@ -463,7 +468,8 @@ impl Worker for ServedLog {
         for job in jobs {
             let answer = match (&committed, answers.next()) {
                 (Ok(_), Some(answer)) | (_, Some(answer @ Err(ServerError::Log(_)))) => answer,
-                // Fail refused requests too: they were checked against appends that may be lost.
+                // Report the commit's error to refused requests too: they were checked against appends that may be
+                // lost.
                 (Err(error), _) => Err(error.clone()),
                 (Ok(_), None) => Err(ServerError::Bug),
             };
@@ -477,7 +483,8 @@ impl Worker for ServedLog {
     }
 }
 
-/// Makes all records as durable as the engine can: a NATS cluster may be unable to sync.
+/// Makes all records as durable as the engine allows. This may fall short of a sync, which some NATS clusters cannot
+/// do.
 pub(crate) fn flush(engine: &dyn Engine) -> Result<()> {
     match engine.sync() {
         Err(error) if error.kind() == ErrorKind::Unsupported => engine

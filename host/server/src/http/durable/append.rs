@@ -134,7 +134,7 @@ fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     Ok(values.0)
 }
 
-/// Returns the value in each line.
+/// Parses the body as one JSON value per line.
 fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     let lines = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>();
     let mut values = Vec::new();

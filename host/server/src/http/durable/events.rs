@@ -23,7 +23,7 @@ use crate::{
     streams::{Stream, media_type},
 };
 
-/// The time without messages after which a client gets a `control` event.
+/// How long a stream may be idle before the client is sent a keep-alive `control` event.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);

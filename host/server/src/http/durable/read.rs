@@ -44,7 +44,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     let client_cursor = query.take("cursor").and_then(|it| it.parse().ok());
     if start.is_none() && live.is_some() {
         return Err(ServerError::invalid(
-            "a live read needs a start; give offset=-1 for the beginning, or offset=now for the end",
+            "a live read needs a start offset; give offset=-1 for the beginning, or offset=now for the end",
         ));
     }
     let is_now = start == Some(Start::End);
@@ -60,7 +60,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         Some("sse") => return events(call.server, stream, read, client_cursor).await,
         Some(_) => {
             return Err(ServerError::invalid(
-                "live is invalid; give long-poll or sse",
+                "`live` is invalid; give `long-poll` or `sse`",
             ));
         }
     }
@@ -87,7 +87,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
             return Ok((StatusCode::NO_CONTENT, headers).into_response());
         }
     }
-    // Send no ETag with lines of JSON, so that a cache cannot confuse them with the same messages as an array.
+    // Omit the ETag for JSON lines, so that a cache cannot confuse this response with the JSON array form.
     let etag = (join != Joined::Lines)
         .then(|| etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset));
     if let Some(etag) = etag

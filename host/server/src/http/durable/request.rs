@@ -46,7 +46,10 @@ pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
         })
     });
     cursor.ok_or_else(|| {
-        ServerError::invalid("the offset is invalid; give -1 for the beginning, now for the end, or the Stream-Next-Offset of an earlier answer")
+        ServerError::invalid(
+            "the offset is invalid; give `-1` for the beginning, `now` for the end, or the \
+             Stream-Next-Offset of an earlier answer",
+        )
     })
 }
 
