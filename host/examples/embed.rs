@@ -1,4 +1,4 @@
-//! Gives a program a log that runs in a sandbox: it sees this one directory, and nothing else of the machine.
+//! Embeds a sandboxed log in a program. The sandbox can access only the log's directory.
 //!
 //! ```sh
 //! cargo run --example embed -- ./events "plugin started"

@@ -1,4 +1,4 @@
-//! The interface of all engines.
+//! The interface that all engines implement.
 
 use std::{num::NonZero, ops::Range, time::Duration};
 
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Error, ErrorKind, Result, scan::scan_batches};
 
-/// A log in a directory, whichever engine runs it. A method without documentation here has the same meaning, durability
-/// and errors as the method of [`proglog::Log`] with that name.
+/// A log in a directory, run by any engine. Methods that are not documented here have the same behavior, durability and
+/// errors as the [`proglog::Log`] methods of the same name.
 #[expect(missing_docs, reason = "documented on proglog::Log")]
 pub trait Engine: Send + Sync {
     fn append_batch(&self, records: &[NewRecord<'_>]) -> Result<Range<Offset>> {
@@ -38,8 +38,8 @@ pub trait Engine: Send + Sync {
     fn scan(&self, from: Offset) -> Records<'_> {
         scan_batches(self, from)
     }
-    /// Returns the records from `from` on, and waits for new ones. The wasm engine polls for new records, like a
-    /// [`proglog::Subscription`] on a log opened read-only; appends do not wake the subscription.
+    /// Subscribes to existing and future records, starting at `from`. On the wasm engine, appends do not wake the
+    /// subscription: it polls for new records, like a [`proglog::Subscription`] on a log opened read-only.
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_>;
     fn truncate_before(&self, offset: Offset) -> Result<()>;
     fn truncate_after(&self, offset: Offset) -> Result<()>;
@@ -61,14 +61,14 @@ pub trait Engine: Send + Sync {
         let (are_left, streams) = (self.redact(offset)?, Vec::new());
         Ok(Copies { are_left, streams })
     }
-    /// Returns a server stream's removed effects as JSON: the changes to its producers and its closed state that were
-    /// made by records since removed. A copy of the stream needs these effects as well as the records. Returns `None`
-    /// if the log is not a stream or has no removed effects.
+    /// Returns a server stream's removed effects as JSON. These are state changes (to the stream's producers, or to
+    /// whether it is closed) made by records that have since been removed. A copy of the stream needs these effects as
+    /// well as the records. Returns `None` if the log is not a stream or has no removed effects.
     fn removed_effects(&self) -> Result<Option<String>> {
         Ok(None)
     }
-    /// Stores the source's [removed effects](Engine::removed_effects) in a copied stream. Call this after copying the
-    /// records. Does nothing for logs that are not streams.
+    /// Stores the source stream's [removed effects](Engine::removed_effects) (state changes made by removed records) in
+    /// this copy. Call this after copying the records. Does nothing for logs that are not streams.
     fn adopt_effects(&self, effects: &str) -> Result<()> {
         let _ = effects;
         Ok(())
@@ -90,8 +90,8 @@ pub trait Engine: Send + Sync {
     }
     fn enforce_retention(&self) -> Result<()>;
     fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()>;
-    /// Returns the offset at which the log would begin after retention. The default returns the lowest offset, for
-    /// engines that cannot compute it.
+    /// Returns the offset at which the log would begin after applying `retention`. Engines that cannot compute this
+    /// offset use the default implementation, which returns the lowest offset.
     fn retained_from(&self, retention: &Retention, now_ms: Option<u64>) -> Result<Offset> {
         let _ = (retention, now_ms);
         self.lowest_offset()
@@ -134,17 +134,17 @@ pub trait Engine: Send + Sync {
     fn locate(&self, offset: Offset) -> Result<Location>;
     fn refresh(&self) -> Result<()>;
     fn close(self: Box<Self>) -> Result<()>;
-    /// Closes the log while others still use it: running calls finish first, and later ones fail. The default only
-    /// syncs the log, for engines that cannot do this.
+    /// Closes the log even if it is still in use: running calls finish first, and later ones fail. Engines that do not
+    /// support this use the default implementation, which only syncs the log.
     fn close_anyway(&self) -> Result<()> {
         self.sync()
     }
-    /// Syncs the log, and makes every later append wait for a sync too, whatever durability it asks for. The default
-    /// only syncs the log once, for engines that cannot do this.
+    /// Syncs the log, and makes every later append wait for a sync, regardless of the requested durability. Engines
+    /// that do not support this use the default implementation, which only syncs the log once.
     fn sync_from_now_on(&self) -> Result<()> {
         self.sync()
     }
-    /// Checks without appending, as far as possible, whether an append would succeed. Reopens a failed log, as an
+    /// Makes a best-effort check that an append would succeed, without appending anything. Reopens a failed log, as an
     /// append would. Returns `None` if the engine has no such check.
     fn check(&self) -> Option<Result<()>> {
         None
@@ -166,8 +166,8 @@ pub fn gap_error(gap: Gap, offset: Offset) -> Error {
     })
 }
 
-/// Reads the records of a log from some offset on, and waits for new ones. The methods behave like those of
-/// [`proglog::Subscription`]; see there.
+/// Reads a log's records from a given offset, and waits for new ones. See [`proglog::Subscription`] for how the methods
+/// behave.
 #[expect(missing_docs, reason = "documented on proglog::Subscription")]
 pub trait Subscription {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next>;

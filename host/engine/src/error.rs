@@ -1,4 +1,4 @@
-//! Errors, which are the same for every engine.
+//! The error types shared by all engines.
 
 use proglog_wasm::abi::{Conflict, Status};
 
@@ -37,8 +37,7 @@ pub enum ErrorKind {
     Closed,
     /// A record or batch is larger than the log accepts. Nothing was appended.
     TooLarge,
-    /// The next record would not get the expected offset. Nothing was appended. [`Error::conflict`] returns both
-    /// offsets.
+    /// The log's next offset is not the expected one. Nothing was appended. [`Error::conflict`] returns both offsets.
     Conflict,
     /// The record's sequence is not higher than the producer's last sequence. Nothing was appended. [`Error::conflict`]
     /// returns the producer's last record.
@@ -57,13 +56,13 @@ pub enum ErrorKind {
     Unavailable,
     /// The cluster has no space for more records. Buffered records may be missing.
     Full,
-    /// The engine does not support the operation, or its settings cannot give the requested guarantee. Nothing was
-    /// changed.
+    /// The engine does not support the operation, or cannot provide the requested guarantee with its current settings.
+    /// Nothing was changed.
     Unsupported,
 }
 
 impl ErrorKind {
-    /// Returns whether this error leaves it unknown if an append was stored, because the log itself failed.
+    /// Returns whether this kind means that the log itself failed, so an append may or may not have been stored.
     #[must_use]
     pub fn leaves_outcome_unknown(self) -> bool {
         matches!(
@@ -102,7 +101,7 @@ impl Error {
         Self { is_refusal, ..self }
     }
 
-    /// Returns whether the server is known not to have carried out the request, regardless of the error's kind.
+    /// Returns `true` if the server definitely did not carry out the request. This is independent of the error's kind.
     #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
         self.is_refusal

@@ -1,4 +1,4 @@
-//! The storage of a server: its log, its metadata files and its streams.
+//! A server's storage (its home), which holds its log, its metadata files and its streams.
 
 use std::{fmt, path::Path, sync::Arc};
 
@@ -19,7 +19,7 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn path(&self) -> Option<&Path> {
         None
     }
-    /// Registers this process as the active server for this home.
+    /// Registers this process as the active server for this storage location.
     fn take_over(&self) -> Result<()>;
     /// Fails if another server has taken over this home, or if the server's directory was moved or replaced.
     fn check_in_charge(&self) -> Result<()>;
@@ -31,7 +31,8 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
     /// Replaces a metadata file durably. After a crash the file has either its old or its new content.
     fn write(&self, file: &str, content: &[u8]) -> Result<()>;
-    /// Copies the log, which may be in use, to an empty home. Returns `None` if the caller must copy frame by frame.
+    /// Copies the log to an empty storage location, even while the log is in use. Returns `None` if the caller must
+    /// copy frame by frame instead.
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {
         None
     }
@@ -49,12 +50,12 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>>;
     /// Returns whether this stream was removed, or its creation was interrupted.
     fn is_discarded(&self) -> Result<bool>;
-    /// Returns the home in which to build the stream with this id. Write its [`CONFIG_FILE`] last, then call
-    /// [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
+    /// Returns the location in which to build the stream with this id. Write the stream's [`CONFIG_FILE`] last, then
+    /// call [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
     fn finish(&self, id: u64) -> Result<()>;
-    /// Removes the stream with this id. If files remain, returns their home, which the caller must
-    /// [delete](HomeBackend::delete).
+    /// Removes the stream with this id. If any of its files remain, returns their location, and the caller must
+    /// [delete](HomeBackend::delete) them.
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
     /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;

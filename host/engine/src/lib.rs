@@ -1,5 +1,5 @@
-//! The lowest layer of `proglog-host`: the trait [`Engine`], its errors, the native engine and the client of a server.
-//! Import these items from `proglog-host`. The modules are internal to `proglog-host` and may change.
+//! The lowest layer of `proglog-host`: the [`Engine`] trait, its errors, the native engine and the HTTP client. Import
+//! these items from `proglog-host`. The modules are internal to `proglog-host` and may change.
 
 #[doc(hidden)]
 pub mod copy;

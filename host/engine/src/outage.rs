@@ -32,7 +32,7 @@ enum Phase {
     Failing,
     /// The log was reopened, and nothing was appended since.
     Reopened,
-    /// The reopened log failed too. Until an append succeeds, nothing is reported except the loss of records.
+    /// The reopened log failed too. Until an append succeeds, only lost records are reported.
     FailingAgain,
 }
 
@@ -109,7 +109,7 @@ impl Outage {
         }
     }
 
-    /// Returns whether no append has succeeded since the last failure.
+    /// Returns whether an outage is ongoing: the log has failed, and no append has succeeded since.
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Relaxed)
     }

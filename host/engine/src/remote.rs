@@ -35,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits for new records.
 const WAIT_MS: u64 = 5000;
-/// How many times, and after what delay, a subscription retries an unreachable server.
+/// How many times a subscription retries an unreachable server. It waits `RETRY_AFTER` between attempts.
 const RETRIES: u32 = 60;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const STREAMS: &str = "/v1/stream/";
@@ -55,7 +55,7 @@ pub struct RemoteAccess {
     pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
-/// A log on a server that `proglog serve` runs.
+/// A log on a server started with `proglog serve`.
 ///
 /// ```no_run
 /// use proglog::{NewRecord, Options};
@@ -178,7 +178,7 @@ impl RemoteLog {
         parsed(&self.ask(Method::GET, "info", query, Vec::new())?)
     }
 
-    /// Fetches frames starting at `from`. Also returns the offset at which to continue if no frames were returned.
+    /// Fetches frames starting at `from`. Also returns the offset to resume from if the response has no frames.
     fn frames(&self, from: Offset, bytes_max: usize, wait_ms: u64) -> Result<(Frames, Offset)> {
         let query = format!("?from={from}&bytes_max={bytes_max}&wait_ms={wait_ms}");
         let answer = self.ask(Method::GET, "records", &query, Vec::new())?;
@@ -408,7 +408,8 @@ impl Engine for RemoteLog {
     }
 
     fn removed_effects(&self) -> Result<Option<String>> {
-        // Treat `NotFound` as no effects: this route does not exist for the log at `/`, or on older servers.
+        // Treat `NotFound` as "no removed effects" (state changes made by removed records). This route does not exist
+        // for the log at `/`, or on older servers.
         match self.ask(Method::GET, "effects", "", Vec::new()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             answer => Ok(
@@ -495,7 +496,7 @@ impl Engine for RemoteLog {
     fn close(self: Box<Self>) -> Result<()> {
         match self.durability {
             Durability::Synced => Ok(()),
-            // Ignore `Unsupported`: a log on NATS nodes that do not sync is already as durable as it can be.
+            // Ignore `Unsupported`: if the NATS nodes do not sync writes, the log is already as durable as it can be.
             _ => self.sync().or_else(|error| match error.kind() {
                 ErrorKind::Unsupported => Ok(()),
                 _ => Err(error),

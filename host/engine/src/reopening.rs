@@ -27,7 +27,7 @@ use crate::{
 pub const PAUSE: Duration = Duration::from_secs(1);
 /// How long to wait for running calls to release the failed log's lock.
 const LOCKED_MAX: Duration = Duration::from_secs(2);
-/// The polling interval for conditions that cannot wake a waiting thread.
+/// How often to poll when waiting for a condition that sends no notification.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Opens the log in one directory. [`Reopening`] accesses files and the clock only through this trait. The default
@@ -70,7 +70,7 @@ pub trait OpenLog: Send + Sync {
     fn close(self) -> Result<()>;
 }
 
-/// What reopening does with the offsets of lost records.
+/// How to handle the offsets of lost records when the log is reopened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum LostOffsets {
     /// Leaves a gap, because readers may have seen the records.
@@ -98,11 +98,12 @@ pub(crate) struct State<L> {
     /// Shared with running calls. `None` once the log is closed.
     pub(crate) log: Option<Arc<L>>,
     poison: Option<Poison>,
-    /// Set when reopening finds synced records missing or changed: the new generation, and the log's next offset then.
+    /// The new generation and the log's next offset at the time of reopening. Set if synced records were found to be
+    /// missing or changed.
     pub(crate) shortened: Option<(u64, Offset)>,
 }
 
-/// Why a log takes no appends until it is reopened.
+/// The reason the log rejects appends. It applies until the log is reopened.
 #[derive(Clone)]
 struct Poison {
     cause: String,
@@ -117,8 +118,8 @@ struct Poison {
 struct Acknowledged {
     durable: Offset,
     next: Offset,
-    /// The last durable record, if it was readable. Used to detect that the log was replaced by another of the same
-    /// length.
+    /// The last durable record, if it was readable. Used to detect whether the log was replaced by a different log of
+    /// the same length.
     last: Option<Record>,
 }
 
@@ -175,7 +176,8 @@ impl<O: Opener> Reopening<O> {
         let durability = how.durability.unwrap_or(self.options.durability);
         let offsets = self.change(|log| {
             let offsets = log.append(records, how)?;
-            // Read `syncs_all` after the append. If it is set later, `sync_from_now_on` syncs these records.
+            // Read `syncs_all` after the append. If the flag is set after this read, `sync_from_now_on` syncs these
+            // records.
             if durability != Durability::Synced && self.syncs_all.load(SeqCst) {
                 log.sync()?;
             }
@@ -201,9 +203,9 @@ impl<O: Opener> Reopening<O> {
         self.sync()
     }
 
-    /// Checks without appending, as far as possible, whether an append would succeed.
+    /// Makes a best-effort check that an append would succeed, without appending anything.
     pub fn check(&self) -> Result<()> {
-        // The first call only records a background failure; the second reopens the log.
+        // The `run` call only records any background failure. The `change` call then reopens the log.
         let _ = self.run(&self.log()?, |_| Ok(()));
         self.change(|_| Ok(()))?;
         if self.outage.is_on() {
@@ -372,7 +374,7 @@ impl Poison {
         }
     }
 
-    /// Returns the error for changes that are refused without being tried.
+    /// Returns the error used to reject a change without attempting it.
     fn error(&self) -> Error {
         let refusal = self.refusal.as_ref().map_or(String::new(), |error| {
             format!(

@@ -42,7 +42,7 @@ pub(crate) fn until_error<'a>(
     }))
 }
 
-/// Takes the next frame, which begins at or after offset `from`.
+/// Takes the next frame, which is expected to begin at or after offset `from`.
 #[inline]
 pub(crate) fn next_frame(frames: &mut Frames, from: Offset) -> Result<Option<Frame>> {
     let frame = frames.next_frame().transpose();

@@ -1,4 +1,4 @@
-//! A block: consecutive frames of a log in one message. docs/scaling.md describes its bytes.
+//! A block is a run of consecutive log frames, stored in one NATS message. See docs/scaling.md for the format.
 
 use proglog::{Frame, Frames, Offset, Record};
 
@@ -125,7 +125,7 @@ impl Block {
         &self.frames[self.frames.partition_point(|it| it.offsets().end <= offset)..]
     }
 
-    /// Encodes the block. A random number in the header lets its sender recognize the message.
+    /// Encodes the block. The header includes a random number, so that the writer can recognize its own message.
     pub(super) fn to_message(&self) -> Message {
         let head = &self.head;
         let numbers = [

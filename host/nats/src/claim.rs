@@ -17,7 +17,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// The right to write to a log. Dropping the claim releases it.
 pub(super) struct Claim {
-    /// Whether another writer may still be connected, though it did not answer.
+    /// Whether another writer may still be connected, even though the claim request got no reply.
     pub(super) has_silent_rival: bool,
     cluster: NatsCluster,
     release: Option<oneshot::Sender<()>>,

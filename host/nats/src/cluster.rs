@@ -25,15 +25,15 @@ use tokio::{
 use super::syncing::Monitors;
 use crate::{Error, ErrorKind, Result};
 
-/// How long one attempt waits for its answer, plus a microsecond for each byte that it sends.
+/// The base timeout for one attempt. One microsecond is added for each byte sent.
 const ATTEMPT: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// The connection moves to another node after three pings without an answer.
+/// The ping interval. After three unanswered pings, the client reconnects to another node.
 const PING_EVERY: Duration = Duration::from_secs(1);
 /// Bytes of each message that are reserved for headers.
 const HEADERS_BYTES_MAX: usize = 1024;
 
-/// The runtime, with one worker thread, that drives all NATS connections.
+/// The runtime that drives all NATS connections. It has one worker thread.
 static RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(1).enable_all().build()
@@ -53,7 +53,7 @@ pub struct NatsOptions {
     pub replicas: Option<u8>,
     /// Stores new logs in the nodes' memory. Such a log supports only [`proglog::Durability::Written`].
     pub in_memory: bool,
-    /// The size at which a new log refuses appends.
+    /// The size limit for new logs, in bytes. A log that reaches the limit rejects appends.
     pub bytes_max: Option<u64>,
     /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. Used to check that the nodes sync every write.
     pub monitors: Vec<String>,
@@ -79,7 +79,7 @@ impl Default for NatsOptions {
     }
 }
 
-/// A connection to a server or cluster of NATS JetStream. Any number of logs share it: see `Home::nats`.
+/// A connection to a NATS JetStream server or cluster. Any number of logs can share one connection: see `Home::nats`.
 #[derive(Clone)]
 pub struct NatsCluster {
     pub(super) client: Client,
@@ -347,8 +347,8 @@ impl Fault {
 
 impl ApiError {
     fn is_out_of_space(&self) -> bool {
-        // Check the description too: JetStream uses one code for both a full stream and a failing node, and another for
-        // both full and missing nodes.
+        // Check the description too, because two JetStream codes are ambiguous. One means a full stream or a failing
+        // node. The other means that nodes are full or missing.
         NO_SPACE.contains(&self.err_code)
             || (self.err_code == NOT_STORED && self.description.starts_with("maximum"))
             || self.description.contains("insufficient storage")

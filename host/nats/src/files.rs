@@ -107,7 +107,7 @@ impl Files {
         };
         let messages: Vec<_> = parts.zip(0..).map(message).collect();
         self.cluster.retry(|| {
-            // Publish only if the file's sequence is unchanged, so that a delayed attempt cannot replace a newer
+            // Publish only if the file's sequence number is unchanged, so that a delayed attempt cannot replace a newer
             // version.
             let old = stream
                 .only(&subject(log, file, 0))?

@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result};
 
-/// The name of the one header that proglog gives a message.
+/// The name of the only header that proglog itself defines.
 const HEADER: &str = "Proglog";
-/// How long a replica may take to send messages before the leader is asked instead.
+/// How long to wait for messages from a replica before asking the leader instead.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
@@ -50,7 +50,7 @@ pub(super) struct Status {
     pub(super) config: Value,
     pub(super) state: Sequences,
     cluster: Option<Replicas>,
-    /// The time of the leader's clock, in RFC 3339.
+    /// The current time on the leader, in RFC 3339 format.
     pub(super) ts: String,
     /// How many subjects match the request.
     #[serde(default)]
@@ -58,7 +58,7 @@ pub(super) struct Status {
 }
 
 impl Status {
-    /// Returns whether the stream has one replica. Such a stream may store part of a batch when it fills up.
+    /// Returns whether the stream has only one replica. If such a stream fills up, it may store an incomplete batch.
     pub(super) fn is_single(&self) -> bool {
         self.config["num_replicas"] == 1
     }
@@ -107,8 +107,8 @@ impl JetStream {
         Ok(name.map(|name| Self::named(cluster, prefix, name)))
     }
 
-    /// Creates a stream, with `config` and the common settings. If another client creates the stream first, returns
-    /// that stream.
+    /// Creates a stream from `config` plus the settings common to all streams. If another client creates the stream
+    /// first, returns that stream.
     pub(super) fn create(cluster: &NatsCluster, prefix: &str, mut config: Value) -> Result<Self> {
         let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
         let name = format!("{plain:.80}-{:016x}", random());
@@ -293,8 +293,8 @@ impl JetStream {
         messages
     }
 
-    /// Publishes messages atomically, provided that JetStream's `condition` header matches `expected`. Returns the
-    /// sequence of the last message.
+    /// Publishes messages atomically and conditionally. `condition` names a JetStream precondition header, and
+    /// `expected` is its value. Returns the sequence of the last message.
     pub(super) fn publish(
         &self,
         messages: &[Message],

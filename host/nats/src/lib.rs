@@ -39,18 +39,18 @@ const NAME_BYTES_MAX: usize = 400;
 /// The placeholder content of `stream.json` while a stream is being created or removed. A placeholder is needed because
 /// NATS cannot rename streams.
 const DISCARDED: &[u8] = b"null";
-/// How long a writer waits for the monitoring port of a node that the leader considers alive.
+/// How long a writer waits for a node's monitoring port to respond, if the leader considers that node alive.
 const SILENT_WAIT: Duration = Duration::from_secs(5);
 const SILENT_RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// The home of one log on NATS.
+/// The storage location (home) of one log on NATS.
 #[derive(Clone)]
 struct NatsHome {
     name: String,
     files: Arc<Files>,
 }
 
-/// Returns the home of the log of this name.
+/// Returns the storage location (home) of the log called `name`.
 #[doc(hidden)]
 pub fn home(cluster: &NatsCluster, name: &str) -> Result<Arc<dyn HomeBackend>> {
     let parts = name.split('/').filter(|part| !matches!(*part, "" | "."));
@@ -116,8 +116,8 @@ impl NatsHome {
         }
     }
 
-    /// Checks a stream's settings: it needs at least `replicas` replicas and the values in `needed`, and must never
-    /// drop or delay acknowledged messages.
+    /// Checks a stream's settings. The stream must have at least `replicas` replicas and the settings in `needed`, and
+    /// must never drop or delay acknowledged messages.
     fn check_settings(
         &self,
         stream: &JetStream,
@@ -144,7 +144,7 @@ impl NatsHome {
         };
         let (name, found) = (&stream.name, &config[setting]);
         let message = format!(
-            "a NATS stream used by {self} has the unsupported setting {setting} {found}; set it to {value} with \
+            "a NATS stream used by {self} has an unsupported setting ({setting} {found}); set it to {value} with \
              `nats stream edit {name}`"
         );
         Err(Error::new(ErrorKind::Unsupported, message))
@@ -249,7 +249,7 @@ impl HomeBackend for NatsHome {
     fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
         self.delete()?;
         if self.find()?.is_some() {
-            let message = format!("{self} is already a log; choose another name");
+            let message = format!("a log already exists at {self}; choose another name");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         self.write(CONFIG_FILE, DISCARDED)?;

@@ -33,12 +33,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct NatsLog {
     reader: Arc<Reader>,
-    /// The writer. If the log is read-only or closed, holds the error to return for changes.
+    /// The writer, or the error that writes return if the log is read-only or closed.
     writer: Arc<Mutex<Result<Writer>>>,
     counters: Arc<Counters>,
     options: Options,
     mode: Mode,
-    /// `Ok` if the nodes sync each write. Otherwise the error for appends that need a sync.
+    /// `Ok` if the nodes sync each write. Otherwise, holds the error returned by appends that require a sync.
     syncs: Result<()>,
     may_buffer: AtomicBool,
 }
@@ -102,16 +102,16 @@ impl NatsLog {
         }
         writer.settle()?;
         let changed = change(writer);
-        // Flush even after an error: a conflict error reports offsets to the caller, so the records before those
-        // offsets must be as durable as requested.
+        // Flush even after an error. A conflict error reports offsets to the caller, so the records before those
+        // offsets must already have the requested durability.
         if durability != Durability::Buffered || !self.may_buffer.load(SeqCst) {
             writer.flush()?;
         }
         changed
     }
 
-    /// Returns the log's bounds. First publishes the buffered records if `offset` is outside the bounds, because
-    /// readers see only published records.
+    /// Returns the log's bounds. If `offset` is outside them, publishes the buffered records first, because readers see
+    /// only published records.
     fn bounds_for(&self, offset: Offset) -> Result<Bounds> {
         let published = self.reader.bounds().last.next;
         if self.reader.bounds().check(offset).is_err()
@@ -356,7 +356,8 @@ impl Engine for NatsLog {
         Ok(vec![SegmentSummary::new(first.first, last.next, bytes)])
     }
 
-    /// Reports the record's block as its segment, because truncation on NATS removes whole blocks.
+    /// Reports the block that contains the record as the record's segment, because truncation on NATS removes whole
+    /// blocks.
     fn locate(&self, offset: Offset) -> Result<Location> {
         let block = &self.block_of(offset)?[0];
         let rest = block.from(offset);

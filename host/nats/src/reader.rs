@@ -100,7 +100,7 @@ impl Reader {
         Error::new(ErrorKind::Corrupt, message)
     }
 
-    /// Makes blocks that NATS has acknowledged visible to readers.
+    /// Makes these blocks visible to readers. NATS must already have acknowledged them.
     pub(super) fn published(&self, blocks: Vec<Block>) {
         let mut cache = lock(&self.cache);
         if let Some(last) = blocks.last() {
@@ -320,7 +320,7 @@ impl Key {
     }
 }
 
-/// One or more consecutive blocks, in memory that readers share.
+/// One or more consecutive blocks. Their memory is shared between readers.
 pub(super) struct Blocks {
     all: Arc<[Block]>,
     skipped: usize,

@@ -83,7 +83,7 @@ impl Answers {
         let unknown: Vec<&str> = unknown.map(|node| node.name.as_str()).collect();
         if unknown.len() > self.silent.len() {
             return Err(unsupported(&format!(
-                "--nats-monitor has no URL for {}, where the log is stored; give one URL for each node",
+                "--nats-monitor has no URL for {}; give one URL for each node that stores the log",
                 unknown.join(", ")
             )));
         }

@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
 
-/// The maximum size of a block with more than one frame. A trade-off: every read fetches a whole block, but an
-/// unclustered server syncs once per block.
+/// The maximum size of a block with more than one frame. Larger blocks make reads costlier, because every read fetches
+/// a whole block. Smaller blocks make writes costlier, because an unclustered server syncs once per block.
 const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The maximum size of a batch. JetStream stores at most 1,000 messages atomically, and blocks are on average more than
 /// half full.
@@ -37,8 +37,8 @@ const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 /// How far back from the log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
 const PRODUCERS_BYTES: u64 = 256 << 20;
 const PRODUCERS_FRAMES: u64 = 1_000_000;
-/// After the cluster is found unavailable, calls fail immediately for this long, so that queued calls do not each wait
-/// for a timeout.
+/// How long calls fail immediately after the cluster is found to be unavailable. This keeps queued calls from each
+/// waiting for a timeout.
 const FAIL_FAST: Duration = Duration::from_millis(500);
 
 pub(super) struct Writer {
@@ -50,13 +50,13 @@ pub(super) struct Writer {
     claim: Option<Claim>,
     sequencer: Sequencer,
     knows_producers: bool,
-    /// The head of the last published block, except that `sequence` is the stream's last sequence.
+    /// The head of the last published block, with `sequence` replaced by the stream's last sequence.
     published: Head,
     buffered: Vec<Block>,
     /// The messages sent for the buffered blocks, kept for retries. Empty until the first attempt to publish them.
     sent: Vec<Message>,
     outage: Option<(Instant, Error)>,
-    /// The error from a background flush that dropped buffered records. The next change returns this error.
+    /// Set if a background flush failed and dropped buffered records. The next change to the log returns this error.
     unreported: Option<Error>,
 }
 
@@ -132,7 +132,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Checks that the stream has a leader, and no other writer.
+    /// Checks that the stream has a leader and that no other writer is using the stream.
     pub(super) fn check(&mut self) -> Result<()> {
         self.settle()?;
         let bounds = self.retry(|writer| writer.reader.refresh())?;
@@ -187,7 +187,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Publishes a block without frames, which preserves the log's next offset when all other blocks are removed.
+    /// Publishes an empty block. This block preserves the log's next offset when all other blocks are removed.
     pub(super) fn publish_empty_block(&mut self) -> Result<()> {
         self.buffered.push(Block::after(self.end()));
         self.flush()
@@ -272,7 +272,7 @@ impl Writer {
                 {
                     // Drop the claim, so that the next change claims the log again and removes the torn tail.
                     self.claim = None;
-                    let message = "NATS ran out of space within a batch; remove old records, or raise the limit in NATS";
+                    let message = "NATS ran out of space mid-batch; remove old records, or raise the limit in NATS";
                     return Err(Error::new(ErrorKind::Full, message).into());
                 }
             }

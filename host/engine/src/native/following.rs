@@ -1,4 +1,4 @@
-//! Scans and subscriptions of the native engine, which survive a reopening of the log.
+//! The native engine's scans and subscriptions. Both keep working when the log is reopened.
 
 use std::{
     thread,
@@ -54,8 +54,8 @@ impl<'a, B: Backend, O: Opener<Log = Log<B>>> Following<'a, B, O> {
         }
     }
 
-    /// Returns the next record, waiting at most `wait` for it. Returns `None` while the log is failed or being
-    /// replaced.
+    /// Returns the next record, waiting up to `wait` for one. Returns `None` while the log is in a failed state or is
+    /// being replaced.
     fn find(&mut self, wait: Duration) -> Result<Option<Next>> {
         if self.is_ended {
             return Ok(Some(Next::Ended));

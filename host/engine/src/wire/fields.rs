@@ -76,7 +76,7 @@ impl ExportFields {
         self.value.is_some()
     }
 
-    /// Returns whether the line has any field of a record.
+    /// Returns whether the line contains at least one record field.
     pub fn is_record(&self) -> bool {
         let numbers = [&self.offset, &self.timestamp_ms, &self.appended_ms];
         numbers.into_iter().any(Option::is_some)

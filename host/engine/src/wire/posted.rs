@@ -71,7 +71,7 @@ impl<'de, T: Deserialize<'de> + Fields> Deserialize<'de> for Object<T> {
 
 pub const WHOLE_NUMBER: &str = "a whole number from 0 to 18446744073709551615";
 
-/// A `u64` whose error message names the accepted range.
+/// A `u64` that reports the accepted range when deserialization fails.
 #[derive(Debug)]
 pub struct WholeNumber(pub u64);
 

@@ -4,7 +4,7 @@ use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use proglog::{NewRecord, Offset, Producer, Record};
 use serde::{Serialize, Serializer};
 
-/// A record as the REST server returns it and `proglog read --json` prints it. `value` and `offset` come first, as in
+/// A record in the JSON form used by the REST server and `proglog read --json`. `value` and `offset` come first, as in
 /// the book *Distributed Services with Go*, followed by any other fields that are set. Bytes are in standard base64.
 #[derive(Clone, Debug)]
 pub struct RecordJson(Box<Record>);
