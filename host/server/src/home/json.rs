@@ -80,11 +80,10 @@ fn checksum_matches(json: &[u8]) -> Option<bool> {
     let (content, _) = split_braces(json.trim_ascii_end());
     let (covered, member) =
         content.split_at(content.len().saturating_sub(MEMBER.len() + DIGITS + 1));
-    Some(
-        member
-            .strip_prefix(MEMBER)?
-            .starts_with(&sha256(covered).as_bytes()[..DIGITS]),
-    )
+    let (name, digits) = member.split_at_checked(MEMBER.len())?;
+    // Accept a slightly damaged name. Otherwise that damage would turn off the check for the whole file.
+    let wrong_bytes = name.iter().zip(MEMBER).filter(|(a, b)| a != b).count();
+    (wrong_bytes <= 2).then(|| digits.starts_with(&sha256(covered).as_bytes()[..DIGITS]))
 }
 
 /// Recovers the content of a short file that has one corrupt byte. Tries single-byte substitutions until the checksum
@@ -129,5 +128,9 @@ mod tests {
                 Err(error) => assert_eq!(error.kind(), ErrorKind::Corrupt),
             }
         }
+        let text = String::from_utf8(sound).unwrap();
+        let twice = text.replace("m\":\"", "n\":\"").replacen("41", "40", 1);
+        fs::write(directory.path().join("file"), twice).unwrap();
+        assert_eq!(read().unwrap_err().kind(), ErrorKind::Corrupt);
     }
 }

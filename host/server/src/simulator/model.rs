@@ -203,8 +203,8 @@ impl Model {
         let cut_to = |kept| {
             self.changed(ROOT, |log| {
                 log.cut(kept);
-                // When the log is opened again, a gap may take the place of the rest.
-                (log.written, log.synced) = (log.written.min(end), log.synced.min(end));
+                // A cut syncs first. When the log is opened again, a gap may take the place of the rest.
+                (log.written, log.synced) = (kept.min(end), kept.min(end));
             })
         };
         ends.map(cut_to).collect()

@@ -147,6 +147,13 @@ impl Simulation {
             let (request, answer) = rest.remove(first);
             let mut after = Vec::new();
             for model in models {
+                if matches!(request.change, Change::Delete) && self.may_lose {
+                    // No audit can show any more whether a failed append was durable, so readers may have got it.
+                    let mut durable = model.clone();
+                    (durable.logs[request.name].iter_mut())
+                        .for_each(|log| log.confirm(Durability::Synced));
+                    self.show_to_readers(&durable);
+                }
                 add_new(&mut after, self.apply_after_loss(model, request, answer));
             }
             after.iter().for_each(|model| self.show_to_readers(model));
@@ -169,7 +176,8 @@ impl Simulation {
         for state in log.losses(log.synced) {
             for model in self.apply(with(model.clone(), &state), request, answer) {
                 // Until the log is opened again, it may hide records or offsets that it will have afterwards.
-                let only_looks = name != request.name || !answer.is_success();
+                let only_looks =
+                    matches!(request.change, Change::Create(_)) || !answer.is_success();
                 if only_looks && model.logs[name].as_ref() == Some(&state) {
                     after.push(with(model.clone(), log));
                 }

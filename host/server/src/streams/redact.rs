@@ -33,6 +33,8 @@ impl Streams {
         }
         // Hold the lock, so that no fork is created during the redaction.
         let _changing = self.changing();
+        // Sync first: a failed log may still show a buffered record that it will lose when it is reopened.
+        stream.log.flush()?;
         let family = self.family(stream);
         let Some(record) = record_at(stream, offset)? else {
             return Err(self.missing(&family, offset, visible));
