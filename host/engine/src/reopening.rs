@@ -205,7 +205,7 @@ impl<O: Opener> Reopening<O> {
 
     /// Makes a best-effort check that an append would succeed, without appending anything.
     pub fn check(&self) -> Result<()> {
-        // The `run` call only records any background failure. The `change` call then reopens the log.
+        // Run a no-op to detect a background failure. If there was one, `change` reopens the log.
         let _ = self.run(&self.log()?, |_| Ok(()));
         self.change(|_| Ok(()))?;
         if self.outage.is_on() {

@@ -186,7 +186,7 @@ fn only_segments_that_there_are(engine: &str) {
     let last = log.info()["segments"].as_array().unwrap().last().unwrap()["base"].clone();
     let name = log.dir.display();
     let (exit, error) = failed(log.verb("dump", &[&"--segment", &"99"]), b"");
-    let said = format!("no segment of {name} begins at 99; the one before it begins at {last}\n");
+    let said = format!("no segment of {name} begins at 99; the previous one begins at {last}\n");
     assert_eq!((exit, error), (4, format!("proglog: {said}")));
     let (exit, error) = failed(
         log.verb("dump", &[&"--segment", &"0", &"--from", &"6"]),

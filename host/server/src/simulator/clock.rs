@@ -30,7 +30,7 @@ pub(super) struct Time {
     pub(super) has_jumped: bool,
     /// Whether the server may have lost the time that it trusts, so that it believes a jump at once.
     pub(super) is_unguarded: bool,
-    /// Since when the server has run without a restart or a fault.
+    /// The time of the server's last restart or fault.
     pub(super) undisturbed_ms: u64,
 }
 

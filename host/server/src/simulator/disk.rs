@@ -17,7 +17,7 @@ use crate::{
     lock,
 };
 
-/// What the engine writes to find out whether the disk works.
+/// The file that the engine writes to test the disk.
 const PROBE_BYTES: u64 = 64 << 10;
 
 #[derive(Clone)]

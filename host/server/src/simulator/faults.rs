@@ -1,4 +1,4 @@
-//! What goes wrong in a run, and how clients and the operator carry on afterwards.
+//! Injects faults, and recovers from them as clients and an operator would.
 
 use std::{mem, path::Path, slice};
 
@@ -27,7 +27,7 @@ pub(super) struct Fault {
     /// How many changes to the disk succeed before it.
     after: u64,
     kind: DiskFault,
-    /// What a crash is.
+    /// Whether a crash is a kill or a power cut.
     outage: Outage,
 }
 

@@ -40,7 +40,7 @@ pub(super) enum Condition {
     Removed,
 }
 
-/// What a request changes in its stream's state.
+/// The changes that a request makes to its stream's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Marks {
     pub(super) producer: Option<Producer>,
@@ -55,7 +55,7 @@ pub(super) struct Producer {
     pub(super) seq: u64,
 }
 
-/// What a stream was created with.
+/// The settings from a stream's creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Settings {
     pub(super) ttl_seconds: Option<u64>,

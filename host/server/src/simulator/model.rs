@@ -15,7 +15,7 @@ pub(super) struct Model {
     pub(super) logs: [Option<Log>; NAMES],
 }
 
-/// What an answer must say.
+/// The expected status, error kind and headers of an answer.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Expected {
     pub(super) statuses: &'static [u16],

@@ -1,4 +1,4 @@
-//! What one run does. Each leaves out about half of the features, so that the others meet more often.
+//! The plan of one run. Each plan omits about half of the features, so that the others meet more often.
 
 use fastrand::Rng;
 

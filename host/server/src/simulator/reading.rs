@@ -49,7 +49,7 @@ pub(super) struct Reader {
     pub(super) name: Name,
     pub(super) call: Call,
     pub(super) route: Route,
-    /// Where it may be. Empty for `offset=now` beside other requests.
+    /// The reader's possible positions. Empty for `offset=now` beside other requests.
     pub(super) from: Vec<Bookmark>,
     /// For a named reader, the offsets that were removed before it came.
     pub(super) named: Option<usize>,

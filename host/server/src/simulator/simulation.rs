@@ -55,7 +55,7 @@ pub(super) struct Simulation {
     pub(super) may_lose: bool,
     /// Whether the next start must be followed by the background work, which repairs what a fault has left.
     pub(super) needs_tidy: bool,
-    /// What has happened, if that is wanted.
+    /// The requests and faults so far, if tracing is on.
     pub(super) trace: Option<Vec<String>>,
 }
 

@@ -25,7 +25,7 @@ const SNAPSHOT: &str = "/snapshot";
 const ROUND_TICKS: u64 = 60;
 const READERS_MAX: usize = 4;
 
-/// What a step does follows from its seed and the model, so a run still makes sense when steps are left out.
+/// One step of a run. Its seed and the model decide its action, so a run stays valid when steps are left out.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) seed: u64,

@@ -79,7 +79,7 @@ impl Checkpoint {
         this.missing = was_cut.then_some(next..this.end);
         let mut earlier = Vec::new();
         if was_cut || was_replaced || !adopted.is_empty() {
-            // If records were replaced, keep only the effects at offsets where the log has no record now.
+            // If records were replaced, replay the log. Keep only the effects of removed records, which it lacks.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
             this.state.rewind(stays);
             removed.retain(|it| stays(it.offset));

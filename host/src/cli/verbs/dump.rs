@@ -137,7 +137,7 @@ impl Dump {
             let name = self.dir.display();
             let holds = segments.iter().rev().find(|segment| segment.base < base);
             let advice = match holds {
-                Some(holds) => format!("the one before it begins at {}", holds.base),
+                Some(holds) => format!("the previous one begins at {}", holds.base),
                 None => format!("`proglog info {name} --json` lists them"),
             };
             let message = format!("no segment of {name} begins at {base}; {advice}");

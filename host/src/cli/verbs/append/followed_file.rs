@@ -75,8 +75,8 @@ pub(super) struct FollowedFile<'a> {
     pub(super) path: PathBuf,
     log: &'a dyn Engine,
     pub(super) appender: Appender<'a>,
-    /// The file's alternative producer id. The id includes the host name only for a remote log, so it changes if the
-    /// user switches between the log's directory and its URL.
+    /// The file's producer id if the log were opened the other way: by URL instead of by directory, or vice versa. Only
+    /// the id that is used with a URL includes the host name.
     other_id: Option<String>,
     /// The file's identity when the command started. `None` once a line of the file was found in the log.
     start: Option<Start>,
