@@ -267,7 +267,7 @@ test("what the server refuses to do with a stream is said in its words", async (
   await said(streams, /^400: the body is not valid JSON/);
   await streams.getByLabel("text/plain").check();
   await createStream("orders");
-  await said(streams, /^409: there is a stream of this name with another type/);
+  await said(streams, /^409: a stream of this name exists with a different type/);
   await createStream("a/../orders");
   await said(streams, /choose another name$/);
   // Chromium reports the two statuses in the console.

@@ -17,7 +17,7 @@ use crate::{
     lock,
 };
 
-/// The file that the engine writes to test the disk.
+/// How many bytes the engine writes to test the disk.
 const PROBE_BYTES: u64 = 64 << 10;
 
 #[derive(Clone)]
