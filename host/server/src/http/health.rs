@@ -27,7 +27,9 @@ pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
         // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?
-            .map_or_else(|| log.last_failure(), Result::err);
+            .map_or_else(|| log.last_failure(), Result::err)
+            .map(ServerError::from)
+            .or_else(|| log.check_metadata().err());
         log.inspect(|engine, bounds| {
             Ok(Health {
                 status: if failure.is_none() { "ok" } else { "failed" },

@@ -349,6 +349,16 @@ impl ServedLog {
         self.view.borrow().failure.clone()
     }
 
+    /// If the last append failed, repeats its preparation, which needs the metadata files as well as the engine.
+    pub(crate) fn check_metadata(&self) -> Outcome<()> {
+        if self.last_failure().is_none() {
+            return Ok(());
+        }
+        let writer = &mut *lock(&self.writer);
+        let open = self.ready(writer)?;
+        self.settle(writer, open.engine())
+    }
+
     /// Logs an error from background work, which no client would see.
     fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
         writer.note(outcome);

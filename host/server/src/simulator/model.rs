@@ -156,6 +156,11 @@ impl Model {
             Change::Cut { end } => {
                 if end >= log.lowest {
                     outcomes.push(done(&[200], &|log| log.cut(end)));
+                    // The replay after a cut cannot read the Stream-Seq of a damaged record.
+                    outcomes.push(done(&[200], &|log| {
+                        log.cut(end);
+                        while log.forget(|it| it.stream_seq.is_some(), |it| it.stream_seq = None) {}
+                    }));
                 }
                 outcomes.extend(log.may_lack(end).then(outside));
             }
