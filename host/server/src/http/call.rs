@@ -167,10 +167,7 @@ impl Call {
         parse: impl FnOnce(&[u8]) -> Outcome<T> + Send + 'static,
     ) -> Outcome<(T, Share)> {
         let separators = if is_list {
-            body.0
-                .iter()
-                .filter(|it| matches!(it, b',' | b'\n'))
-                .count()
+            memchr::memchr2_iter(b',', b'\n', &body.0).count()
         } else {
             0
         };

@@ -179,9 +179,10 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
 
 /// Parses one record per line. Unless `are_copies` is set, drops `appended_ms` and refuses reserved headers.
 fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<PostedRecord>> {
-    let mut records = Vec::new();
-    for (line, number) in body
-        .split(|&byte| byte == b'\n')
+    let (mut records, mut start) = (Vec::new(), 0);
+    let ends = memchr::memchr_iter(b'\n', body).chain([body.len()]);
+    let lines = ends.map(|end| &body[std::mem::replace(&mut start, end + 1)..end]);
+    for (line, number) in lines
         .zip(1..)
         .filter(|(line, _)| !line.trim_ascii().is_empty())
     {
