@@ -141,6 +141,17 @@ fn the_server_follows_its_model() {
     }
 }
 
+/// Runs that once found a rare fault. They show it only as long as the choice of steps stays the same.
+#[test]
+fn rare_faults_stay_mended() {
+    let _counting = tracing::subscriber::set_default(WarningCounter);
+    for run in [1_013_132, 1_028_000, 1_095_395].map(Run::new) {
+        if let (Err(violation), _) = run.execute(false) {
+            panic!("{}", run.report(violation));
+        }
+    }
+}
+
 #[test]
 fn a_seed_decides_the_whole_run() {
     let _counting = tracing::subscriber::set_default(WarningCounter);

@@ -110,8 +110,13 @@ impl Streams {
     fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
         // A fork with a sub-offset has appended the inherited part as new records, so compare values, not frames.
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
+            let offset = part.offset();
+            // Find the stream that appended the record: the first one that did not inherit this offset.
             let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
-            line.any(|it| it.config.sub_offsets().contains(&part.offset()))
+            let origin = line.find(|it| it.config.sub_offsets().start <= offset);
+            origin.is_some_and(|it| it.config.sub_offsets().contains(&offset))
+                && stream.file.get().own_start.is_none_or(|cut| offset < cut)
+                && !part.value().is_empty()
                 && whole.value().starts_with(part.value())
         };
         a.1.frame() == b.1.frame() || is_part_of(a, b.1) || is_part_of(b, a.1)
