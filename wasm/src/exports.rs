@@ -137,6 +137,11 @@ extern "C" fn proglog_append_drafts(
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_append_frames(handle: i32, ptr: i32, len: i32) -> i32 {
+    status(|session| session.append_frames(handle, buffer(ptr, len)))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_producer_last(handle: i32, id_ptr: i32, id_len: i32) -> i64 {
     packed(|session| session.producer_last(handle, buffer(id_ptr, id_len)))
 }

@@ -6,8 +6,8 @@ mod tests;
 use std::{fmt::Display, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, GapCause, Log, NewRecord,
-    Offset, Options, Record, Retention,
+    AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, GapCause, Log,
+    NewRecord, Offset, Options, Record, Retention,
 };
 use serde::Serialize;
 
@@ -247,6 +247,22 @@ impl<S: Storage> Session<S> {
             require_room(&open.log, Drafts::count(drafts))?;
         }
         result(open.log.append_drafts(drafts, options)?.start)
+    }
+
+    /// Calls [`Log::append_frames`].
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn append_frames(&mut self, handle: i32, frames: Input<'_>) -> Result<(), Box<Failure>> {
+        let log = log(&self.logs, handle)?;
+        let frames = Frames::new(bytes_of(frames, &self.buffers)?.to_vec());
+        // A gap can span any number of offsets, so the size of the frames does not limit their end.
+        let mut rest = frames.clone();
+        while let Some(Ok(frame)) = rest.next_frame() {
+            result(frame.offsets().end)?;
+        }
+        Ok(log.append_frames(frames)?)
     }
 
     /// Returns the last record of a producer: `u64` LE sequence, `u64` LE offset. Returns no bytes if the producer is

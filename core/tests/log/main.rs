@@ -3,7 +3,6 @@
 mod at_rest;
 mod compacting;
 mod compaction;
-mod copying;
 mod damage_found;
 mod drafts;
 mod examples;

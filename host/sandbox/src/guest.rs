@@ -17,7 +17,7 @@ use proglog::{
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
 
-use self::calls::{Exports, REQUEST_BYTES_KEPT};
+use self::calls::Exports;
 use super::{
     Limits,
     directory::GuestDir,
@@ -221,12 +221,19 @@ impl Guest {
             let params = (self.handle, ptr, len, promise, expected);
             self.call(|exports| &exports.append_batch, params)?
         };
-        if self.request.len > REQUEST_BYTES_KEPT {
-            self.release_request()?;
-        }
+        self.release_large_request()?;
         let first = self.offset(result)?;
         self.appended(first.plus(records.len() as u64), how.durability);
         Ok(first)
+    }
+
+    pub(super) fn append_frames(&mut self, frames: &Frames) -> Result<()> {
+        let (ptr, len) = self.put(frames.as_bytes())?;
+        let result = self.call(|exports| &exports.append_frames, (self.handle, ptr, len))?;
+        self.release_large_request()?;
+        self.nothing(result)?;
+        self.buffered_end = None;
+        Ok(())
     }
 
     /// Copies records into the request buffer, and returns their address and length.

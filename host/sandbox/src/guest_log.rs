@@ -97,6 +97,23 @@ impl GuestLog {
         self.runner.change(call)
     }
 
+    /// Runs a call that appends, and enforces retention if it began a segment.
+    pub(super) fn extend<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+        let runner = &self.runner;
+        let has_retention = runner.options.retention != Retention::new();
+        if (self.timer.is_some() || has_retention)
+            && let Some(error) = lock(&runner.unreported).take()
+        {
+            return Err(error);
+        }
+        let names_made = runner.directory.names_made();
+        let appended = self.change(call)?;
+        if has_retention && runner.directory.names_made() != names_made {
+            runner.in_background(Guest::enforce_retention);
+        }
+        Ok(appended)
+    }
+
     /// Returns whether a guest is running and its log is not poisoned.
     pub(super) fn is_healthy(&self) -> bool {
         self.check_poisoned().is_ok() && lock(&self.runner.guest).is_some()
@@ -119,20 +136,9 @@ impl OpenLog for GuestLog {
     });
 
     fn append(&self, records: &[NewRecord<'_>], how: AppendOptions) -> Result<Range<Offset>> {
-        let (runner, options) = (&self.runner, &self.runner.options);
-        let has_retention = options.retention != Retention::new();
-        if (self.timer.is_some() || has_retention)
-            && let Some(error) = lock(&runner.unreported).take()
-        {
-            return Err(error);
-        }
-        let names_made = runner.directory.names_made();
-        let first = self.change(|guest| guest.append_batch(records, how))?;
-        if has_retention && runner.directory.names_made() != names_made {
-            runner.in_background(Guest::enforce_retention);
-        }
+        let first = self.extend(|guest| guest.append_batch(records, how))?;
         if !records.is_empty() {
-            self.sync_later(how.durability.unwrap_or(options.durability));
+            self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
         }
         Ok(first..first.plus(records.len() as u64))
     }

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Limitation, Offset, Options};
+use proglog::{Frames, Limitation, Offset, Options};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Records, Result, Subscription, forward,
     outage::OutageReporter,
@@ -166,6 +166,11 @@ impl Engine for WasmLog {
     forward!(reads to Self::call);
     forward!(summaries to Self::call);
     forward!(changes to Self::change);
+
+    fn append_frames(&self, frames: Frames) -> Result<()> {
+        self.inner
+            .change(|log| log.extend(|guest| guest.append_frames(&frames)))
+    }
 
     fn scan(&self, from: Offset) -> Records<'_> {
         Box::new(WasmScan::new(self, from))

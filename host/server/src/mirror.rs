@@ -69,7 +69,7 @@ struct Pair {
 }
 
 impl Mirror {
-    /// Creates a mirror that opens the copies with these options. A copy in a directory needs the native engine.
+    /// Creates a mirror that opens the copies with these options.
     #[must_use]
     pub fn new(from: Home, to: Home, options: Options) -> Self {
         Self {

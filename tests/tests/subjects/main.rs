@@ -2,6 +2,7 @@
 
 mod book_bugs;
 mod conformance;
+mod copying;
 mod garbage;
 mod golden;
 mod opening;
@@ -14,6 +15,7 @@ fn main() -> ExitCode {
     proglog_tests::trials::main([
         ("book_bugs", book_bugs::cases()),
         ("conformance", conformance::cases()),
+        ("copying", copying::cases()),
         ("garbage", garbage::cases()),
         ("golden", golden::cases()),
         ("opening", opening::cases()),

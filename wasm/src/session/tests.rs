@@ -199,6 +199,22 @@ fn a_batch_is_appended_whole_or_not_at_all() {
 }
 
 #[test]
+fn frames_that_end_beyond_the_highest_offset_are_refused() {
+    let (mut session, log) = memory();
+    let highest = i64::MAX.cast_unsigned();
+    let gap_until = |next: u64| {
+        let gap = proglog::Gap::of(Offset(0)..=Offset(next - 1), GapCause::Skipped);
+        gap.unwrap().to_frame()
+    };
+    let refused = session.append_frames(log, Input::Bytes(&gap_until(highest + 1)));
+    assert_eq!(status(refused), Status::InvalidArgument);
+    assert_eq!(session.next_offset(log), Ok(0));
+    let appended = session.append_frames(log, Input::Bytes(&gap_until(highest)));
+    assert_eq!(appended, Ok(()));
+    assert_eq!(session.next_offset(log), Ok(i64::MAX));
+}
+
+#[test]
 fn a_handle_is_refused_unless_its_log_is_open() {
     let (mut session, log) = memory();
     assert_eq!(session.close(log), Ok(()));
@@ -206,6 +222,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
         let refused = [
             status(session.append(handle, Input::Bytes(b"x"), 0, 0, -1)),
             status(session.append_batch(handle, Input::Bytes(b""), 0, -1)),
+            status(session.append_frames(handle, Input::Bytes(b""))),
             status(session.producer_last(handle, Input::Bytes(b"x"))),
             status(session.read(handle, 0)),
             status(session.read_batch(handle, 0, 1)),
@@ -227,7 +244,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
             status(session.verify(handle)),
             status(session.segments(handle)),
         ];
-        assert_eq!(refused, [Status::InvalidArgument; 22], "{handle}");
+        assert_eq!(refused, [Status::InvalidArgument; 23], "{handle}");
     }
     // The number of a closed handle is not given to another log.
     assert_ne!(open(&mut session, b"log", 0).unwrap(), log);

@@ -15,7 +15,7 @@ use crate::{
 
 /// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.
 const REQUEST_BYTES_MIN: u32 = 64 << 10;
-pub(super) const REQUEST_BYTES_KEPT: u32 = 16 << 20;
+const REQUEST_BYTES_KEPT: u32 = 16 << 20;
 /// Maximum size in bytes of a message from a guest.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
@@ -186,7 +186,14 @@ impl Guest {
         })
     }
 
-    pub(super) fn release_request(&mut self) -> Result<()> {
+    pub(super) fn release_large_request(&mut self) -> Result<()> {
+        if self.request.len > REQUEST_BYTES_KEPT {
+            self.release_request()?;
+        }
+        Ok(())
+    }
+
+    fn release_request(&mut self) -> Result<()> {
         let Span { ptr, len } = std::mem::take(&mut self.request);
         if len == 0 {
             return Ok(());
@@ -226,6 +233,7 @@ exports! {
     open: (i32, i32, i32, i64, i64, i64, i64) => i32,
     append: (i32, i32, i32, i64, i32, i64) => i64,
     append_batch: (i32, i32, i32, i32, i64) => i64,
+    append_frames: (i32, i32, i32) => i32,
     producer_last: (i32, i32, i32) => i64,
     read: (i32, i64) => i64,
     read_batch: (i32, i64, i32) => i64,
