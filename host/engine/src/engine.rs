@@ -33,6 +33,20 @@ pub trait Engine: Send + Sync {
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
+    /// Lends verified records with consecutive offsets to `visit`, from the start of `offsets`, until it returns `false`.
+    /// This is the fastest way to read many records. `offsets` must lie within the log, and `bytes_hint` is the size
+    /// of the frames that the caller expects to take.
+    ///
+    /// The engine may stop before any record, even the first: at a gap, at damage, or where it has no fast way.
+    /// [`Engine::read_batch`] continues from there, and reports any error.
+    fn visit_records(
+        &self,
+        offsets: Range<Offset>,
+        bytes_hint: usize,
+        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+    ) {
+        let _ = (offsets, bytes_hint, visit);
+    }
     /// Iterates over the records from `from` to the end of the log, including records appended during the scan. Unlike
     /// [`proglog::Log::scan`], this scan fails if `from` is below the lowest offset, and ends after the first error.
     fn scan(&self, from: Offset) -> Records<'_> {

@@ -6,12 +6,14 @@ mod plain;
 use std::{
     iter,
     num::NonZero,
+    ops::Range,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use proglog::{
-    Backend, FileAccess, Frames, FsBackend, Limitation, Log, Offset, Options, Report, SegmentReport,
+    Backend, FileAccess, Frames, FsBackend, Limitation, Log, Offset, Options, Record, Report,
+    SegmentReport,
 };
 
 use self::following::Following;
@@ -90,6 +92,17 @@ where
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
         self.change(|log| log.append_frames(frames))
+    }
+
+    fn visit_records(
+        &self,
+        offsets: Range<Offset>,
+        bytes_hint: usize,
+        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+    ) {
+        if let Ok(log) = self.inner.log() {
+            log.visit_records(offsets, bytes_hint, visit);
+        }
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

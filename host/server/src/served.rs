@@ -2,9 +2,11 @@
 //! readers, and the readers waiting for records. The log at `/` and each stream are served through a [`ServedLog`].
 //! This layer knows nothing about protocols or streams.
 //!
-//! Take locks in this order: `maintenance`, `writer`, then the locks of `readers` and `view`.
+//! Take locks in this order: `maintenance`, `writer`, then the locks of `readers`, `rounds` and `view`.
 
 mod blocking_permit;
+mod chunk;
+mod live;
 mod lives;
 mod open_logs;
 mod policy;
@@ -28,14 +30,15 @@ use tokio::{
 };
 
 pub(crate) use self::{
+    chunk::{Chunk, Format, Stored},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, Policy},
-    read::{Chunk, Read, Scope, Start, sound_records},
+    read::{Read, Scope, Start, sound_records},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, Readers},
     writer::{Append, Appended, flush},
 };
-use self::{open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
+use self::{live::Rounds, open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
@@ -60,6 +63,7 @@ pub(crate) struct ServedLog {
     /// all later ones are hidden from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
     pub(crate) readers: Readers,
+    rounds: Rounds,
     calls: Arc<Semaphore>,
     /// Whether a task polls a shared engine for new records.
     is_polled: AtomicBool,
@@ -154,6 +158,7 @@ impl ServedLog {
             view: watch::Sender::new(view),
             hidden_from: AtomicU64::new(u64::MAX),
             readers: Readers::new(home),
+            rounds: Rounds::default(),
             calls: Arc::new(Semaphore::new(calls_max)),
             is_polled: AtomicBool::new(false),
             reported_damage: AtomicU64::new(u64::MAX),
@@ -243,6 +248,6 @@ impl ServedLog {
 
     /// Returns how many requests wait for new records.
     pub(crate) fn waiting(&self) -> usize {
-        self.view.receiver_count()
+        self.rounds.readers()
     }
 }

@@ -11,6 +11,9 @@ use crate::{
     Engine, Records, Result, Subscription, forward, reopening::OpenLog, scan::until_error,
 };
 
+/// A scan reads this far ahead, so a smaller read is cheaper as a batch.
+const VISITED_BYTES_MIN: usize = 256 << 10;
+
 impl<B: Backend> Engine for Log<B>
 where
     Self: Send + Sync,
@@ -32,6 +35,24 @@ where
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
         OpenLog::append(self, records, options)
+    }
+
+    fn visit_records(
+        &self,
+        offsets: Range<Offset>,
+        bytes_hint: usize,
+        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+    ) {
+        if bytes_hint < VISITED_BYTES_MIN {
+            return;
+        }
+        let (mut next, mut scan) = (offsets.start, Log::scan(self, offsets));
+        while let Some(Ok(record)) = scan.next_borrowed()
+            && record.offset() == next
+            && visit(record)
+        {
+            next = next.next();
+        }
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

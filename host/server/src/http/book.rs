@@ -7,7 +7,7 @@ mod ship;
 use std::time::Duration;
 
 use axum::{http::StatusCode, response::Response};
-use proglog::{Offset, ProducerLast};
+use proglog::{Offset, ProducerLast, Record};
 use serde::Serialize;
 
 use self::request::{AppendRequest, parse_offset};
@@ -15,7 +15,7 @@ pub(super) use self::{request::parse_producer_id, ship::ship};
 use super::{RecordJson, call::Call, json, json_line, json_response, page};
 use crate::{
     Engine, Outcome, ServerError,
-    served::{Chunk, Read, Scope, Start, sound_records},
+    served::{Bounds, Format, Read, Scope, Start, sound_records},
 };
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {
@@ -35,27 +35,38 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn read(mut call: Call) -> Outcome<Response> {
-    #[derive(Serialize)]
-    struct Answer {
-        record: Option<RecordJson>,
-    }
     let body = call.small_body().await?;
     let query = call.head.uri.query().unwrap_or_default();
     if query.is_empty() && body.0.is_empty() && call.accepts("text/html") {
         return Ok(page::index());
     }
     let read = one_record(parse_offset(query, &body.0)?);
-    let render = |chunk: &Chunk| {
-        json_line(&Answer {
-            record: chunk.records().next().map(RecordJson::from),
-        })
-    };
     let (_, body) = call
         .server
         .root
-        .read(read, &call.server.stopping, render)
+        .read(read, &call.server.stopping, Answer)
         .await?;
     Ok(json_response(StatusCode::OK, body))
+}
+
+/// The book's answer to a read of one record.
+#[derive(Clone, Copy)]
+struct Answer;
+
+impl Format for Answer {
+    fn name(self) -> &'static str {
+        "book"
+    }
+
+    fn add_record(self, record: Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+        #[derive(Serialize)]
+        struct AnswerJson {
+            record: RecordJson,
+        }
+        let record = RecordJson::from(&record.to_record());
+        *body = json_line(&AnswerJson { record })?;
+        Ok(())
+    }
 }
 
 pub(super) fn one_record(offset: Offset) -> Read {

@@ -112,7 +112,7 @@ impl Caller {
     /// until they are dropped.
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let Server { root, stopping, .. } = &*self.server;
-        let read = root.read(read, stopping, |chunk| records::render(chunk, false));
+        let read = root.read(read, stopping, records::Records::Frames);
         let (chunk, frames) = read.await?;
         self.require(Right::Read)?;
         Ok((Frames::new(frames), Start::At(chunk.next)))

@@ -6,7 +6,7 @@ use axum::{
     http::{HeaderName, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog::{AppendOptions, Compaction, Frame, GapCause, Offset};
+use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
 use serde::Serialize;
 
 use super::{
@@ -19,7 +19,7 @@ use crate::{
     Copies, Engine, Outcome, ServerError,
     access::Right,
     posted::PostedRecord,
-    served::{Append, Change, Chunk, Read, Scope, ServedLog, Start},
+    served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
     streams::{is_reserved, without_state},
 };
 
@@ -37,7 +37,7 @@ pub(super) async fn frames(call: Call) -> Outcome<Response> {
         start,
         "the query has no `from`; send GET /records?from=0",
     )?;
-    answer(call, read, false).await
+    answer(call, read, Records::Frames).await
 }
 
 pub(super) async fn read(call: Call) -> Outcome<Response> {
@@ -49,8 +49,11 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
         start,
         "the query has no starting point; give from=OFFSET, since=TIME, last=N or reader=NAME",
     )?;
-    let as_lines = call.accepts(LINES);
-    answer(call, read, as_lines).await
+    let format = match call.accepts(LINES) {
+        true => Records::Lines,
+        false => Records::Frames,
+    };
+    answer(call, read, format).await
 }
 
 fn from(query: &mut Query) -> Outcome<Option<Start>> {
@@ -75,17 +78,12 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
     })
 }
 
-async fn answer(call: Call, read: Read, as_lines: bool) -> Outcome<Response> {
+async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
     let (log, _) = call.log()?;
-    let (chunk, body) = log
-        .read(read, &call.server.stopping, move |chunk| {
-            render(chunk, as_lines)
-        })
-        .await?;
-    let content_type = if as_lines {
-        LINES
-    } else {
-        "application/octet-stream"
+    let (chunk, body) = log.read(read, &call.server.stopping, format).await?;
+    let content_type = match format {
+        Records::Lines => LINES,
+        Records::Frames => "application/octet-stream",
     };
     let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
     response
@@ -95,27 +93,45 @@ async fn answer(call: Call, read: Read, as_lines: bool) -> Outcome<Response> {
     Ok(response)
 }
 
-/// Renders a chunk as lines of JSON, or as frames.
-pub(super) fn render(chunk: &Chunk, as_lines: bool) -> Outcome<Vec<u8>> {
-    let mut body = Vec::new();
-    for frame in &chunk.frames {
-        let plain = match frame {
-            Frame::Record(record) if record.offset() < chunk.bounds.inherited_below => {
-                without_state(record)?.map(Frame::Record)
-            }
-            _ => None,
+/// The formats of whole records.
+#[derive(Clone, Copy)]
+pub(super) enum Records {
+    Frames,
+    /// A line of JSON for each record.
+    Lines,
+}
+
+impl Format for Records {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Frames => "frames",
+            Self::Lines => "lines of records",
+        }
+    }
+
+    fn add_record(self, record: Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+        let plain = match record.offset() < bounds.inherited_below {
+            true => without_state(&record.to_record())?,
+            false => None,
         };
-        match (plain.as_ref().unwrap_or(frame), as_lines) {
-            (frame, false) => body.extend_from_slice(&frame.bytes()),
-            (Frame::Gap(_), true) => {}
-            (Frame::Record(record), true) => {
-                serde_json::to_writer(&mut body, &RecordJson::from(record))
-                    .map_err(|_| ServerError::Bug)?;
+        match self {
+            Self::Frames => {
+                body.extend_from_slice(plain.as_ref().map_or(record.frame(), Record::frame));
+            }
+            Self::Lines => {
+                let record = RecordJson::from(&plain.unwrap_or_else(|| record.to_record()));
+                serde_json::to_writer(&mut *body, &record).map_err(|_| ServerError::Bug)?;
                 body.push(b'\n');
             }
         }
+        Ok(())
     }
-    Ok(body)
+
+    fn add_gap(self, gap: Gap, body: &mut Vec<u8>) {
+        if let Self::Frames = self {
+            Stored.add_gap(gap, body);
+        }
+    }
 }
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {

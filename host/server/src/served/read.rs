@@ -1,28 +1,27 @@
-//! The read loop shared by all protocols. Finds the start offset, reads up to the visible end, and waits for new
-//! records or free memory.
+//! The read shared by all protocols. Finds the start offset, reads up to the visible end, and waits for new records or
+//! free memory.
 
 use std::{
     ops::Range,
+    pin::{Pin, pin},
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
 use axum::body::Bytes;
-use proglog::{Frame, Offset, Record};
+use proglog::{Frame, Frames, Offset, Record};
+use proglog_engine::scan::damaged;
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Sleep, sleep},
 };
 
-use super::{Bounds, Cursor, ServedLog, View};
+use super::{Bounds, Chunk, Cursor, Format, ServedLog, chunk::Rendering};
 use crate::{
-    Engine, Error, ErrorKind, Outcome, Result, ServerError, blocking,
+    Engine, Error, ErrorKind, Outcome, Result, ServerError,
     budget::{BUDGET, Charged, Share},
-    metrics::{Counted, METRICS},
+    metrics::METRICS,
 };
-
-/// How often to poll for records that the embedding program has appended directly to the engine.
-const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// A request for records.
 #[derive(Clone)]
@@ -38,6 +37,11 @@ pub(crate) struct Read {
 impl Read {
     /// The largest `bytes_max`.
     pub(crate) const BYTES_MAX: usize = 1 << 20;
+
+    /// Returns whether a live reader has nothing to receive from this chunk, and more may follow.
+    pub(super) fn must_wait_after(&self, chunk: &Chunk) -> bool {
+        chunk.is_empty && !(self.scope == Scope::Messages && chunk.is_last())
+    }
 }
 
 /// Where a read begins.
@@ -54,56 +58,13 @@ pub(crate) enum Start {
     Reader(String),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Scope {
     /// Only the record at the start offset. The read fails if that offset has no record.
     OneRecord,
     Records,
     /// The messages of a stream: all records except a final record that only marks the closure.
     Messages,
-}
-
-/// The result of a read.
-pub(crate) struct Chunk {
-    /// Empty once the chunk is rendered.
-    pub(crate) frames: Vec<Frame>,
-    pub(crate) is_empty: bool,
-    pub(crate) from: Offset,
-    /// Where the next read begins.
-    pub(crate) next: Cursor,
-    /// The number of offsets that were removed before the named reader read them.
-    pub(crate) skipped: u64,
-    pub(crate) bounds: Bounds,
-}
-
-impl Chunk {
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
-        self.frames.iter().filter_map(|frame| match frame {
-            Frame::Record(record) => Some(record),
-            Frame::Gap(_) => None,
-        })
-    }
-
-    pub(crate) fn is_at_end(&self) -> bool {
-        self.next.offset >= self.bounds.end()
-    }
-
-    /// Returns whether the reader has reached the end of a closed stream.
-    pub(crate) fn is_last(&self) -> bool {
-        self.is_at_end() && self.bounds.closed_at.is_some()
-    }
-
-    fn empty(from: Offset, bounds: Bounds) -> Self {
-        let next = bounds.lives.cursor(from);
-        Self {
-            frames: Vec::new(),
-            is_empty: true,
-            from,
-            next,
-            skipped: 0,
-            bounds,
-        }
-    }
 }
 
 impl Scope {
@@ -120,43 +81,82 @@ impl ServedLog {
     /// for records blocks no thread, and ends early when `stopping` becomes true.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        mut read: Read,
+        read: Read,
         stopping: &watch::Receiver<bool>,
-        render: impl Fn(&Chunk) -> Outcome<Vec<u8>> + Clone + Send + 'static,
+        format: impl Format,
     ) -> Outcome<(Chunk, Bytes)> {
         let _in_use = self.in_use();
-        let (mut reserved, mut skipped) = (None, 0);
+        if read.wait.is_zero() {
+            return self.read_now(&read, format).await;
+        }
+        let timer = pin!(sleep(read.wait));
+        self.read_live(read, stopping, format, timer).await
+    }
+
+    /// Reads like [`ServedLog::read`], but waits until `timer` ends. A reader that follows the log can keep one timer,
+    /// which is cheaper than a new one for each chunk. The caller must mark the log as in use.
+    pub(crate) async fn read_live(
+        self: &Arc<Self>,
+        mut read: Read,
+        stopping: &watch::Receiver<bool>,
+        format: impl Format,
+        timer: Pin<&mut Sleep>,
+    ) -> Outcome<(Chunk, Bytes)> {
+        let (from, next_min, skipped) = match (&read.start, self.known_bounds()) {
+            (Start::At(from), Some(bounds)) => (*from, bounds.next, 0),
+            _ => {
+                let (chunk, body) = self.read_now(&read, format).await?;
+                if !read.must_wait_after(&chunk) {
+                    return Ok((chunk, body));
+                }
+                // Resume from `chunk.from`, not `chunk.next`. If the log were truncated inside the gap between the
+                // two, `chunk.next` would be rejected even though the reader's position is still valid.
+                let from = chunk.bounds.lives.cursor(chunk.from);
+                (from, chunk.bounds.next, chunk.skipped)
+            }
+        };
+        read.start = Start::At(from);
+        let shared = self.read_shared(&read, from, next_min, stopping, format, timer);
+        let (chunk, body) = match shared.await {
+            Some(shared) => shared,
+            None => self.read_now(&read, format).await?,
+        };
+        Ok((Chunk { skipped, ..chunk }, body))
+    }
+
+    /// Reads and renders a chunk without waiting for new records.
+    pub(super) async fn read_now(
+        self: &Arc<Self>,
+        read: &Read,
+        format: impl Format,
+    ) -> Outcome<(Chunk, Bytes)> {
+        let mut reserved = None;
         loop {
-            let (request, render, share) = (read.clone(), render.clone(), reserved.take());
-            let (mut chunk, body) = match self.empty_at_end(&read) {
-                Some(chunk) => rendered(chunk, render, share)?,
+            let share = reserved.take();
+            let (chunk, body) = match self.bounds_if_at_end(read) {
+                Some(bounds) => {
+                    let end = read.scope.end(&bounds);
+                    charged(
+                        Rendering::new(format, bounds, end..end, 0).finish(0)?,
+                        share,
+                    )
+                }
                 None => {
-                    self.call(move |log| rendered(log.read_chunk(&request)?, render, share))
+                    let read = read.clone();
+                    self.call(move |log| Ok(charged(log.read_chunk(&read, format)?, share)))
                         .await?
                 }
             };
-            let has_ended = read.scope == Scope::Messages && chunk.is_last();
             match body {
-                _ if chunk.is_empty && !has_ended && !read.wait.is_zero() => {
-                    // Resume from `chunk.from`, not `chunk.next`. If the log were truncated inside the gap between the
-                    // two, `chunk.next` would be rejected even though the reader's position is still valid.
-                    let from = chunk.bounds.lives.cursor(chunk.from);
-                    (read.start, skipped) = (Start::At(from), chunk.skipped);
-                    self.wait(&chunk.bounds, read.wait, stopping.clone()).await;
-                    read.wait = Duration::ZERO;
-                }
-                Ok(body) => {
-                    chunk.skipped += skipped;
-                    return Ok((chunk, body));
-                }
+                Ok(body) => return Ok((chunk, body)),
                 // Wait for memory, then read again. That is cheaper than holding the records during the wait.
                 Err(bytes) => reserved = Some(BUDGET.responses(bytes).take(bytes).await?),
             }
         }
     }
 
-    /// Returns an empty chunk if the read starts at the end of a stream. Needs no blocking thread and no open log.
-    fn empty_at_end(&self, read: &Read) -> Option<Chunk> {
+    /// Returns the bounds if the read starts at the end of a stream. It then needs no blocking thread and no open log.
+    fn bounds_if_at_end(&self, read: &Read) -> Option<Bounds> {
         let bounds = self
             .known_bounds()
             .filter(|it| !it.is_deleted && read.scope != Scope::OneRecord)?;
@@ -166,19 +166,24 @@ impl ServedLog {
             Start::At(cursor) => cursor.offset == end && bounds.lives.has(cursor),
             _ => false,
         };
-        is_at_end.then(|| Chunk::empty(end, bounds))
+        is_at_end.then_some(bounds)
     }
 
-    /// Reads a chunk without waiting for new records. A chunk never mixes records from before and after a truncation.
-    pub(crate) fn read_chunk(&self, read: &Read) -> Outcome<Chunk> {
+    /// Reads and renders a chunk on this thread. A chunk never mixes records from before and after a truncation.
+    pub(crate) fn read_chunk(&self, read: &Read, format: impl Format) -> Outcome<(Chunk, Vec<u8>)> {
         loop {
             let chunk = self.inspect(|engine, mut bounds| {
-                let (cuts, lowest) = (bounds.cuts, engine.lowest_offset()?);
-                bounds.lowest = lowest;
-                let chunk = self.try_read(engine, read, bounds);
-                // Retry if retention removed the first records during the read.
-                let is_outrun = chunk.is_err() && engine.lowest_offset()? > lowest;
-                Ok((!is_outrun && self.view.borrow().bounds.cuts == cuts).then_some(chunk))
+                let mut chunk = self.try_read(engine, read, bounds.clone(), format);
+                // Retry if the first records were removed after the bounds were published. Ask the engine only after a
+                // failure, because it may wait for a sync.
+                while chunk.is_err()
+                    && let lowest = engine.lowest_offset()?
+                    && lowest > bounds.lowest
+                {
+                    bounds.lowest = lowest;
+                    chunk = self.try_read(engine, read, bounds.clone(), format);
+                }
+                Ok((self.view.borrow().bounds.cuts == bounds.cuts).then_some(chunk))
             })?;
             if let Some(chunk) = chunk {
                 return chunk;
@@ -186,7 +191,13 @@ impl ServedLog {
         }
     }
 
-    fn try_read(&self, engine: &dyn Engine, read: &Read, bounds: Bounds) -> Outcome<Chunk> {
+    fn try_read(
+        &self,
+        engine: &dyn Engine,
+        read: &Read,
+        bounds: Bounds,
+        format: impl Format,
+    ) -> Outcome<(Chunk, Vec<u8>)> {
         if bounds.is_deleted {
             return Err(ServerError::NoSuchStream);
         }
@@ -226,32 +237,24 @@ impl ServedLog {
                 }
             });
         }
-        let frames = match read.scope {
-            Scope::OneRecord => engine
-                .read(from)
-                .map(|record| (vec![Frame::Record(record)], from.next())),
-            _ => read_frames(engine, from..end, read.bytes_max),
+        let lives = Arc::clone(&bounds.lives);
+        let mut chunk = Rendering::new(format, bounds, from..end, read.bytes_max);
+        let added = match read.scope {
+            Scope::OneRecord => (engine.read(from).map_err(ServerError::from))
+                .and_then(|record| chunk.add_record(record.as_borrowed())),
+            Scope::Records | Scope::Messages => chunk.add_from(engine),
         };
-        let (frames, next) = match frames {
-            Err(error) if error.kind() == ErrorKind::Corrupt => {
+        match added {
+            Err(ServerError::Log(error)) if error.kind() == ErrorKind::Corrupt => {
                 let offset = past_gaps(engine, from);
                 if self.reported_damage.swap(offset.0, SeqCst) != offset.0 {
                     METRICS.report_damage(&self.label, &error);
                 }
-                let next = bounds.lives.cursor(offset.next().min(end));
-                return Err(ServerError::Damaged { error, next });
+                let next = lives.cursor(offset.next().min(end));
+                Err(ServerError::Damaged { error, next })
             }
-            frames => frames?,
-        };
-        let next = bounds.lives.cursor(next);
-        Ok(Chunk {
-            is_empty: frames.is_empty(),
-            frames,
-            from,
-            next,
-            skipped,
-            bounds,
-        })
+            added => added.and_then(|()| chunk.finish(skipped)),
+        }
     }
 
     /// Adds the log's range of visible offsets to an `OffsetOutOfRange` error.
@@ -264,97 +267,23 @@ impl ServedLog {
             _ => error.into(),
         }
     }
-
-    /// Waits until the log grows beyond `seen`, is truncated or is deleted.
-    async fn wait(
-        self: &Arc<Self>,
-        seen: &Bounds,
-        wait: Duration,
-        mut stopping: watch::Receiver<bool>,
-    ) {
-        let _waiting = Counted::new(&METRICS.readers_waiting);
-        let mut view = self.view.subscribe();
-        if self.is_shared && !self.is_polled.swap(true, SeqCst) {
-            tokio::spawn(Arc::clone(self).poll());
-        }
-        let has_changed = |View { bounds, .. }: &View| {
-            bounds.next > seen.next || bounds.cuts != seen.cuts || bounds.is_deleted
-        };
-        let changed = async {
-            tokio::select! {
-                biased;
-                _ = view.wait_for(has_changed) => {}
-                Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
-            }
-        };
-        // Ignore the timeout: the caller reads again in either case.
-        let _ = timeout(wait, changed).await;
-    }
-
-    /// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
-    async fn poll(self: Arc<Self>) {
-        loop {
-            sleep(POLL_EVERY).await;
-            let log = Arc::clone(&self);
-            // Ignore errors: the requests report them when they read again.
-            let _ = blocking::spawn(move || log.publish(&crate::lock(&log.writer))).await;
-            self.is_polled.store(false, SeqCst);
-            if self.waiting() == 0 || self.is_polled.swap(true, SeqCst) {
-                return;
-            }
-        }
-    }
 }
 
-/// Renders a chunk, and charges the result to the `reserved` memory or to memory that is free now. If neither is
-/// enough, returns the number of bytes that the caller must wait for.
-fn rendered(
-    mut chunk: Chunk,
-    render: impl Fn(&Chunk) -> Outcome<Vec<u8>>,
+/// Charges a body to the `reserved` memory or to memory that is free now. If neither is enough, returns the number of
+/// bytes that the caller must wait for.
+fn charged(
+    (chunk, mut body): (Chunk, Vec<u8>),
     reserved: Option<Share>,
-) -> Outcome<(Chunk, Result<Bytes, usize>)> {
-    let mut body = render(&chunk)?;
-    chunk.frames = Vec::new();
-    body.shrink_to_fit();
-    let (bytes, pool) = (body.len(), BUDGET.responses(body.len()));
+) -> (Chunk, Result<Bytes, usize>) {
+    // Leave a nearly full buffer as it is. The allocator can then reuse it for the next chunk, without page faults.
+    if body.len() < body.capacity() / 2 {
+        body.shrink_to_fit();
+    }
+    let (bytes, pool) = (body.capacity(), BUDGET.responses(body.capacity()));
     let reserved = reserved.filter(|share| share.num_permits() >= bytes.min(pool.size));
     let share = reserved.or_else(|| pool.try_take(bytes)).ok_or(bytes);
-    Ok((
-        chunk,
-        share.map(|share| Bytes::from_owner(Charged(body, Some(share)))),
-    ))
-}
-
-/// Returns the first frames in a range of offsets, and the offset after them. Stops before a damaged record, and fails
-/// only if the very first record is damaged.
-fn read_frames(
-    engine: &dyn Engine,
-    offsets: Range<Offset>,
-    bytes_max: usize,
-) -> Result<(Vec<Frame>, Offset)> {
-    let (mut frames, mut next, mut bytes) = (Vec::new(), offsets.start, 0);
-    // An engine's read stops at the end of a segment, so keep reading until `bytes_max` is nearly reached.
-    while next < offsets.end && (bytes == 0 || bytes < bytes_max - bytes_max / 8) {
-        let mut batch = match engine.read_batch(next, bytes_max.saturating_sub(bytes)) {
-            Ok(batch) if bytes == 0 || bytes + batch.as_bytes().len() <= bytes_max => batch,
-            Err(error) if bytes == 0 => return Err(error),
-            _ => break,
-        };
-        if batch.is_empty() {
-            // All records up to the end were removed.
-            return Ok((frames, offsets.end.min(engine.next_offset()?).max(next)));
-        }
-        bytes += batch.as_bytes().len();
-        while let Some(frame) = batch.next_frame() {
-            let frame = frame.map_err(|reason| proglog_engine::scan::damaged(next, reason))?;
-            if frame.offsets().start >= offsets.end {
-                return Ok((frames, offsets.end));
-            }
-            next = frame.offsets().end.min(offsets.end);
-            frames.push(frame);
-        }
-    }
-    Ok((frames, next))
+    let body = share.map(|share| Bytes::from_owner(Charged(body, Some(share))));
+    (chunk, body)
 }
 
 /// Returns the first offset at or after `offset` that is not in a gap.
@@ -377,22 +306,30 @@ pub(crate) fn sound_records(
         offsets.end.min(engine.next_offset()?),
     );
     let mut damage = None;
+    let mut frames = Frames::default();
     while next < end {
-        next = match read_frames(engine, next..end, Read::BYTES_MAX) {
-            Ok((frames, after)) => {
-                for frame in &frames {
-                    if let Frame::Record(record) = frame {
-                        visit(record);
-                    }
+        let error = match frames.next_frame() {
+            Some(Ok(frame)) => {
+                match &frame {
+                    Frame::Record(record) if record.offset() < end => visit(record),
+                    _ => {}
                 }
-                after.max(next.next())
+                next = frame.offsets().end;
+                continue;
             }
-            Err(error) if error.kind() == ErrorKind::Corrupt => {
-                damage.get_or_insert(error);
-                past_gaps(engine, next).next()
-            }
-            Err(error) => return Err(error),
+            Some(Err(reason)) => damaged(next, reason),
+            None => match engine.read_batch(next, Read::BYTES_MAX) {
+                Ok(batch) if batch.is_empty() => break,
+                Ok(batch) => {
+                    frames = batch;
+                    continue;
+                }
+                Err(error) if error.kind() == ErrorKind::Corrupt => error,
+                Err(error) => return Err(error),
+            },
         };
+        damage.get_or_insert(error);
+        (next, frames) = (past_gaps(engine, next).next(), Frames::default());
     }
     Ok(damage)
 }

@@ -3,7 +3,8 @@
 use std::{iter, sync::Arc, time::Duration};
 
 use proglog::{
-    AppendOptions, Clock, Durability, Frame, Header, NewRecord, Offset, Options, Record, Sequencer,
+    AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
+    Sequencer,
 };
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::{
     lock,
     metrics::METRICS,
     posted::PostedRecord,
-    served::{Append, Bounds, Cursor, Read, Scope, Start},
+    served::{Append, Bounds, Cursor, Read, Scope, Start, Stored},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
@@ -294,9 +295,9 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
             bytes_max: 1,
             wait: Duration::ZERO,
         };
-        let chunk = source.log.read_chunk(&read)?;
-        let record = chunk
-            .records()
+        let (_, frames) = source.log.read_chunk(&read, Stored)?;
+        let record = Frames::new(frames)
+            .flatten()
             .find(|it| it.offset() == offset)
             .ok_or_else(too_high)?;
         if !source.is_json {

@@ -1,6 +1,6 @@
 //! Follows a stream with server-sent events.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, pin::Pin, sync::Arc, time::Duration};
 
 use axum::{
     body::{Body, Bytes},
@@ -8,18 +8,20 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
+use memchr::memmem;
+use proglog::Record;
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::{
     SSE_DATA_ENCODING, add_skipped, cursor_text,
-    read::{Joined, cache_cursor, joined},
+    read::{Joined, cache_cursor},
 };
 use crate::{
     Outcome, ServerError,
     http::Server,
-    served::{Chunk, Read, Start},
+    served::{Bounds, Chunk, Format, InUse, Read, Start},
     streams::{Stream, media_type},
 };
 
@@ -27,6 +29,8 @@ use crate::{
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);
+/// Room for the names of a chunk's events and for its `control` event.
+const FRAMING_BYTES: usize = 192;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -49,92 +53,155 @@ pub(super) async fn events(
     read: Read,
     client_cursor: Option<u64>,
 ) -> Outcome<Response> {
-    let is_text = stream.is_json || media_type(&stream.config.content_type).starts_with("text/");
-    let join = if stream.is_json {
-        Joined::Array
-    } else {
-        Joined::Bytes
+    let format = match stream.is_json {
+        true => Events::Json,
+        false if media_type(&stream.config.content_type).starts_with("text/") => Events::Text,
+        false => Events::Base64,
     };
-    let render = move |chunk: &Chunk| events_of(chunk, join, is_text, client_cursor);
-    let (first, first_events) = stream
-        .log
-        .read(read.clone(), &server.stopping, render)
-        .await?;
+    let first = stream.log.read(read.clone(), &server.stopping, format);
+    let (first, first_events) = first.await?;
     let mut response = [
         (header::CONTENT_TYPE, "text/event-stream"),
         (header::CACHE_CONTROL, "no-cache"),
     ]
     .into_response();
     add_skipped(response.headers_mut(), &first);
-    response
-        .headers_mut()
-        .extend((!is_text).then_some((SSE_DATA_ENCODING, HeaderValue::from_static("base64"))));
-    let deadline = Instant::now() + EVENTS_FOR;
-    let later = stream::unfold(
-        Some((first, stream.log.in_use(), stream, server, read)),
-        move |state| async move {
-            let (last, in_use, stream, server, mut read) = state?;
-            let left = deadline.saturating_duration_since(Instant::now());
-            if last.is_last() || left.is_zero() || *server.stopping.borrow() {
-                return None;
-            }
-            (read.start, read.wait) = (Start::At(last.next), left.min(KEEP_ALIVE));
-            Some(
-                match stream
-                    .log
-                    .read(read.clone(), &server.stopping, render)
-                    .await
-                {
-                    Ok((chunk, events)) => (events, Some((chunk, in_use, stream, server, read))),
-                    Err(error) => {
-                        let mut events = Vec::new();
-                        event(
-                            "error",
-                            String::from_utf8_lossy(&error.to_json()).trim_end(),
-                            &mut events,
-                        );
-                        (Bytes::from(events), None)
-                    }
-                },
-            )
-        },
-    );
-    *response.body_mut() = Body::from_stream(
-        stream::iter([first_events])
-            .chain(later)
-            .map(Ok::<_, Infallible>),
-    );
+    if format == Events::Base64 {
+        let encoding = HeaderValue::from_static("base64");
+        response.headers_mut().insert(SSE_DATA_ENCODING, encoding);
+    }
+    let mut follower = Box::new(Follower {
+        _in_use: stream.log.in_use(),
+        server,
+        stream,
+        read,
+        format,
+        client_cursor,
+        deadline: Instant::now() + EVENTS_FOR,
+        timer: Box::pin(sleep(KEEP_ALIVE)),
+        unsent: VecDeque::new(),
+        has_ended: false,
+    });
+    follower.add(&first, first_events)?;
+    let events = stream::unfold(follower, async |mut follower| {
+        Some((Ok::<_, Infallible>(follower.next().await?), follower))
+    });
+    *response.body_mut() = Body::from_stream(events);
     Ok(response)
 }
 
-fn events_of(
-    chunk: &Chunk,
-    join: Joined,
-    is_text: bool,
+/// The state of one response.
+struct Follower {
+    server: Arc<Server>,
+    stream: Arc<Stream>,
+    _in_use: InUse,
+    /// The next read.
+    read: Read,
+    format: Events,
     client_cursor: Option<u64>,
-) -> Outcome<Vec<u8>> {
-    let mut events = Vec::new();
-    if chunk.records().any(|it| !it.value().is_empty()) {
-        let messages = joined(chunk, join);
-        let data = if is_text {
-            String::from_utf8_lossy(&messages)
-        } else {
-            BASE64_STANDARD.encode(&messages).into()
-        };
-        event("data", &data, &mut events);
+    deadline: Instant,
+    timer: Pin<Box<Sleep>>,
+    unsent: VecDeque<Bytes>,
+    has_ended: bool,
+}
+
+impl Follower {
+    /// Returns the next bytes of the response, or `None` at its end.
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.unsent.is_empty() {
+            let (now, stopping) = (Instant::now(), &self.server.stopping);
+            if self.has_ended || now >= self.deadline || *stopping.borrow() {
+                return None;
+            }
+            let (log, mut timer) = (&self.stream.log, self.timer.as_mut());
+            timer.as_mut().reset(self.deadline.min(now + KEEP_ALIVE));
+            let read = log.read_live(self.read.clone(), stopping, self.format, timer);
+            if let Err(error) = (read.await).and_then(|(chunk, events)| self.add(&chunk, events)) {
+                let (mut events, json) = (Vec::new(), error.to_json());
+                event(
+                    "error",
+                    String::from_utf8_lossy(&json).trim_end(),
+                    &mut events,
+                );
+                self.unsent.push_back(events.into());
+                self.has_ended = true;
+            }
+        }
+        self.unsent.pop_front()
     }
+
+    /// Queues the events of a chunk. A client whose cache cursor is ahead of the clock gets a `control` event of its own.
+    fn add(&mut self, chunk: &Chunk, mut events: Bytes) -> Outcome<()> {
+        (self.read.start, self.has_ended) = (Start::At(chunk.next), chunk.is_last());
+        if (self.client_cursor).is_some_and(|it| it >= cache_cursor(None)) {
+            let mut own = Vec::new();
+            control(chunk, self.client_cursor, &mut own)?;
+            events.truncate(memmem::rfind(&events, b"event: control\n").unwrap_or(0));
+            self.unsent.extend((!events.is_empty()).then_some(events));
+            events = own.into();
+        }
+        self.unsent.push_back(events);
+        Ok(())
+    }
+}
+
+/// How the messages of a `data` event are written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Events {
+    Json,
+    Text,
+    Base64,
+}
+
+impl Events {
+    fn join(self) -> Joined {
+        match self {
+            Self::Json => Joined::Array,
+            Self::Text | Self::Base64 => Joined::Bytes,
+        }
+    }
+}
+
+impl Format for Events {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Json => "JSON events",
+            Self::Text => "text events",
+            Self::Base64 => "base64 events",
+        }
+    }
+
+    fn add_record(self, record: Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+        self.join().add_record(record, bounds, body)
+    }
+
+    fn finish(self, chunk: &Chunk, messages: Vec<u8>) -> Outcome<Vec<u8>> {
+        let mut events = Vec::new();
+        if !messages.is_empty() {
+            let messages = self.join().finish(chunk, messages)?;
+            let data = match self {
+                Self::Json | Self::Text => String::from_utf8_lossy(&messages),
+                Self::Base64 => BASE64_STANDARD.encode(&messages).into(),
+            };
+            events.reserve(data.len() + FRAMING_BYTES);
+            event("data", &data, &mut events);
+        }
+        control(chunk, None, &mut events)?;
+        Ok(events)
+    }
+}
+
+/// Writes the `control` event that follows a chunk.
+fn control(chunk: &Chunk, client_cursor: Option<u64>, out: &mut Vec<u8>) -> Outcome<()> {
     let control = Control {
         stream_next_offset: cursor_text(chunk.next),
         stream_cursor: (!chunk.is_last()).then(|| cache_cursor(client_cursor).to_string()),
         up_to_date: chunk.is_at_end() && !chunk.is_last(),
         stream_closed: chunk.is_last(),
     };
-    event(
-        "control",
-        &serde_json::to_string(&control).map_err(|_| ServerError::Bug)?,
-        &mut events,
-    );
-    Ok(events)
+    let json = serde_json::to_string(&control).map_err(|_| ServerError::Bug)?;
+    event("control", &json, out);
+    Ok(())
 }
 
 /// Writes an event. Splits the data at every CR, LF or CRLF into separate `data:` fields, so that a message cannot end

@@ -6,12 +6,13 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use proglog::Record;
 
 use super::{CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped, etag, events::events, parse_cursor};
 use crate::{
     Outcome, ServerError,
     http::{LINES, call::Call, query::Query},
-    served::{Chunk, Read, Scope, Start},
+    served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
@@ -71,12 +72,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         true => Joined::Array,
         false => Joined::Bytes,
     };
-    let (chunk, body) = stream
-        .log
-        .read(read, &call.server.stopping, move |chunk| {
-            Ok(joined(chunk, join))
-        })
-        .await?;
+    let (chunk, body) = stream.log.read(read, &call.server.stopping, join).await?;
     let mut headers = HeaderMap::new();
     add_next(&mut headers, chunk.next, chunk.is_last());
     add_skipped(&mut headers, &chunk);
@@ -119,36 +115,44 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     Ok((headers, body).into_response())
 }
 
-pub(super) fn joined(chunk: &Chunk, join: Joined) -> Vec<u8> {
-    // Skip tombstones: a record without a value is not a message.
-    let values = || {
-        chunk
-            .records()
-            .map(|it| it.value())
-            .filter(|it| !it.is_empty())
-    };
-    let separator = usize::from(join != Joined::Bytes);
-    let mut joined =
-        Vec::with_capacity(values().map(|it| it.len() + separator).sum::<usize>() + separator);
-    joined.extend((join == Joined::Array).then_some(b'['));
-    for value in values() {
-        joined.extend((join == Joined::Array && joined.len() > 1).then_some(b','));
-        if join == Joined::Lines {
-            // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.
-            joined.extend(value.iter().map(|&byte| {
-                if matches!(byte, b'\n' | b'\r') {
-                    b' '
-                } else {
-                    byte
-                }
-            }));
-            joined.push(b'\n');
-        } else {
-            joined.extend_from_slice(value);
+impl Format for Joined {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Bytes => "messages",
+            Self::Array => "array",
+            Self::Lines => "lines of messages",
         }
     }
-    joined.extend((join == Joined::Array).then_some(b']'));
-    joined
+
+    #[inline]
+    fn add_record(self, record: Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+        let value = record.value();
+        match self {
+            // Skip tombstones: a record without a value is not a message.
+            _ if value.is_empty() => {}
+            Self::Bytes => body.extend_from_slice(value),
+            Self::Array => {
+                body.push(if body.is_empty() { b'[' } else { b',' });
+                body.extend_from_slice(value);
+            }
+            Self::Lines => {
+                // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.
+                body.extend(value.iter().map(|&byte| match byte {
+                    b'\n' | b'\r' => b' ',
+                    byte => byte,
+                }));
+                body.push(b'\n');
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self, _: &Chunk, mut body: Vec<u8>) -> Outcome<Vec<u8>> {
+        if self == Self::Array {
+            body.extend_from_slice(if body.is_empty() { b"[]" } else { b"]" });
+        }
+        Ok(body)
+    }
 }
 
 /// Returns the cache cursor: the number of the current time interval, raised above the client's cursor if necessary.

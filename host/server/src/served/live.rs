@@ -1,0 +1,230 @@
+//! Lets live readers share their reads. All readers that ask for the same records in the same format join one *round*.
+//! The round's task waits for the records, reads and renders them once, and then wakes the readers.
+//!
+//! Only its readers own a round. So its body is freed as soon as the last of them has sent it, and a log without live
+//! readers holds nothing.
+
+use std::{
+    collections::HashMap,
+    pin::Pin,
+    sync::{Arc, Mutex, OnceLock, Weak, atomic::Ordering::SeqCst},
+    time::Duration,
+};
+
+use axum::body::Bytes;
+use proglog::Offset;
+use tokio::{
+    select,
+    sync::{SetOnce, watch},
+    task::AbortHandle,
+    time::{Sleep, sleep},
+};
+
+use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View};
+use crate::{
+    Outcome, blocking, lock,
+    metrics::{Counted, METRICS},
+};
+
+/// How often to poll for records that the embedding program has appended directly to the engine.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+/// A reader may join a round whose read began before the newest append. The next round then has that append.
+const ROUNDS_MAX: usize = 2;
+
+/// The rounds of one log. Allocated for its first live reader.
+#[derive(Default)]
+pub(super) struct Rounds(OnceLock<Box<Mutex<RoundsByKey>>>);
+
+type RoundsByKey = HashMap<Key, Weak<Round>>;
+
+/// Everything that decides the body of a live read.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Key {
+    life: u64,
+    from: Offset,
+    scope: Scope,
+    bytes_max: usize,
+    format: &'static str,
+}
+
+struct Round {
+    log: Arc<ServedLog>,
+    key: Key,
+    /// `None` if the read failed or found nothing. Each reader then reads by itself.
+    result: SetOnce<Option<(Chunk, Bytes)>>,
+    task: OnceLock<AbortHandle>,
+}
+
+impl Drop for Round {
+    fn drop(&mut self) {
+        self.task.get().inspect(|task| task.abort());
+        let mut rounds = lock(self.log.rounds.all());
+        // A newer round may have taken the key.
+        if (rounds.get(&self.key)).is_some_and(|it| it.strong_count() == 0) {
+            rounds.remove(&self.key);
+        }
+        if rounds.is_empty() {
+            rounds.shrink_to_fit();
+        }
+    }
+}
+
+/// Ends a round without a result if its task ends without one, for example by a panic.
+struct Ending(Weak<Round>);
+
+impl Ending {
+    fn end(&self, result: Option<(Chunk, Bytes)>) {
+        // Ignore an error: the round has ended before.
+        let _ = self
+            .0
+            .upgrade()
+            .map(|round| round.result.set(result).is_ok());
+    }
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        self.end(None);
+    }
+}
+
+impl Rounds {
+    fn all(&self) -> &Mutex<RoundsByKey> {
+        self.0.get_or_init(Box::default)
+    }
+
+    /// Returns how many readers are in a round.
+    pub(super) fn readers(&self) -> usize {
+        let count = |all: &Mutex<RoundsByKey>| lock(all).values().map(Weak::strong_count).sum();
+        self.0.get().map_or(0, |all| count(all))
+    }
+}
+
+impl ServedLog {
+    /// Waits for the records at `from`, together with all other readers that do. The chunk is read from a log that
+    /// reaches at least to `next_min`. Returns `None` if `timer` ends first, or the reader must read by itself.
+    pub(super) async fn read_shared(
+        self: &Arc<Self>,
+        read: &Read,
+        from: Cursor,
+        next_min: Offset,
+        stopping: &watch::Receiver<bool>,
+        format: impl Format,
+        mut timer: Pin<&mut Sleep>,
+    ) -> Option<(Chunk, Bytes)> {
+        let _waiting = Counted::new(&METRICS.readers_waiting);
+        let key = Key {
+            life: from.life,
+            from: from.offset,
+            scope: read.scope,
+            bytes_max: read.bytes_max,
+            format: format.name(),
+        };
+        for _ in 0..ROUNDS_MAX {
+            let (round, is_new) = self.join(key, next_min);
+            if is_new {
+                let (log, stopping) = (Arc::clone(self), stopping.clone());
+                let ending = Ending(Arc::downgrade(&round));
+                let read = Read {
+                    start: Start::At(from),
+                    ..*read
+                };
+                let task = tokio::spawn(async move {
+                    ending.end(log.read_next(read, stopping, format).await.ok().flatten());
+                });
+                round.task.get_or_init(|| task.abort_handle());
+            }
+            let (chunk, body) = select! {
+                biased;
+                result = round.result.wait() => result.as_ref()?,
+                () = &mut timer => return None,
+            };
+            if self.is_current(chunk, next_min) {
+                return Some((chunk.clone(), body.clone()));
+            }
+        }
+        None
+    }
+
+    /// Returns the round with this key, and whether it is new. The caller must start the task of a new round.
+    fn join(self: &Arc<Self>, key: Key, next_min: Offset) -> (Arc<Round>, bool) {
+        // Declared before the guard, because dropping a round takes the lock.
+        let found;
+        let mut rounds = lock(self.rounds.all());
+        found = rounds.get(&key).and_then(Weak::upgrade);
+        let is_usable = |round: &Round| match round.result.get() {
+            None => true,
+            // The embedding program may have changed a shared log since the read.
+            Some(Some((chunk, _))) => !self.is_shared && self.is_current(chunk, next_min),
+            Some(None) => false,
+        };
+        if found.as_deref().is_some_and(is_usable)
+            && let Some(round) = found
+        {
+            return (round, false);
+        }
+        let round = Arc::new(Round {
+            log: Arc::clone(self),
+            key,
+            result: SetOnce::new(),
+            task: OnceLock::new(),
+        });
+        rounds.insert(key, Arc::downgrade(&round));
+        (round, true)
+    }
+
+    /// Returns whether no record of a chunk was removed since it was read, and the log then reached to `next_min`.
+    fn is_current(&self, chunk: &Chunk, next_min: Offset) -> bool {
+        let (then, now) = (&chunk.bounds, &self.view.borrow().bounds);
+        (then.cuts, then.revision) == (now.cuts, now.revision)
+            && !now.is_deleted
+            && now.lowest <= chunk.from
+            && then.next >= next_min
+    }
+
+    /// Reads a chunk, after waiting for the log to change if necessary. Returns `None` if there is still nothing new.
+    async fn read_next(
+        self: &Arc<Self>,
+        read: Read,
+        stopping: watch::Receiver<bool>,
+        format: impl Format,
+    ) -> Outcome<Option<(Chunk, Bytes)>> {
+        let (mut chunk, mut body) = self.read_now(&read, format).await?;
+        if read.must_wait_after(&chunk) {
+            drop(body);
+            self.wait(&chunk.bounds, stopping).await;
+            (chunk, body) = self.read_now(&read, format).await?;
+        }
+        Ok((!read.must_wait_after(&chunk)).then_some((chunk, body)))
+    }
+
+    /// Waits until the log grows beyond `seen`, is truncated or is deleted, or the server stops.
+    async fn wait(self: &Arc<Self>, seen: &Bounds, mut stopping: watch::Receiver<bool>) {
+        let mut view = self.view.subscribe();
+        if self.is_shared && !self.is_polled.swap(true, SeqCst) {
+            tokio::spawn(Arc::clone(self).poll());
+        }
+        let has_changed = |View { bounds, .. }: &View| {
+            bounds.next > seen.next || bounds.cuts != seen.cuts || bounds.is_deleted
+        };
+        select! {
+            biased;
+            _ = view.wait_for(has_changed) => {}
+            Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
+        }
+    }
+
+    /// Polls a shared engine for new records and publishes its end, for as long as any request is waiting.
+    async fn poll(self: Arc<Self>) {
+        loop {
+            sleep(POLL_EVERY).await;
+            let log = Arc::clone(&self);
+            // Ignore errors: the requests report them when they read again.
+            let _ = blocking::spawn(move || log.publish(&lock(&log.writer))).await;
+            self.is_polled.store(false, SeqCst);
+            if self.waiting() == 0 || self.is_polled.swap(true, SeqCst) {
+                return;
+            }
+        }
+    }
+}
