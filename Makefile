@@ -116,13 +116,22 @@ bench-browser: setup-rust setup-node ## compare the log in Chromium with Indexed
 	@npm --prefix www run --silent build
 	@npm --prefix www run --silent bench
 
-bench-server: ## measure the server beside Redis and NATS JetStream (needs wrk and redis; ROUNDS=)
-bench-nats: ## measure the nats engine beside the native one and a bare NATS client (needs wrk; ROUNDS=)
+# `make bench-server` and `make bench-nats` take ROWS and ROUNDS too, and:
+# SUBJECTS=wasm,peer measures only these.
+# PORT=18400 is the first of the ten ports that they use.
+SUBJECTS ?=
+PORT ?=
+
+# A thousand readers need more file descriptors than the usual soft limit.
+bench-server: ## compare the server with its peer, Redis and NATS, and write docs/benchmarks.md (ROWS=, SUBJECTS=, ROUNDS=)
+bench-nats: ## measure the nats engine beside the native one and a bare NATS client (ROWS=, SUBJECTS=, ROUNDS=)
 bench-server bench-nats: setup-rust
-	@.ci/setup nats
+	@.ci/setup nats $(if $(filter bench-server,$@),peer redis)
 	@cargo build --release --package proglog-host --features nats
-	@cargo run --release --manifest-path tests/bench-server/Cargo.toml -- $@ \
-		"$$(.ci/target)/release/proglog" . $(ROUNDS)
+	@ulimit -n "$$(ulimit -H -n)" && cargo run --release --manifest-path tests/bench-server/Cargo.toml -- \
+		--proglog "$$(.ci/target)/release/proglog" $(if $(filter bench-nats,$@),--nats,$(if $(ROWS)$(SUBJECTS),,--output .)) \
+		$(if $(ROWS),--rows '$(ROWS)') $(if $(SUBJECTS),--subjects '$(SUBJECTS)') \
+		$(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
 
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'

@@ -1,165 +1,479 @@
-//! The clients that put load on the servers.
+//! The loads that the rows put on a server.
 
 use std::{
+    cell::{Cell, RefCell},
     fs,
+    future::pending,
     hash::{BuildHasher, RandomState},
-    path::Path,
-    process::Command,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, ensure};
-use async_nats::jetstream;
+use anyhow::{Result, bail, ensure};
+use futures_util::future::try_join_all;
+use tokio::{
+    task::unconstrained,
+    time::{interval, sleep},
+};
 
-use crate::servers::{NATS, PROGLOG, REDIS};
+use crate::{
+    client::Client,
+    servers::{CHECKPOINTS, JOURNAL_BYTES, POLL, Server, Subject},
+    tally::{Figure, Figures, Tally},
+    wire::{Body, Connection},
+};
 
-const SECONDS: u64 = 3;
-const VALUE_BYTES: usize = 100;
+const MESSAGE_BYTES: usize = 256;
+const BYTES: &str = "application/octet-stream";
+const JSON: &str = "application/json";
+const MESSAGE: Body<'_> = (BYTES, &[b'x'; MESSAGE_BYTES]);
+/// Occurs once in each JSON message, and nowhere else in events.
+const MARK: u8 = b'#';
+const BATCH_MESSAGES: usize = 100;
+/// The length of the stream that readers catch up with: 64 MB.
+const CATCH_UP_BATCHES: usize = 2500;
+const EVENTS_A_SECOND: u32 = 50;
 
-/// What clients do, each waiting for its answer.
+const TIME: Duration = Duration::from_secs(3);
+/// Covers three checkpoints of the peer, which makes one every 3 s.
+const THREE_CHECKPOINTS: Duration = Duration::from_secs(10);
+/// Ends the wait for a journal that does not turn over. The report shows how often it did.
+const TURNOVERS_TIME_MAX: Duration = Duration::from_secs(90);
+
+/// What clients do. Each waits for its answer before its next request.
 #[derive(Clone, Copy)]
 pub enum Work {
-    /// Appends this many records with each request.
-    Append(usize),
-    /// Reads random records among this many.
-    Read(u64),
+    /// Appends one message at a time, to streams chosen at random.
+    Append {
+        streams: usize,
+    },
+    /// The same; then proglog is killed under that load and started again, and then started on the idle streams.
+    AppendAndRestart {
+        streams: usize,
+    },
+    /// Appends JSON arrays to one stream.
+    AppendBatches,
+    Create {
+        streams: usize,
+    },
+    /// Reads a JSON stream from its beginning to its end, again and again.
+    CatchUp,
+    /// Follows one stream's events, while one more client appends to it.
+    Events,
+    /// Appends records to the server's own log.
+    AppendRecords,
+    /// Reads random records of the server's own log.
+    ReadRecords,
+    /// Creates logs on NATS, then appends records beside them.
+    AppendBesideLogs {
+        logs: usize,
+    },
 }
 
-#[derive(Clone, Copy)]
-pub struct Measured {
-    /// Records a second.
-    pub rate: f64,
-    pub p50_ms: f64,
-    pub p99_ms: f64,
+/// One measurement.
+pub struct Load<'a> {
+    pub server: &'a mut Server,
+    pub clients: usize,
+    /// Replaces the time that the work takes by itself.
+    pub time: Option<Duration>,
 }
 
-impl Measured {
-    /// Returns the work of reading the records that these appends have left, with a margin for rounding.
-    pub fn to_read(self) -> Work {
-        Work::Read((self.rate * SECONDS as f64 * 0.9) as u64)
+impl Load<'_> {
+    pub async fn run(&mut self, work: Work) -> Result<Figures> {
+        match work {
+            Work::Append { streams } => Ok(self.append(streams).await?.0),
+            Work::AppendAndRestart { streams } => self.append_and_restart(streams).await,
+            Work::AppendBatches => self.append_batches().await,
+            Work::Create { streams } => self.create(streams).await,
+            Work::CatchUp => self.catch_up().await,
+            Work::Events => self.events().await,
+            Work::AppendRecords => self.append_records().await,
+            Work::ReadRecords => self.read_records().await,
+            Work::AppendBesideLogs { logs } => self.append_beside_logs(logs).await,
+        }
     }
-}
 
-pub fn http(directory: &Path, clients: usize, work: Work) -> Result<Measured> {
-    const REPORT: &str = "done = function(all, latency) print(all.requests / all.duration * 1e6, \
-                          latency:percentile(50) / 1e3, latency:percentile(99) / 1e3) end";
-    // 100 bytes are 136 characters of base64.
-    let value = format!("{}eA==", "eHh4".repeat(VALUE_BYTES / 3));
-    let post = |body: String| format!("wrk.method='POST'\nwrk.body='{body}'");
-    let (path, records, request) = match work {
-        Work::Append(1) => ("/", 1, post(format!("{{\"record\":\"{value}\"}}"))),
-        Work::Append(batch) => (
-            "/v1/records",
-            batch,
-            post(format!("\"{value}\"\\n").repeat(batch)),
-        ),
-        Work::Read(records) => (
-            "/",
-            1,
-            format!(
-                "request = function() return wrk.format('GET', '/?offset=' .. math.random({records})) end"
-            ),
-        ),
-    };
-    let script = directory.join("load.lua");
-    fs::write(&script, format!("{request}\n{REPORT}\n"))?;
-    let mut wrk = Command::new("wrk");
-    wrk.args([
-        "-t1",
-        &format!("-c{clients}"),
-        &format!("-d{SECONDS}s"),
-        "-s",
-    ]);
-    let [rate, p50_ms, p99_ms] = last_line(
-        wrk.arg(script)
-            .arg(format!("http://127.0.0.1:{PROGLOG}{path}")),
-    )?;
-    Ok(Measured {
-        rate: rate * records as f64,
-        p50_ms,
-        p99_ms,
-    })
-}
-
-pub fn redis(clients: usize) -> Result<Measured> {
-    let run = |requests: usize| {
-        let mut load = Command::new("redis-benchmark");
-        load.args([
-            "-p",
-            &REDIS.to_string(),
-            "-c",
-            &clients.to_string(),
-            "-n",
-            &requests.to_string(),
-        ]);
-        load.args(["--csv", "XADD", "log", "*", "v", &"x".repeat(VALUE_BYTES)]);
-        let [rate, _, _, p50_ms, _, p99_ms, _] = last_line(&mut load)?;
-        anyhow::Ok(Measured {
-            rate,
-            p50_ms,
-            p99_ms,
-        })
-    };
-    // It takes a number of requests, not a time.
-    run((run(1000 * clients)?.rate * SECONDS as f64) as usize)
-}
-
-/// Runs a program, and returns the numbers in the last line that it prints.
-fn last_line<const N: usize>(command: &mut Command) -> Result<[f64; N]> {
-    let output = command.output().with_context(|| format!("{command:?}"))?;
-    let told = String::from_utf8(output.stdout)?;
-    ensure!(!told.contains("Non-2xx"), "{told}");
-    let words = told.lines().last().unwrap_or_default().split(['\t', '"']);
-    let numbers: Vec<f64> = words.filter_map(|it| it.parse().ok()).collect();
-    numbers.try_into().ok().context(told)
-}
-
-/// Publishes or gets one message at a time.
-pub async fn nats(replicas: u16, clients: usize, work: Work) -> Result<Measured> {
-    let config = jetstream::stream::Config {
-        name: "log".to_owned(),
-        subjects: vec!["log".to_owned()],
-        num_replicas: replicas.into(),
-        allow_direct: true,
-        ..Default::default()
-    };
-    let mut connections = Vec::new();
-    for _ in 0..clients {
-        let context = jetstream::new(async_nats::connect(format!("127.0.0.1:{NATS}")).await?);
-        connections.push((context.get_or_create_stream(config.clone()).await?, context));
-    }
-    let began = Instant::now();
-    let mut tasks = Vec::new();
-    for (stream, context) in connections {
-        tasks.push(tokio::spawn(async move {
-            let mut times_ms = Vec::new();
-            while began.elapsed().as_secs() < SECONDS {
-                let sent = Instant::now();
-                if let Work::Read(records) = work {
-                    stream
-                        .direct_get(1 + RandomState::new().hash_one(sent) % records)
-                        .await?;
+    async fn append(&self, streams: usize) -> Result<(Figures, Appends)> {
+        self.prepare(streams, BYTES).await?;
+        let mut clients = self.connect().await?;
+        let appends = Appends::new(streams);
+        let checkpoints = self
+            .server
+            .metric(CHECKPOINTS)
+            .await?
+            .filter(|_| streams > 1);
+        let turnovers = Cell::new(None);
+        let until = async {
+            let Some(before) = checkpoints else {
+                let puts_off = streams > 1 && self.server.subject == Subject::Peer;
+                return self
+                    .wait(if puts_off { THREE_CHECKPOINTS } else { TIME })
+                    .await;
+            };
+            let began = Instant::now();
+            loop {
+                sleep(2 * POLL).await;
+                let bytes = self.server.metric(JOURNAL_BYTES).await?.unwrap_or(0.0);
+                appends
+                    .journal_bytes_max
+                    .set(bytes.max(appends.journal_bytes_max.get()));
+                let count = self.server.metric(CHECKPOINTS).await?.unwrap_or(before) - before;
+                turnovers.set(Some(count));
+                let time = if count >= 3.0 {
+                    TIME
                 } else {
-                    context
-                        .publish("log", "x".repeat(VALUE_BYTES).into())
-                        .await?
-                        .await?;
+                    TURNOVERS_TIME_MAX
+                };
+                if began.elapsed() >= self.time.unwrap_or(time) {
+                    return Ok(());
                 }
-                times_ms.push(sent.elapsed().as_secs_f64() * 1e3);
             }
-            anyhow::Ok(times_ms)
-        }));
+        };
+        let request = async |client: &mut Client| appends.one(client).await;
+        let mut figures = self.measure(&mut clients, request, until).await?;
+        figures.extend(turnovers.get().map(|it| (Figure::Turnovers, it)));
+        Ok((figures, appends))
     }
-    let mut times_ms = Vec::new();
-    for task in tasks {
-        times_ms.extend(task.await??);
+
+    async fn append_and_restart(&mut self, streams: usize) -> Result<Figures> {
+        if !self.server.subject.is_proglog() {
+            return Ok(self.append(streams).await?.0);
+        }
+        self.prepare(1, BYTES).await?;
+        let empty_kib = self.idle_memory_kib().await?;
+        let (mut figures, appends) = self.append(streams).await?;
+        let memory_mib = self.server.process()?.memory_kib_max()? / 1024.0;
+        self.kill_under(&appends).await?;
+        let restart = self.restart(&appends).await?;
+        let idle_bytes = (self.idle_memory_kib().await? - empty_kib) * 1024.0 / streams as f64;
+        figures.extend([
+            (Figure::MemoryMibMax, memory_mib),
+            (Figure::RestartMs, restart.as_secs_f64() * 1e3),
+            (Figure::IdleStreamBytes, idle_bytes),
+        ]);
+        Ok(figures)
     }
-    let rate = times_ms.len() as f64 / began.elapsed().as_secs_f64();
-    times_ms.sort_by(f64::total_cmp);
-    let [p50_ms, p99_ms] = [50, 99].map(|percent| times_ms[times_ms.len() * percent / 100]);
-    Ok(Measured {
-        rate,
-        p50_ms,
-        p99_ms,
-    })
+
+    /// Kills the server under load, when its journal is nearly as long as it has ever been.
+    async fn kill_under(&mut self, appends: &Appends) -> Result<()> {
+        let mut clients = self.connect().await?;
+        let is_killed = Cell::new(false);
+        let request = async |client: &mut Client| match appends.one(client).await {
+            Err(_) if is_killed.get() => Ok(None),
+            answer => answer,
+        };
+        let kill = async {
+            let (began, time_max) = (Instant::now(), self.time.unwrap_or(TURNOVERS_TIME_MAX / 3));
+            let is_short = |bytes| bytes < 0.9 * appends.journal_bytes_max.get();
+            sleep(POLL).await;
+            while self
+                .server
+                .metric(JOURNAL_BYTES)
+                .await?
+                .is_some_and(is_short)
+                && began.elapsed() < time_max
+            {
+                sleep(POLL).await;
+            }
+            is_killed.set(true);
+            self.server.kill();
+            Ok(())
+        };
+        Tally::begin().drive(&mut clients, request, kill).await
+    }
+
+    /// Returns the time from a start until the stream with the last append has been read whole and appended to.
+    async fn restart(&mut self, appends: &Appends) -> Result<Duration> {
+        let (began, stream) = (Instant::now(), appends.last_stream.get());
+        self.server.start_process().await?;
+        let mut reader = Reader::open(self.server.port, stream).await?;
+        let mut bytes = reader.next().await?;
+        while !reader.http.head.is_up_to_date {
+            bytes += reader.next().await?;
+        }
+        let acknowledged = appends.counts[stream].get() * MESSAGE_BYTES;
+        ensure!(
+            bytes >= acknowledged,
+            "s{stream} has {bytes} of {acknowledged} acknowledged bytes"
+        );
+        Client::Http(reader.http).append(stream, MESSAGE).await?;
+        Ok(began.elapsed())
+    }
+
+    /// Returns the memory of the server after a clean stop, a start, and a read of one stream.
+    async fn idle_memory_kib(&mut self) -> Result<f64> {
+        self.server.empty_journal().await?;
+        self.server.stop().await?;
+        self.server.start_process().await?;
+        Reader::open(self.server.port, 0).await?.next().await?;
+        sleep(Duration::from_secs(1)).await;
+        self.server.process()?.memory_kib()
+    }
+
+    async fn append_batches(&self) -> Result<Figures> {
+        self.prepare(1, JSON).await?;
+        let batch = json_batch();
+        let request = async |client: &mut Client| {
+            client.append(0, (JSON, batch.as_bytes())).await?;
+            Ok(Some(BATCH_MESSAGES as f64))
+        };
+        self.measure(&mut self.connect().await?, request, self.wait(TIME))
+            .await
+    }
+
+    async fn create(&self, streams: usize) -> Result<Figures> {
+        self.settle().await?;
+        let mut clients = self.connect().await?;
+        let (before, tally) = (self.server.processor_seconds()?, Tally::begin());
+        let until = self.wait(Duration::MAX);
+        tally
+            .drive(&mut clients, creating(streams, BYTES), until)
+            .await?;
+        self.server.empty_journal().await?;
+        while self.server.subject.is_proglog()
+            && self.stream_directories()? < tally.units() as usize
+        {
+            sleep(POLL).await;
+        }
+        Ok(tally.end(self.server.processor_seconds()? - before))
+    }
+
+    fn stream_directories(&self) -> Result<usize> {
+        let entries = fs::read_dir(self.server.data().join("streams"))?.flatten();
+        Ok(entries
+            .filter(|it| it.file_name().as_encoded_bytes().starts_with(b"s"))
+            .count())
+    }
+
+    async fn catch_up(&self) -> Result<Figures> {
+        self.prepare(1, JSON).await?;
+        let (mut writer, batch) = (
+            Client::Http(Connection::open(self.server.port).await?),
+            json_batch(),
+        );
+        for _ in 0..CATCH_UP_BATCHES {
+            writer.append(0, (JSON, batch.as_bytes())).await?;
+        }
+        self.settle().await?;
+        let mut readers = Vec::new();
+        for _ in 0..self.clients {
+            readers.push((Reader::open(self.server.port, 0).await?, 0));
+        }
+        let request = async |(reader, read): &mut (Reader, usize)| {
+            let bytes = reader.next().await?;
+            // An answer has one bracket more than it has separators.
+            *read += bytes - 1;
+            if reader.http.head.is_up_to_date {
+                let expected = CATCH_UP_BATCHES * (batch.len() - 1);
+                ensure!(*read == expected, "read {read} bytes of {expected}");
+                (reader.offset, *read) = ("-1".to_owned(), 0);
+            }
+            Ok(Some(bytes as f64 / f64::from(1 << 20)))
+        };
+        self.measure(&mut readers, request, self.wait(TIME)).await
+    }
+
+    /// A delivery's latency begins before the append is sent.
+    async fn events(&self) -> Result<Figures> {
+        self.prepare(1, JSON).await?;
+        let mut writer = Client::Http(Connection::open(self.server.port).await?);
+        let mut readers = Vec::new();
+        for _ in 0..self.clients {
+            let mut reader = Connection::open(self.server.port).await?;
+            reader
+                .begin("GET /v1/stream/s0?offset=-1&live=sse", None)
+                .await?;
+            readers.push(reader);
+        }
+        let messages =
+            (self.time.unwrap_or(2 * TIME).as_secs_f64() * f64::from(EVENTS_A_SECOND)) as usize;
+        let (message, sent) = (json_message(), RefCell::new(Vec::new()));
+        let (before, tally) = (self.server.processor_seconds()?, Tally::begin());
+        let follow = async |reader: &mut Connection| -> Result<()> {
+            let mut received = 0;
+            let take = |piece: &[u8]| {
+                for _ in memchr::memchr_iter(MARK, piece) {
+                    let sent = sent.borrow().get(received).copied();
+                    tally.add(sent.expect("a message was delivered twice"), 1.0);
+                    received += 1;
+                }
+            };
+            reader.body(take).await?;
+            bail!("the events ended after {received} messages")
+        };
+        let write = async {
+            let mut ticks = interval(Duration::from_secs(1) / EVENTS_A_SECOND);
+            for _ in 0..messages {
+                ticks.tick().await;
+                sent.borrow_mut().push(Instant::now());
+                writer.append(0, (JSON, message.as_bytes())).await?;
+            }
+            while (tally.units() as usize) < messages * self.clients {
+                sleep(Duration::from_millis(1)).await;
+            }
+            anyhow::Ok(())
+        };
+        tokio::select! {
+            failed = unconstrained(try_join_all(readers.iter_mut().map(follow))) => drop(failed?),
+            written = write => written?,
+        }
+        Ok(tally.end(self.server.processor_seconds()? - before))
+    }
+
+    async fn append_records(&self) -> Result<Figures> {
+        self.settle().await?;
+        let request = async |client: &mut Client| client.append_record().await.map(|()| Some(1.0));
+        self.measure(&mut self.connect().await?, request, self.wait(TIME))
+            .await
+    }
+
+    async fn read_records(&self) -> Result<Figures> {
+        let appended = self.append_records().await?;
+        let records = (appended[&Figure::Rate] * appended[&Figure::Seconds]) as usize;
+        let request = async |client: &mut Client| {
+            client
+                .read_record(random(records))
+                .await
+                .map(|()| Some(1.0))
+        };
+        self.measure(&mut self.connect().await?, request, self.wait(TIME))
+            .await
+    }
+
+    async fn append_beside_logs(&self, logs: usize) -> Result<Figures> {
+        let mut client = Client::open_many(self.server, 1).await?;
+        let node = &self.server.nodes[0];
+        let before_kib = node.memory_kib()?;
+        let created = self
+            .measure(&mut client, creating(logs, BYTES), pending())
+            .await?;
+        let each_kib = (node.memory_kib()? - before_kib) / logs as f64;
+        let mut figures = self.append_records().await?;
+        figures.extend([
+            (Figure::CreationMs, 1e3 / created[&Figure::Rate]),
+            (Figure::NodeKib, each_kib),
+        ]);
+        Ok(figures)
+    }
+
+    /// Creates streams before a measurement.
+    async fn prepare(&self, streams: usize, content_type: &str) -> Result<()> {
+        let mut clients = Client::open_many(self.server, streams.min(64)).await?;
+        Tally::begin()
+            .drive(&mut clients, creating(streams, content_type), pending())
+            .await?;
+        self.settle().await
+    }
+
+    /// Waits for the journal and for the disk, so that a measurement does not pay for earlier work. A run with a fixed
+    /// time does not wait for the disk, which takes long while other programs write to it.
+    async fn settle(&self) -> Result<()> {
+        self.server.empty_journal().await?;
+        match self.time {
+            Some(_) => Ok(()),
+            None => self.server.sync_disk(),
+        }
+    }
+
+    async fn connect(&self) -> Result<Vec<Client>> {
+        Client::open_many(self.server, self.clients).await
+    }
+
+    async fn measure<C>(
+        &self,
+        clients: &mut [C],
+        request: impl AsyncFn(&mut C) -> Result<Option<f64>>,
+        until: impl Future<Output = Result<()>>,
+    ) -> Result<Figures> {
+        let (before, tally) = (self.server.processor_seconds()?, Tally::begin());
+        tally.drive(clients, request, until).await?;
+        Ok(tally.end(self.server.processor_seconds()? - before))
+    }
+
+    async fn wait(&self, time: Duration) -> Result<()> {
+        sleep(self.time.unwrap_or(time)).await;
+        Ok(())
+    }
+}
+
+/// Appends to random streams, and remembers what was acknowledged.
+struct Appends {
+    /// The number of messages in each stream.
+    counts: Vec<Cell<usize>>,
+    last_stream: Cell<usize>,
+    /// The longest that the journal was seen to be.
+    journal_bytes_max: Cell<f64>,
+}
+
+impl Appends {
+    fn new(streams: usize) -> Self {
+        Self {
+            counts: vec![Cell::new(0); streams],
+            last_stream: Cell::new(0),
+            journal_bytes_max: Cell::new(0.0),
+        }
+    }
+
+    async fn one(&self, client: &mut Client) -> Result<Option<f64>> {
+        let stream = random(self.counts.len());
+        client.append(stream, MESSAGE).await?;
+        self.counts[stream].set(self.counts[stream].get() + 1);
+        self.last_stream.set(stream);
+        Ok(Some(1.0))
+    }
+}
+
+/// Reads a stream from its beginning.
+struct Reader {
+    http: Connection,
+    stream: usize,
+    offset: String,
+}
+
+impl Reader {
+    async fn open(port: u16, stream: usize) -> Result<Self> {
+        let (http, offset) = (Connection::open(port).await?, "-1".to_owned());
+        Ok(Self {
+            http,
+            stream,
+            offset,
+        })
+    }
+
+    /// Makes one request, and returns the length of its answer.
+    async fn next(&mut self) -> Result<usize> {
+        let request = format!("GET /v1/stream/s{}?offset={}", self.stream, self.offset);
+        let bytes = self.http.ask(&request, None).await?;
+        self.offset.clone_from(&self.http.head.next_offset);
+        Ok(bytes)
+    }
+}
+
+/// Returns a request that creates the next of these streams.
+fn creating(
+    streams: usize,
+    content_type: &str,
+) -> impl AsyncFn(&mut Client) -> Result<Option<f64>> {
+    let next = Cell::new(0);
+    async move |client| {
+        let stream = next.replace(next.get() + 1);
+        if stream >= streams {
+            return Ok(None);
+        }
+        client.create(stream, content_type).await?;
+        Ok(Some(1.0))
+    }
+}
+
+fn json_message() -> String {
+    let text = "x".repeat(MESSAGE_BYTES - r##"{"text":"#"}"##.len());
+    format!(r#"{{"text":"{}{text}"}}"#, char::from(MARK))
+}
+
+fn json_batch() -> String {
+    format!("[{}]", vec![json_message(); BATCH_MESSAGES].join(","))
+}
+
+fn random(below: usize) -> usize {
+    // Each `RandomState` has other keys.
+    RandomState::new().hash_one(()) as usize % below
 }

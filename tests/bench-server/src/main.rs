@@ -1,171 +1,100 @@
-//! Measures the server beside its peers, with records that are durable at their answer.
+//! Measures the server beside its peers, on Linux, with messages that are durable at their answer.
 //!
-//! `proglog-bench-server bench-server|bench-nats PROGRAM DIRECTORY [ROUNDS]` runs `PROGRAM serve` and its peers on
-//! 127.0.0.1, each on a disk of this directory. It needs wrk, nats-server, and for `bench-server` Redis.
+//! `docs/benchmarks.md` describes the method, and `--help` the arguments.
 
+mod arguments;
+mod client;
 mod loads;
+mod report;
+mod rows;
 mod servers;
+#[path = "../../bench/src/stats.rs"]
+mod stats;
+#[path = "../../bench/src/svg.rs"]
+mod svg;
+mod tally;
+mod wire;
 
-use std::{
-    collections::BTreeMap,
-    env, fs,
-    path::{Path, PathBuf},
-    time::Instant,
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use tokio::time::{Instant, timeout_at};
+
+use crate::{
+    arguments::{Arguments, USAGE},
+    loads::Load,
+    report::{Report, number},
+    rows::Row,
+    servers::{Server, Subject},
+    tally::{Figure, Figures},
 };
 
-use anyhow::{Context, Result};
+/// A measurement that takes longer has failed.
+const TIME_MAX: Duration = Duration::from_secs(600);
 
-use crate::loads::{Measured, Work};
-
-const ONE: Work = Work::Append(1);
-const REDIS: &str = "Redis streams, appendfsync always";
-const NATIVE: &str = "proglog, native";
-/// How many logs are created to measure what one costs.
-const LOGS: u32 = 1000;
-
-struct Bench {
-    program: PathBuf,
-    directory: PathBuf,
-    /// The results of each round, by work, clients and subject.
-    rows: BTreeMap<(&'static str, usize, String), Vec<Measured>>,
+// One thread leaves the other cores to the server.
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let outcome = run().await.inspect_err(|error| eprintln!("{error:#}"));
+    outcome.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-#[tokio::main]
-async fn main() -> Result<()> {
-    let mut args = env::args_os().skip(1);
-    let is_of_nats = args.next().is_some_and(|it| it == "bench-nats");
-    let program = args.next().context("give the program proglog")?.into();
-    let directory =
-        PathBuf::from(args.next().context("give a directory on a disk")?).join("bench-server");
-    let rounds = args.next().and_then(|it| it.to_str()?.parse().ok());
-    let mut bench = Bench {
-        program,
-        directory,
-        rows: BTreeMap::new(),
+async fn run() -> Result<()> {
+    let Some(arguments) = Arguments::parse()? else {
+        println!("{USAGE}");
+        return Ok(());
     };
-    for _ in 0..rounds.unwrap_or(3) {
-        for clients in [1, 64] {
-            match is_of_nats {
-                true => bench.round_of_nats(clients).await?,
-                false => bench.round_of_server(clients).await?,
+    let mut report = Report {
+        rows: &arguments.rows,
+        base: arguments.base,
+        rounds: BTreeMap::new(),
+    };
+    for round in 0..arguments.rounds {
+        for row in &arguments.rows {
+            // Another subject begins in each round.
+            let subjects = row.subjects.iter().cycle().skip(round);
+            for &subject in subjects.take(row.subjects.len()) {
+                let began = Instant::now();
+                let figures = measure(&arguments, row, subject).await;
+                let outcome = match &figures {
+                    Ok(figures) => format!("{} a second", number(figures[&Figure::Rate])),
+                    Err(error) => format!("failed: {error:#}"),
+                };
+                let (id, name, time) = (row.id, subject.name(), began.elapsed());
+                eprintln!("round {}, {id}, {name} ({time:.1?}): {outcome}", round + 1);
+                let rounds = report.rounds.entry((id, subject)).or_default();
+                rounds.push(figures.unwrap_or_default());
             }
         }
     }
-    bench.print(if is_of_nats { NATIVE } else { REDIS });
-    if is_of_nats {
-        bench.print_costs(1)?;
-        bench.print_costs(3)?;
-    }
-    Ok(fs::remove_dir_all(&bench.directory)?)
+    print!("{}", report.tables());
+    let failed = report
+        .rounds
+        .values()
+        .flatten()
+        .filter(|it| it.is_empty())
+        .count();
+    ensure!(failed == 0, "failed measurements: {failed}");
+    arguments
+        .output
+        .as_ref()
+        .map_or(Ok(()), |root| report.write(root))
 }
 
-impl Bench {
-    async fn round_of_server(&mut self, clients: usize) -> Result<()> {
-        for (name, engine, work) in [
-            (
-                "proglog, native, batches of 100",
-                "native",
-                Work::Append(100),
-            ),
-            ("proglog, wasm", "wasm", ONE),
-            (NATIVE, "native", ONE),
-        ] {
-            let _server = servers::proglog(&self.program, self.emptied()?, engine)?;
-            self.note(
-                "append",
-                clients,
-                name,
-                loads::http(&self.directory, clients, work)?,
-            );
-        }
-        let redis = servers::redis(self.emptied()?)?;
-        self.note("append", clients, REDIS, loads::redis(clients)?);
-        drop(redis);
-        let _nats = servers::nats(self.emptied()?, 1)?;
-        let name = "NATS JetStream, sync_interval always";
-        self.note("append", clients, name, loads::nats(1, clients, ONE).await?);
-        Ok(())
-    }
-
-    async fn round_of_nats(&mut self, clients: usize) -> Result<()> {
-        for (nodes, engine, copies) in [
-            (0, "native", ""),
-            (1, "nats", ", 1 replica"),
-            (3, "nats", ", 3 replicas"),
-        ] {
-            let _nodes = servers::nats(self.emptied()?, nodes)?;
-            let _server = servers::proglog(&self.program, &self.directory, engine)?;
-            let appended = loads::http(&self.directory, clients, ONE)?;
-            let read = loads::http(&self.directory, clients, appended.to_read())?;
-            let mut results = vec![(format!("proglog, {engine}{copies}"), appended, read)];
-            if nodes > 0 {
-                let appended = loads::nats(nodes, clients, ONE).await?;
-                let read = loads::nats(nodes, clients, appended.to_read()).await?;
-                results.push((format!("bare NATS client{copies}"), appended, read));
-            }
-            for (name, appended, read) in results {
-                self.note("append", clients, &name, appended);
-                self.note("random read", clients, &name, read);
-            }
-        }
-        Ok(())
-    }
-
-    /// Prints what logs cost a node of NATS.
-    fn print_costs(&self, count: u16) -> Result<()> {
-        let nodes = servers::nats(self.emptied()?, count)?;
-        let _server = servers::proglog(&self.program, &self.directory, "nats")?;
-        let (began, before_kib) = (Instant::now(), nodes[0].memory_kib()?);
-        for log in 0..LOGS {
-            servers::ask(servers::PROGLOG, &format!("PUT /v1/stream/{log}"))?;
-        }
-        let each = began.elapsed() / LOGS;
-        let each_kib = (nodes[0].memory_kib()? - before_kib) / f64::from(LOGS);
-        let rate = loads::http(&self.directory, 64, ONE)?.rate;
-        println!(
-            "{LOGS} logs, replicas: {count}: {each:.0?} to create each, {each_kib:.0} KiB each on a node; 64 clients \
-             append {rate:.0} a second beside them"
-        );
-        Ok(())
-    }
-
-    fn note(&mut self, work: &'static str, clients: usize, name: &str, measured: Measured) {
-        self.rows
-            .entry((work, clients, name.to_owned()))
-            .or_default()
-            .push(measured);
-    }
-
-    fn emptied(&self) -> Result<&Path> {
-        let _ = fs::remove_dir_all(&self.directory);
-        fs::create_dir_all(&self.directory)?;
-        Ok(&self.directory)
-    }
-
-    /// Prints the medians of each row, and of its ratios to the subject `base` in the same rounds.
-    fn print(&self, base: &str) {
-        println!(
-            "| | clients | | records a second | ratio | p50, ms | p99, ms |\n|---|---:|---|---:|---:|---:|---:|"
-        );
-        for ((work, clients, name), rounds) in &self.rows {
-            let of_base = &self.rows[&(*work, *clients, base.to_owned())];
-            let ratio = median(
-                rounds
-                    .iter()
-                    .zip(of_base)
-                    .map(|(own, base)| own.rate / base.rate),
-            );
-            let of = |number: fn(&Measured) -> f64| median(rounds.iter().map(number));
-            let (rate, p50, p99) = (of(|it| it.rate), of(|it| it.p50_ms), of(|it| it.p99_ms));
-            println!(
-                "| {work} | {clients} | {name} | {rate:.0} | {ratio:.2} | {p50:.2} | {p99:.2} |"
-            );
-        }
-    }
-}
-
-fn median(numbers: impl Iterator<Item = f64>) -> f64 {
-    let mut numbers: Vec<f64> = numbers.collect();
-    numbers.sort_by(f64::total_cmp);
-    numbers[numbers.len() / 2]
+/// Puts a row's load on a new server.
+async fn measure(arguments: &Arguments, row: &Row, subject: Subject) -> Result<Figures> {
+    let deadline = Instant::now() + TIME_MAX;
+    let started = timeout_at(
+        deadline,
+        Server::start(arguments, subject, row.descriptors_max),
+    );
+    let mut server = started.await.context("the server did not start")??;
+    let mut load = Load {
+        server: &mut server,
+        clients: row.clients,
+        time: arguments.time,
+    };
+    let figures = timeout_at(deadline, load.run(row.work)).await;
+    let figures = figures.unwrap_or_else(|_| Err(anyhow!("no end after {TIME_MAX:?}")));
+    figures.map_err(|error| anyhow!("{error:#}\n{}", server.last_output()))
 }

@@ -1,136 +1,327 @@
-//! Starts the servers that are measured, on 127.0.0.1.
+//! Starts the servers that are measured, on 127.0.0.1, and observes them.
 
 use std::{
-    env, fs,
-    io::{Read, Write},
-    net::TcpStream,
-    path::Path,
+    env,
+    fs::{self, File},
+    net::{TcpListener, TcpStream},
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
-    thread,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use tokio::time::sleep;
 
-pub const PROGLOG: u16 = 18_400;
-pub const REDIS: u16 = 18_401;
-/// The first of three ports each: for clients, for monitoring, and between nodes.
-pub const NATS: u16 = 18_410;
-const MONITOR: u16 = 18_420;
-const ROUTE: u16 = 18_430;
+use crate::{arguments::Arguments, wire::Connection};
 
-/// A server that runs until this is dropped.
-pub struct Running(Child);
+/// The time between two requests for a server's metrics.
+pub const POLL: Duration = Duration::from_millis(50);
+pub const CHECKPOINTS: &str = "proglog_checkpoints_total";
+pub const JOURNAL_BYTES: &str = "proglog_journal_bytes";
 
-impl Running {
-    fn start(command: &mut Command, port: u16) -> Result<Self> {
-        let quiet = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let running = Self(quiet.spawn().with_context(|| format!("{quiet:?}"))?);
-        wait_for(port, || TcpStream::connect(("127.0.0.1", port)).is_ok())?;
-        Ok(running)
+/// What is measured.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    Wasm,
+    Native,
+    /// proglog on the nats engine, with this many replicas.
+    OnNats(u16),
+    /// The crate `durable-streams`.
+    Peer,
+    Redis,
+    /// JetStream with a client of its own, and this many replicas.
+    Nats(u16),
+}
+
+impl Subject {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Wasm => "wasm",
+            Self::Native => "native",
+            Self::OnNats(1) => "on-NATS",
+            Self::OnNats(_) => "on-NATS-3",
+            Self::Peer => "peer",
+            Self::Redis => "Redis",
+            Self::Nats(1) => "NATS",
+            Self::Nats(_) => "NATS-3",
+        }
     }
 
-    /// Returns the memory that the server has, in KiB.
-    pub fn memory_kib(&self) -> Result<f64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
-        let mut words = status.split_whitespace().skip_while(|it| *it != "VmRSS:");
-        Ok(words.nth(1).context("no VmRSS")?.parse()?)
+    pub fn is_proglog(self) -> bool {
+        matches!(self, Self::Wasm | Self::Native | Self::OnNats(_))
     }
 }
 
-impl Drop for Running {
+/// A subject's processes and files. Dropping it kills the processes and removes the files.
+pub struct Server {
+    pub subject: Subject,
+    pub port: u16,
+    program: PathBuf,
+    descriptors_max: Option<u32>,
+    /// `None` for NATS alone, and after a stop.
+    process: Option<Process>,
+    pub nodes: Vec<Process>,
+    directory: Directory,
+}
+
+impl Server {
+    /// Starts a subject in an empty directory.
+    pub async fn start(
+        arguments: &Arguments,
+        subject: Subject,
+        descriptors_max: Option<u32>,
+    ) -> Result<Self> {
+        let port = arguments.port;
+        let mut server = Self {
+            subject,
+            port,
+            program: match subject {
+                Subject::Peer => arguments.peer.clone(),
+                Subject::Redis => "redis-server".into(),
+                _ => arguments.proglog.clone(),
+            },
+            descriptors_max,
+            process: None,
+            nodes: Vec::new(),
+            directory: Directory::create(arguments.directory.join(format!("bench-server-{port}")))?,
+        };
+        if let Subject::OnNats(nodes) | Subject::Nats(nodes) = subject {
+            server.start_nats(nodes).await?;
+        }
+        if !matches!(subject, Subject::Nats(_)) {
+            server.start_process().await?;
+        }
+        Ok(server)
+    }
+
+    /// Starts the server on the files that it has, and waits until it listens.
+    pub async fn start_process(&mut self) -> Result<()> {
+        let port = self.port;
+        let mut command = Command::new(&self.program);
+        if let Some(limit) = self.descriptors_max {
+            command = Command::new("sh");
+            let script = format!("ulimit -n {limit} && exec \"$0\" \"$@\"");
+            command.args(["-c", &script]).arg(&self.program);
+        }
+        let serve = format!("serve --listen 127.0.0.1:{port} --engine");
+        let words = match self.subject {
+            Subject::Peer => {
+                format!("--host 127.0.0.1 --port {port} --durability wal --wal-shards 1 --data-dir")
+            }
+            Subject::Redis => format!(
+                "--bind 127.0.0.1 --port {port} --appendonly yes --appendfsync always --dir"
+            ),
+            Subject::Wasm | Subject::Native => format!("{serve} {} --dir", self.subject.name()),
+            Subject::OnNats(_) | Subject::Nats(_) => {
+                format!("{serve} nats --nats-assume-synced --dir")
+            }
+        };
+        fs::create_dir_all(self.data())?;
+        command.args(words.split(' ')).arg(self.data());
+        match (self.subject, self.descriptors_max) {
+            (Subject::Redis, _) => command.args(["--save", ""]),
+            (Subject::OnNats(_), _) => command.env(
+                "PROGLOG_NATS_URL",
+                format!("127.0.0.1:{}", self.nats_port()),
+            ),
+            (Subject::Wasm | Subject::Native, Some(limit)) => {
+                command.args(["--descriptors-max", &limit.to_string()])
+            }
+            _ => &mut command,
+        };
+        self.process = Some(Process::start(&mut command, port, &self.directory.0).await?);
+        Ok(())
+    }
+
+    /// Starts nodes that sync each write. Each has three ports: for clients, for monitoring, and between nodes.
+    async fn start_nats(&mut self, nodes: u16) -> Result<()> {
+        let program = env::var_os("NATS_SERVER").unwrap_or("target/nats/bin/nats-server".into());
+        let ports: Vec<_> = (0..nodes)
+            .map(|node| [0, 1, 2].map(|it| self.nats_port() + 3 * node + it))
+            .collect();
+        let routes: Vec<_> = ports
+            .iter()
+            .map(|[.., route]| format!("nats://127.0.0.1:{route}"))
+            .collect();
+        for &[port, monitor, route] in &ports {
+            let store = self.directory.0.join(format!("n{port}"));
+            let mut config = format!(
+                "server_name: n{port}\nlisten: 127.0.0.1:{port}\nhttp: 127.0.0.1:{monitor}\n\
+                 jetstream {{ store_dir: {store:?}, sync_interval: always }}\n"
+            );
+            if nodes > 1 {
+                config += &format!(
+                    "cluster {{ name: bench, listen: 127.0.0.1:{route}, routes: {routes:?} }}"
+                );
+            }
+            let file = store.with_extension("conf");
+            fs::write(&file, config)?;
+            let mut command = Command::new(&program);
+            let node = Process::start(command.arg("-c").arg(file), port, &self.directory.0);
+            self.nodes.push(node.await?);
+        }
+        for [_, monitor, _] in ports {
+            let ask = async || {
+                Connection::open(monitor)
+                    .await?
+                    .ask("GET /healthz", None)
+                    .await
+            };
+            while ask().await.is_err() {
+                sleep(POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    pub fn nats_port(&self) -> u16 {
+        self.port + 1
+    }
+
+    /// Returns the directory that the server is given.
+    pub fn data(&self) -> PathBuf {
+        self.directory.0.join("data")
+    }
+
+    pub fn process(&self) -> Result<&Process> {
+        self.process.as_ref().context("the server is not running")
+    }
+
+    /// Returns the processor time that all of the subject's processes have used.
+    pub fn processor_seconds(&self) -> Result<f64> {
+        let processes = self.process.iter().chain(&self.nodes);
+        processes.map(Process::processor_seconds).sum()
+    }
+
+    /// Returns a metric of proglog, or `None` if the subject lacks it.
+    pub async fn metric(&self, name: &str) -> Result<Option<f64>> {
+        if !self.subject.is_proglog() {
+            return Ok(None);
+        }
+        let mut http = Connection::open(self.port).await?;
+        http.begin("GET /metrics", None).await?;
+        let text = http.text().await?;
+        let mut lines = text.lines();
+        Ok(lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()))
+    }
+
+    /// Waits until all that the server has acknowledged is in the streams' own files.
+    pub async fn empty_journal(&self) -> Result<()> {
+        while self.metric(JOURNAL_BYTES).await?.is_some_and(|it| it > 0.0) {
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Syncs the whole file system that the server's directory is on.
+    pub fn sync_disk(&self) -> Result<()> {
+        run(Command::new("sync").arg("-f").arg(&self.directory.0))
+    }
+
+    /// Sends `SIGKILL`, and waits for the end.
+    pub fn kill(&mut self) {
+        self.process = None;
+    }
+
+    /// Sends `SIGTERM`, and waits for the end.
+    pub async fn stop(&mut self) -> Result<()> {
+        let mut process = self.process.take().context("the server is not running")?;
+        run(Command::new("sh").args(["-c", &format!("kill {}", process.0.id())]))?;
+        while process.0.try_wait()?.is_none() {
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the last lines that the subject's processes have printed.
+    pub fn last_output(&self) -> String {
+        last_output(&self.directory.0)
+    }
+}
+
+/// A process that runs until this is dropped.
+pub struct Process(Child);
+
+impl Process {
+    async fn start(command: &mut Command, port: u16, directory: &Path) -> Result<Self> {
+        // The load must not reach another program.
+        TcpListener::bind(("127.0.0.1", port))
+            .with_context(|| format!("port {port} is in use: choose another with --port"))?;
+        let output = File::options()
+            .create(true)
+            .append(true)
+            .open(directory.join("output"))?;
+        command
+            .stdin(Stdio::null())
+            .stdout(output.try_clone()?)
+            .stderr(output);
+        let mut process = Self(command.spawn().with_context(|| format!("{command:?}"))?);
+        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+            if let Some(status) = process.0.try_wait()? {
+                bail!("{command:?}: {status}\n{}", last_output(directory));
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+        Ok(process)
+    }
+
+    /// Returns the resident memory.
+    pub fn memory_kib(&self) -> Result<f64> {
+        self.status("VmRSS:")
+    }
+
+    /// Returns the most resident memory that the process has had.
+    pub fn memory_kib_max(&self) -> Result<f64> {
+        self.status("VmHWM:")
+    }
+
+    fn status(&self, key: &str) -> Result<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
+        let mut words = status.split_whitespace().skip_while(|it| *it != key);
+        Ok(words.nth(1).context("the process has ended")?.parse()?)
+    }
+
+    fn processor_seconds(&self) -> Result<f64> {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id()))?;
+        let (_, fields) = stat.rsplit_once(") ").context("no name in stat")?;
+        // The fields `utime` and `stime` of proc_pid_stat(5), in hundredths of a second.
+        let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<f64>);
+        Ok(ticks.sum::<Result<f64, _>>()? / 100.0)
+    }
+}
+
+impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-pub fn proglog(program: &Path, directory: &Path, engine: &str) -> Result<Running> {
-    let mut command = Command::new(program);
-    command.args([
-        "serve",
-        "--listen",
-        &format!("127.0.0.1:{PROGLOG}"),
-        "--engine",
-        engine,
-    ]);
-    command
-        .args(["--nats-assume-synced", "--dir"])
-        .arg(directory.join("log"));
-    let running = Running::start(
-        command.env("PROGLOG_NATS_URL", format!("127.0.0.1:{NATS}")),
-        PROGLOG,
-    )?;
-    ask(PROGLOG, "GET /healthz")?;
-    Ok(running)
-}
+/// A directory that exists until this is dropped.
+struct Directory(PathBuf);
 
-pub fn redis(directory: &Path) -> Result<Running> {
-    let mut command = Command::new("redis-server");
-    command.args(["--bind", "127.0.0.1", "--port", &REDIS.to_string()]);
-    command.args([
-        "--appendonly",
-        "yes",
-        "--appendfsync",
-        "always",
-        "--save",
-        "",
-        "--dir",
-    ]);
-    Running::start(command.arg(directory), REDIS)
-}
-
-/// Starts this many nodes, which sync each write.
-pub fn nats(directory: &Path, nodes: u16) -> Result<Vec<Running>> {
-    let program = env::var_os("NATS_SERVER").unwrap_or("target/nats/bin/nats-server".into());
-    let routes: Vec<_> = (0..nodes)
-        .map(|it| format!("nats://127.0.0.1:{}", ROUTE + it))
-        .collect();
-    let mut running = Vec::new();
-    for node in 0..nodes {
-        let [port, monitor, route] = [NATS, MONITOR, ROUTE].map(|first| first + node);
-        let store = directory.join(format!("n{node}"));
-        let mut config = format!(
-            "server_name: n{node}\nlisten: 127.0.0.1:{port}\nhttp: 127.0.0.1:{monitor}\n\
-             jetstream {{ store_dir: {store:?}, sync_interval: always }}\n"
-        );
-        if nodes > 1 {
-            config += &format!(
-                "cluster {{ name: bench, listen: 127.0.0.1:{route}, routes: {routes:?} }}"
-            );
-        }
-        let file = store.with_extension("conf");
-        fs::write(&file, config)?;
-        running.push(Running::start(
-            Command::new(&program).arg("-c").arg(file),
-            port,
-        )?);
+impl Directory {
+    fn create(path: PathBuf) -> Result<Self> {
+        // An interrupted run leaves it behind.
+        let _ = fs::remove_dir_all(&path);
+        fs::create_dir_all(&path)?;
+        Ok(Self(path))
     }
-    for port in MONITOR..MONITOR + nodes {
-        wait_for(port, || ask(port, "GET /healthz").is_ok())?;
-    }
-    Ok(running)
 }
 
-/// Sends a request without a body, such as `GET /healthz`, which must succeed.
-pub fn ask(port: u16, request: &str) -> Result<()> {
-    let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-    socket.write_all(format!("{request} HTTP/1.0\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer)?;
-    anyhow::ensure!(answer.starts_with("HTTP/1.0 2"), "{request}: {answer}");
+impl Drop for Directory {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn last_output(directory: &Path) -> String {
+    let text = fs::read_to_string(directory.join("output")).unwrap_or_default();
+    let lines: Vec<_> = text.lines().collect();
+    lines[lines.len().saturating_sub(5)..].join("\n")
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    ensure!(command.status()?.success(), "{command:?} failed");
     Ok(())
-}
-
-fn wait_for(port: u16, is_ready: impl Fn() -> bool) -> Result<()> {
-    for _ in 0..600 {
-        if is_ready() {
-            return Ok(());
-        }
-        thread::sleep(Duration::from_millis(50));
-    }
-    bail!("the server on port {port} is not ready")
 }

@@ -17,6 +17,7 @@ mod rows;
 mod runner;
 mod stats;
 mod subject;
+mod svg;
 mod values;
 mod workload;
 

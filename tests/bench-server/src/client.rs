@@ -1,0 +1,92 @@
+//! Makes the same requests of each kind of server.
+
+use anyhow::{Result, bail};
+use async_nats::jetstream;
+
+use crate::{
+    servers::{Server, Subject},
+    wire::{Body, Connection},
+};
+
+/// One connection, with one request at a time.
+pub enum Client {
+    Http(Connection),
+    Redis(Connection),
+    /// All streams are subjects of one stream of JetStream, which is how NATS is meant to hold many.
+    Nats(jetstream::Context, Box<jetstream::stream::Stream>),
+}
+
+impl Client {
+    pub async fn open_many(server: &Server, count: usize) -> Result<Vec<Self>> {
+        let mut clients = Vec::new();
+        for _ in 0..count {
+            clients.push(match server.subject {
+                Subject::Redis => Self::Redis(Connection::open(server.port).await?),
+                Subject::Nats(replicas) => Self::open_nats(server.nats_port(), replicas).await?,
+                _ => Self::Http(Connection::open(server.port).await?),
+            });
+        }
+        Ok(clients)
+    }
+
+    async fn open_nats(port: u16, replicas: u16) -> Result<Self> {
+        let config = jetstream::stream::Config {
+            name: "log".to_owned(),
+            subjects: vec!["log.*".to_owned()],
+            num_replicas: replicas.into(),
+            allow_direct: true,
+            ..Default::default()
+        };
+        let context = jetstream::new(async_nats::connect(format!("127.0.0.1:{port}")).await?);
+        let stream = context.get_or_create_stream(config).await?;
+        Ok(Self::Nats(context, Box::new(stream)))
+    }
+
+    /// Creates a stream. Redis and NATS do that with its first message.
+    pub async fn create(&mut self, stream: usize, content_type: &str) -> Result<()> {
+        if let Self::Http(http) = self {
+            let request = format!("PUT /v1/stream/s{stream}");
+            http.ask(&request, Some((content_type, b""))).await?;
+        }
+        Ok(())
+    }
+
+    pub async fn append(&mut self, stream: usize, body: Body<'_>) -> Result<()> {
+        match self {
+            Self::Http(http) => {
+                let request = format!("POST /v1/stream/s{stream}");
+                http.ask(&request, Some(body)).await?;
+            }
+            Self::Redis(redis) => {
+                let key = format!("s{stream}");
+                let words = [b"XADD", key.as_bytes(), b"*", b"v", body.1];
+                redis.command(&words).await?;
+            }
+            Self::Nats(context, _) => {
+                let published = context.publish(format!("log.{stream}"), body.1.to_vec().into());
+                published.await?.await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends a record of 100 bytes to the server's own log.
+    pub async fn append_record(&mut self) -> Result<()> {
+        let Self::Http(http) = self else {
+            return self.append(0, ("", &[b'x'; 100])).await;
+        };
+        let body = format!("{{\"record\":\"{}eA==\"}}", "eHh4".repeat(33));
+        let body = ("application/json", body.as_bytes());
+        http.ask("POST /", Some(body)).await.map(drop)
+    }
+
+    /// Reads a record of the server's own log.
+    pub async fn read_record(&mut self, offset: usize) -> Result<()> {
+        match self {
+            Self::Http(http) => drop(http.ask(&format!("GET /?offset={offset}"), None).await?),
+            Self::Nats(_, stream) => drop(stream.direct_get(offset as u64 + 1).await?),
+            Self::Redis(_) => bail!("Redis has no offsets"),
+        }
+        Ok(())
+    }
+}

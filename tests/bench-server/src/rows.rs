@@ -1,0 +1,113 @@
+//! The rows of both benchmarks, and their goals.
+
+use crate::{
+    loads::Work,
+    servers::Subject::{self, Native, Nats, OnNats, Peer, Redis, Wasm},
+    tally::Figure,
+};
+
+/// A load, and the subjects that it is put on.
+pub struct Row {
+    pub id: &'static str,
+    pub clients: usize,
+    pub work: Work,
+    pub subjects: Vec<Subject>,
+    /// The server's limit of file descriptors, if it is lower than the system's.
+    pub descriptors_max: Option<u32>,
+    pub lines: Vec<Line>,
+}
+
+/// A line of the report: one of a row's figures.
+pub struct Line {
+    pub title: &'static str,
+    pub figure: Figure,
+    pub goal: Goal,
+}
+
+/// What proglog must reach, on each engine.
+#[derive(Clone, Copy)]
+pub enum Goal {
+    None,
+    /// At least this many times as good as the benchmark's base.
+    Ratio(f64),
+    /// At least this many times as good as the same subject in another row.
+    RatioToRow(f64, &'static str),
+    AtMost(f64),
+}
+
+/// Returns the rows of `make bench-server`, whose base is the peer.
+#[rustfmt::skip]
+pub fn of_server() -> Vec<Row> {
+    use {Figure::*, Goal::{AtMost, Ratio, RatioToRow}};
+    let (all, http) = (&[Wasm, Native, Peer, Redis, Nats(1)], &[Wasm, Native, Peer]);
+    let append = |streams| Work::Append { streams };
+    vec![
+        row("1-client", 1, append(1), all, &[("appends a second: 1 client, 1 stream", Rate, Ratio(1.2))]),
+        row("1-stream", 64, append(1), all, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
+        row("64-streams", 64, append(64), all, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
+        row("1k-streams", 64, append(1000), all, &[("appends a second: 64 clients, 1,000 streams", Rate, Ratio(1.1))]),
+        row("10k-streams", 64, append(10_000), all, &[
+            ("appends a second: 64 clients, 10,000 streams", Rate, Ratio(1.1)),
+            ("p99 of an append, ms: 64 clients, 10,000 streams", P99Ms, Ratio(1.0)),
+        ]),
+        Row {
+            descriptors_max: Some(1024),
+            // The peer needs a descriptor for each stream.
+            ..row("100k-streams", 64, Work::AppendAndRestart { streams: 100_000 }, &[Wasm, Native, Redis, Nats(1)], &[
+                ("appends a second: 64 clients, 100,000 streams", Rate, RatioToRow(0.7, "1k-streams")),
+                ("peak memory, MiB: 100,000 busy streams", MemoryMibMax, AtMost(512.0)),
+                ("memory of an idle stream, bytes", IdleStreamBytes, AtMost(1024.0)),
+                ("from a start after kill -9 to a read and an append, ms", RestartMs, AtMost(2000.0)),
+            ])
+        },
+        // With this many, the peer stays within a limit of 20,000 descriptors.
+        row("create", 8, Work::Create { streams: 19_000 }, http, &[("streams created a second: 8 clients", Rate, Ratio(2.0))]),
+        row("catch-up", 16, Work::CatchUp, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(0.8))]),
+        row("events", 1000, Work::Events, http, &[
+            ("processor time of a delivery, µs: 1,000 readers of events", ProcessorUs, Ratio(1.0)),
+            ("p99 of a delivery, ms: 1,000 readers of events", P99Ms, Ratio(1.0)),
+        ]),
+        row("batches-1", 1, Work::AppendBatches, http, &[("messages a second in batches of 100: 1 client", Rate, Goal::None)]),
+        row("batches-64", 64, Work::AppendBatches, http, &[("messages a second in batches of 100: 64 clients", Rate, Goal::None)]),
+    ]
+}
+
+/// Returns the rows of `make bench-nats`, whose base is the native engine.
+#[rustfmt::skip]
+pub fn of_nats() -> Vec<Row> {
+    use Figure::*;
+    let all = &[Native, OnNats(1), OnNats(3), Nats(1), Nats(3)];
+    vec![
+        row("append-1", 1, Work::AppendRecords, all, &[("appends a second: 1 client", Rate, Goal::None)]),
+        row("append-64", 64, Work::AppendRecords, all, &[("appends a second: 64 clients", Rate, Goal::None)]),
+        row("read-1", 1, Work::ReadRecords, all, &[("random reads a second: 1 client", Rate, Goal::None)]),
+        row("read-64", 64, Work::ReadRecords, all, &[("random reads a second: 64 clients", Rate, Goal::None)]),
+        row("logs", 64, Work::AppendBesideLogs { logs: 1000 }, &[OnNats(1), OnNats(3)], &[
+            ("a node's memory for each of 1,000 logs, KiB", NodeKib, Goal::None),
+            ("time to create each, ms", CreationMs, Goal::None),
+            ("appends a second beside them: 64 clients", Rate, Goal::None),
+        ]),
+    ]
+}
+
+fn row(
+    id: &'static str,
+    clients: usize,
+    work: Work,
+    subjects: &[Subject],
+    lines: &[(&'static str, Figure, Goal)],
+) -> Row {
+    let line = |&(title, figure, goal)| Line {
+        title,
+        figure,
+        goal,
+    };
+    Row {
+        id,
+        clients,
+        work,
+        subjects: subjects.to_vec(),
+        descriptors_max: None,
+        lines: lines.iter().map(line).collect(),
+    }
+}

@@ -1,0 +1,121 @@
+//! Runs clients side by side, and turns their requests into figures.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    future::pending,
+    time::Instant,
+};
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use tokio::task::unconstrained;
+
+/// A number that a measurement yields. A row has its own unit of work, such as an append or a MiB.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Figure {
+    /// Units a second.
+    Rate,
+    /// Units in the slowest whole second.
+    SlowestSecond,
+    P50Ms,
+    P99Ms,
+    /// The subject's processor time for a unit.
+    ProcessorUs,
+    Seconds,
+    /// How often proglog's journal has turned over.
+    Turnovers,
+    MemoryMibMax,
+    IdleStreamBytes,
+    RestartMs,
+    CreationMs,
+    NodeKib,
+}
+
+pub type Figures = BTreeMap<Figure, f64>;
+
+/// The work that was done since a measurement began.
+pub struct Tally {
+    began: Instant,
+    units_by_second: RefCell<Vec<f64>>,
+    latencies_ms: RefCell<Vec<f32>>,
+}
+
+impl Tally {
+    /// Starts the clock.
+    pub fn begin() -> Self {
+        Self {
+            began: Instant::now(),
+            units_by_second: RefCell::default(),
+            latencies_ms: RefCell::default(),
+        }
+    }
+
+    /// Lets each client repeat `request`, which returns its units of work, or `None` if no work is left. Ends when all
+    /// clients have ended, which they also do once `until` has.
+    pub async fn drive<C>(
+        &self,
+        clients: &mut [C],
+        request: impl AsyncFn(&mut C) -> Result<Option<f64>>,
+        until: impl Future<Output = Result<()>>,
+    ) -> Result<()> {
+        let is_over = Cell::new(false);
+        let repeat = async |client: &mut C| {
+            while !is_over.get() {
+                let sent = Instant::now();
+                match request(client).await? {
+                    Some(units) => self.add(sent, units),
+                    None => break,
+                }
+            }
+            anyhow::Ok(())
+        };
+        let end = async {
+            until.await?;
+            is_over.set(true);
+            pending().await
+        };
+        // All clients are one task, which Tokio would otherwise interrupt after 128 reads and writes.
+        tokio::select! {
+            ended = unconstrained(try_join_all(clients.iter_mut().map(repeat))) => ended.map(drop),
+            failed = end => failed,
+        }
+    }
+
+    /// Counts work that was asked for at `sent`, and is done now.
+    pub fn add(&self, sent: Instant, units: f64) {
+        let now = Instant::now();
+        let second = (now - self.began).as_secs() as usize;
+        let mut units_by_second = self.units_by_second.borrow_mut();
+        units_by_second.resize(second + 1, 0.0);
+        units_by_second[second] += units;
+        self.latencies_ms
+            .borrow_mut()
+            .push((now - sent).as_secs_f32() * 1e3);
+    }
+
+    pub fn units(&self) -> f64 {
+        self.units_by_second.borrow().iter().sum()
+    }
+
+    /// Stops the clock. The subject has used `processor_seconds` meanwhile.
+    pub fn end(self, processor_seconds: f64) -> Figures {
+        let (seconds, units) = (self.began.elapsed().as_secs_f64(), self.units());
+        let mut figures = Figures::from([
+            (Figure::Rate, units / seconds),
+            (Figure::ProcessorUs, processor_seconds * 1e6 / units),
+            (Figure::Seconds, seconds),
+        ]);
+        let mut whole_seconds = self.units_by_second.into_inner();
+        whole_seconds.pop();
+        let slowest = whole_seconds.into_iter().reduce(f64::min);
+        figures.extend(slowest.map(|it| (Figure::SlowestSecond, it)));
+        let mut latencies_ms = self.latencies_ms.into_inner();
+        latencies_ms.sort_unstable_by(f32::total_cmp);
+        for (figure, percent) in [(Figure::P50Ms, 50), (Figure::P99Ms, 99)] {
+            let latency_ms = latencies_ms.get(latencies_ms.len() * percent / 100);
+            figures.extend(latency_ms.map(|it| (figure, f64::from(*it))));
+        }
+        figures
+    }
+}
