@@ -98,6 +98,16 @@ pub enum Error {
         directory: String,
     },
 
+    /// The log is a stream of a server whose journal may hold the log's newest records.
+    #[error(
+        "{directory} is a stream whose newest records may be in its server's journal; use the server, or stop it and \
+         run `proglog checkpoint` on the server's directory"
+    )]
+    Journaled {
+        /// The log's directory.
+        directory: String,
+    },
+
     /// The log was opened read-only.
     #[error("the log was opened read-only; open it for writing to change it")]
     ReadOnly,

@@ -122,9 +122,9 @@ pub use record::{Frame, Frames, Header, NewRecord, Producer, ProducerLast, Recor
 pub use report::{
     Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail,
 };
-pub use segment::{Drafts, Segment};
+pub use segment::{Drafts, Extension, LogEnd, Segment};
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-pub use storage::fs::{DirectoryLock, FileAccess, FsBackend, FsFile};
+pub use storage::fs::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner};
 pub use storage::{
     Access, Backend, BackendFile,
     fault::{Fault, FaultBackend, FaultFile, PowerCuts},

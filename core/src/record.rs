@@ -271,8 +271,9 @@ impl<F: AsRef<[u8]>> Record<F> {
     }
 
     /// Returns the latest timestamp in the log up to this record, or `None` if this record has no timestamp. This time
-    /// never decreases from one record to the next.
-    pub(crate) fn latest_ms(&self) -> Option<u64> {
+    /// never decreases from one record to the next. [`Sequencer::encode`](crate::Sequencer::encode) needs it.
+    #[must_use]
+    pub fn latest_ms(&self) -> Option<u64> {
         some_time(self.layout.latest_ms)
     }
 

@@ -5,6 +5,7 @@ mod drafts;
 mod examine;
 mod extend_index;
 mod files;
+mod log_end;
 mod open;
 mod rewrite;
 mod segment_files;
@@ -25,6 +26,7 @@ pub(crate) use self::{
 };
 pub(crate) use drafts::Draft;
 pub use drafts::Drafts;
+pub use log_end::{Extension, LogEnd};
 
 #[cfg(doc)]
 use crate::Error;

@@ -118,7 +118,7 @@ impl Status {
             Error::Corrupt { .. } => Self::Corrupt,
             Error::Gap { .. } => Self::Gap,
             Error::Poisoned { .. } => Self::Poisoned,
-            Error::Locked { .. } => Self::Locked,
+            Error::Locked { .. } | Error::Journaled { .. } => Self::Locked,
             Error::ReadOnly => Self::ReadOnly,
             Error::Closed => Self::Closed,
             Error::TooLarge { .. } => Self::TooLarge,

@@ -19,12 +19,12 @@ pub(super) struct Ending {
     /// The last frame, or `None` if the segment is empty.
     pub(super) last: Option<Framed>,
     /// Position where the last frame ends.
-    position: u64,
+    pub(super) position: u64,
 }
 
 /// Returns the end of a segment according to its index. Returns `None` unless the last entry leads to a valid frame with
 /// the right offset.
-fn ending<F: BackendFile>(
+pub(super) fn ending<F: BackendFile>(
     store: &StoreFile<F>,
     index: &Index<F>,
     base: Offset,

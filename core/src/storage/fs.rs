@@ -1,5 +1,6 @@
 //! Storage in the file system.
 
+mod journal;
 #[cfg(unix)]
 mod locality;
 mod lock;
@@ -25,6 +26,7 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+pub use journal::JournalOwner;
 pub use lock::DirectoryLock;
 #[cfg(unix)]
 pub(crate) use owner::LogOwner;

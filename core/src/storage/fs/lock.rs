@@ -60,17 +60,25 @@ impl DirectoryLock {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if another writer holds the lock, [`Error::Io`] if locking fails.
+    /// [`Error::Locked`] if another writer holds the lock, [`Error::Journaled`] if a server's journal may hold records
+    /// of this log, [`Error::Io`] if locking fails.
     #[cfg(not(target_os = "wasi"))]
     pub fn acquire(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
         let main = open(directory).map_err(|e| Error::io("open directory", show(directory), e))?;
-        Self::lock(directory, main).map_err(|e| match e.kind() {
+        let lock = Self::lock(directory, main).map_err(|e| match e.kind() {
             io::ErrorKind::WouldBlock => Error::Locked {
                 directory: show(directory),
             },
             _ => Error::io("lock", show(directory), e).into(),
-        })
+        })?;
+        // Check this after locking. A server creates its journal first, and then tests the lock.
+        match super::journal::is_foreign_beside(directory) {
+            true => Err(Error::Journaled {
+                directory: show(directory),
+            }),
+            false => Ok(lock),
+        }
     }
 
     #[cfg(unix)]

@@ -1,0 +1,157 @@
+//! Appends frames to a closed log without opening it, so that many logs can share their syncs.
+
+use super::{
+    Place, Segment,
+    examine::{Ending, ending, takes_appends},
+    files::{index_name, store_base, store_name},
+};
+use crate::{
+    Backend, Error, Offset, Options, Result,
+    format::frame_bytes,
+    index::{ENTRY_BYTES, encode_entry},
+};
+
+/// The place in a closed log's files where the next record goes.
+///
+/// Opening a log, appending and closing it takes several syncs. A program that appends to thousands of logs can
+/// instead write the bytes of an [`Extension`] itself, and sync all files at once. No other writer may have the log
+/// open meanwhile.
+///
+/// ```
+/// use proglog::{Access, AppendOptions, Backend, BackendFile, Log, LogEnd, MemoryBackend, Offset, Options, Sequencer};
+///
+/// let (files, options) = (MemoryBackend::new(), Options::new());
+/// Log::open_on(files.clone(), options.clone())?.close()?;
+///
+/// let (end, _) = LogEnd::find(&files, 0)?.unwrap();
+/// let sequencer = Sequencer::new(options.clone());
+/// let (_, frames) = sequencer.encode(&["paid".into()], AppendOptions::new(), end.next_offset(), 0)?;
+/// let extension = end.extension(frames.as_bytes(), &options).unwrap();
+/// let store = files.open(&end.store_name(), Access::Write)?;
+/// store.write_at(frames.as_bytes(), end.store_bytes())?;
+/// store.sync()?;
+/// files.open(&end.index_name(), Access::Write)?.write_at(&extension.entries, end.index_bytes())?;
+///
+/// assert_eq!(Log::open_on(files, options)?.read(Offset(0))?.value(), b"paid");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LogEnd {
+    base: Offset,
+    next: Offset,
+    store_bytes: u64,
+}
+
+/// The result of appending frames at a [`LogEnd`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Extension {
+    /// The bytes to append to the index. Write them only after the frames were synced, because an entry asserts that
+    /// its record is durable.
+    pub entries: Vec<u8>,
+    /// The end after the frames.
+    pub end: LogEnd,
+}
+
+impl LogEnd {
+    /// Returns the end of the records that the last index confirms, and the bytes that follow them in the store.
+    /// Changes nothing. The default `LogEnd` is that of a new log, whose two files are empty.
+    ///
+    /// Returns `None` if more than `unconfirmed_bytes_max` bytes follow, or if the log needs recovery or a new segment
+    /// before its next append. Open it for writing then.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn find<B: Backend>(
+        backend: &B,
+        unconfirmed_bytes_max: usize,
+    ) -> Result<Option<(Self, Vec<u8>)>> {
+        let names = backend.list();
+        let names = names.map_err(|e| Error::io("list", backend.name(), e))?;
+        let bases = || names.iter().filter_map(|name| store_base(name));
+        let Some(base) = bases().max() else {
+            return Ok(None);
+        };
+        let opened = Segment::open_files(backend, base, Place::Last, false, &Options::new())?;
+        let (store, Some(index)) = opened else {
+            return Ok(None);
+        };
+        if index.file_bytes()? != Some(index.entries() * ENTRY_BYTES) || store.is_shared()? {
+            return Ok(None);
+        }
+        let Some(Ending {
+            next,
+            last,
+            position,
+        }) = ending(&store, &index, base)?
+        else {
+            return Ok(None);
+        };
+        let can_append = match last {
+            Some(last) => takes_appends(&store, &index, base, last)?,
+            // An empty index does not show that the segment before it was sealed.
+            None => bases().count() == 1,
+        };
+        let unconfirmed = usize::try_from(store.len() - position).ok();
+        let Some(bytes) = unconfirmed.filter(|&it| can_append && it <= unconfirmed_bytes_max)
+        else {
+            return Ok(None);
+        };
+        let end = Self {
+            base,
+            next,
+            store_bytes: position,
+        };
+        Ok(Some((end, store.read_exact(position, bytes)?.to_vec())))
+    }
+
+    /// Returns the offset of the next record.
+    #[must_use]
+    pub fn next_offset(&self) -> Offset {
+        self.next
+    }
+
+    /// Returns the name of the last store.
+    #[must_use]
+    pub fn store_name(&self) -> String {
+        store_name(self.base)
+    }
+
+    /// Returns the position of the next frame in the last store.
+    #[must_use]
+    pub fn store_bytes(&self) -> u64 {
+        self.store_bytes
+    }
+
+    /// Returns the name of the last index.
+    #[must_use]
+    pub fn index_name(&self) -> String {
+        index_name(self.base)
+    }
+
+    /// Returns the position of the next entry in the last index.
+    #[must_use]
+    pub fn index_bytes(&self) -> u64 {
+        self.next.since(self.base) * ENTRY_BYTES
+    }
+
+    /// Returns the result of appending `frames`, which a [`Sequencer`](crate::Sequencer) has encoded for the offsets
+    /// from [`LogEnd::next_offset`] on. Only their lengths are read. Returns `None` if the last segment has no room
+    /// for them, or if the last frame is incomplete.
+    #[must_use]
+    pub fn extension(&self, mut frames: &[u8], options: &Options) -> Option<Extension> {
+        let (mut entries, mut end) = (Vec::new(), *self);
+        while !frames.is_empty() {
+            let bytes = frame_bytes(frames, frames.len() as u64)?;
+            let number = u32::try_from(end.next.since(end.base)).ok()?;
+            entries.extend(encode_entry(number, end.store_bytes));
+            end.next = end.next.next();
+            end.store_bytes += bytes as u64;
+            frames = &frames[bytes..];
+        }
+        let fits = end.store_bytes <= options.segment_bytes_max
+            && end.next.since(end.base) <= options.index_entries_max();
+        (fits || entries.is_empty()).then_some(Extension { entries, end })
+    }
+}

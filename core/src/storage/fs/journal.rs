@@ -1,0 +1,59 @@
+//! Keeps other writers out of a server's streams while the server's journal exists.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+/// The directories of streams whose journal belongs to this process.
+static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+
+/// Lets this process write to a server's streams although their journal exists. Only a server needs this.
+///
+/// A stream's newest records may be in the journal alone, so another writer would give their offsets to other records.
+/// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that has a `stream.json` and
+/// lies beside a [`JournalOwner::DIRECTORY`].
+#[derive(Debug)]
+pub struct JournalOwner(PathBuf);
+
+impl JournalOwner {
+    /// The name of the journal, in the directory that holds the streams.
+    pub const DIRECTORY: &str = ".journal";
+
+    /// Admits this process to the logs in the directory `streams`, until the result is dropped.
+    ///
+    /// # Errors
+    ///
+    /// The directory cannot be found.
+    pub fn new(streams: impl AsRef<Path>) -> io::Result<Self> {
+        let streams = streams.as_ref().canonicalize()?;
+        owned().push(streams.clone());
+        Ok(Self(streams))
+    }
+}
+
+impl Drop for JournalOwner {
+    fn drop(&mut self) {
+        let mut owned = owned();
+        if let Some(at) = owned.iter().position(|it| *it == self.0) {
+            owned.swap_remove(at);
+        }
+    }
+}
+
+/// Returns whether a log is a stream whose journal exists and does not belong to this process.
+#[cfg(not(target_os = "wasi"))]
+pub(super) fn is_foreign_beside(log: &Path) -> bool {
+    let streams = log.join("..");
+    let has_journal = || streams.join(JournalOwner::DIRECTORY).is_dir();
+    has_journal()
+        && log.join("stream.json").exists()
+        && !streams.canonicalize().is_ok_and(|it| owned().contains(&it))
+        // The owner may have removed the journal meanwhile.
+        && has_journal()
+}
+
+fn owned() -> MutexGuard<'static, Vec<PathBuf>> {
+    OWNED.lock().unwrap_or_else(PoisonError::into_inner)
+}
