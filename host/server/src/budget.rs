@@ -24,10 +24,11 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     let descriptors = descriptors_max();
     Budget {
         bodies: Pool::new(4 * sixteenth),
-        appends: Pool::new(4 * sixteenth),
-        large_responses: Pool::new(4 * sixteenth),
+        appends: Pool::new(3 * sixteenth),
+        large_responses: Pool::new(3 * sixteenth),
         small_responses: Pool::new(sixteenth),
-        engine_bytes_max: bytes / 16 * 3,
+        engine_bytes_max: bytes / 16 * 2,
+        journal_bytes_max: bytes / 16 * 3,
         // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
         descriptors: Pool::new(descriptors.saturating_sub((descriptors / 8).clamp(32, 1024))),
         connections_max: (descriptors - (descriptors / 2).min(2048)).min(16_384),
@@ -54,6 +55,8 @@ pub(crate) struct Budget {
     small_responses: Pool,
     /// The memory that the engines of open streams may keep between calls.
     pub(crate) engine_bytes_max: u64,
+    /// The size of a server's journal, whose records are also in memory.
+    pub(crate) journal_bytes_max: u64,
     /// File descriptors, shared by connections and open streams.
     pub(crate) descriptors: Pool,
     /// The maximum number of connections. It is low enough to leave descriptors for streams.

@@ -10,7 +10,7 @@ use std::{fmt, sync::Arc};
 use proglog::Options;
 pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
-pub(crate) use self::json::corrected;
+pub(crate) use self::json::{corrected, sealed};
 pub use self::open::{EngineKind, open, open_telling};
 use crate::{Engine, Mode, Result};
 
@@ -18,11 +18,16 @@ use crate::{Engine, Mode, Result};
 #[derive(Clone)]
 pub struct Home {
     pub(crate) backend: Arc<dyn HomeBackend>,
+    /// Set for a server's directory, where the journal needs it.
+    pub(crate) disk: Option<Arc<dyn disk::Disk>>,
 }
 
 impl Home {
     pub(crate) fn of(backend: Arc<dyn HomeBackend>) -> Self {
-        Self { backend }
+        Self {
+            backend,
+            disk: None,
+        }
     }
 
     /// Returns the homes of all streams, including discarded ones.

@@ -61,6 +61,10 @@ metrics! {
     damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
     restarts: Counter = Counter::default()
         => "sandbox_restarts", "How often a wasm module was discarded and started again";
+    pub(crate) checkpoints: Counter = Counter::default()
+        => "checkpoints", "How often the journal's records were written to the streams and removed from it";
+    pub(crate) journal_bytes: Gauge<u64, AtomicU64> = Gauge::default()
+        => "journal" in Bytes, "The size of the journal's records; 0 if the streams' own files have all records";
     pub(crate) streams_open: Gauge = Gauge::default() => "open_streams", "Streams whose log is open";
     pub(crate) readers_waiting: Gauge = Gauge::default() => "waiting_readers", "Requests that wait for new records";
     pub(crate) connections: Gauge = Gauge::default() => "connections", "Open connections";

@@ -2,10 +2,12 @@
 //! readers, and the readers waiting for records. The log at `/` and each stream are served through a [`ServedLog`].
 //! This layer knows nothing about protocols or streams.
 //!
-//! Take locks in this order: `maintenance`, `writer`, then the locks of `readers`, `rounds` and `view`.
+//! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `rounds` and `view`.
 
 mod blocking_permit;
 mod chunk;
+mod journal;
+mod journaling;
 mod live;
 mod lives;
 mod open_logs;
@@ -13,6 +15,8 @@ mod policy;
 mod queue;
 mod read;
 mod readers;
+mod resting;
+mod tail;
 mod writer;
 
 use std::{
@@ -31,11 +35,14 @@ use tokio::{
 
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
+    journal::{Journal, JournalLimits, Member, Replayed},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, Policy},
     read::{Read, Scope, Start, sound_records},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, Readers},
+    resting::Resting,
+    tail::Tail,
     writer::{Append, Appended, flush},
 };
 use self::{live::Rounds, open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
@@ -53,6 +60,8 @@ pub(crate) struct ServedLog {
     label: String,
     /// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
+    /// `None` for the log at `/`, and on NATS.
+    member: Option<Member>,
     queue: Queue<writer::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
@@ -69,6 +78,7 @@ pub(crate) struct ServedLog {
     is_polled: AtomicBool,
     /// The offset of the damaged record that was last reported.
     reported_damage: AtomicU64,
+    /// The time of the last use before this value was created.
     created: Instant,
     /// The time of the last use, in milliseconds since `created`.
     used_ms: AtomicU64,
@@ -83,6 +93,10 @@ struct View {
     is_current: bool,
     /// `None` while the log is closed, and while its end is being truncated.
     open: Option<Arc<OpenLog>>,
+    /// What the engine and the files lack. Frames from `bounds.next` on are not durable yet.
+    tail: Tail,
+    /// The journal's opening in which `bounds` were checked against the files of the closed log, or 0.
+    opening: u64,
     /// The error of the last append, if the log itself failed.
     failure: Option<Error>,
 }
@@ -126,22 +140,39 @@ impl ServedLog {
     /// Serves the log at `/`, which has no policy and stays open. `home` stores the positions of its readers.
     pub(crate) fn shared(engine: Arc<Box<dyn Engine>>, home: Option<Home>) -> Arc<Self> {
         let writer = Writer::new(Box::new(NoPolicy), Some(OpenLog::shared(engine)), false);
-        Self::with("the log at /".to_owned(), writer, home, true)
+        Self::with(
+            "the log at /".to_owned(),
+            writer,
+            home,
+            None,
+            Resting::new(false),
+        )
     }
 
-    /// Serves a log that `policy` opens on demand. Set `is_new` if no client has seen any offset of the log yet.
+    /// Serves a log that `policy` opens on demand.
     pub(crate) fn new(
         label: String,
         policy: Box<dyn Policy>,
         home: Home,
-        is_new: bool,
+        member: Option<Member>,
+        resting: Resting,
     ) -> Arc<Self> {
-        Self::with(label, Writer::new(policy, None, is_new), Some(home), false)
+        let writer = Writer::new(policy, None, resting.is_settled);
+        Self::with(label, writer, Some(home), member, resting)
     }
 
-    fn with(label: String, writer: Writer, home: Option<Home>, is_shared: bool) -> Arc<Self> {
-        let mut view = View::default();
+    fn with(
+        label: String,
+        writer: Writer,
+        home: Option<Home>,
+        member: Option<Member>,
+        resting: Resting,
+    ) -> Arc<Self> {
+        let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
+        if let Some(bounds) = resting.bounds {
+            (view.bounds, view.is_current) = (*bounds, true);
+        }
         view.open.clone_from(&writer.open);
         let calls_max = if is_shared {
             SHARED_CALLS_MAX
@@ -152,6 +183,7 @@ impl ServedLog {
             this: this.clone(),
             label,
             is_shared,
+            member,
             queue: Queue::default(),
             writer: Mutex::new(writer),
             maintenance: Mutex::default(),
@@ -162,7 +194,7 @@ impl ServedLog {
             calls: Arc::new(Semaphore::new(calls_max)),
             is_polled: AtomicBool::new(false),
             reported_damage: AtomicU64::new(u64::MAX),
-            created: Instant::now(),
+            created: resting.used,
             used_ms: AtomicU64::new(0),
             users: AtomicUsize::new(0),
         })
@@ -195,17 +227,28 @@ impl ServedLog {
     pub(crate) async fn bounds(self: &Arc<Self>) -> Outcome<Bounds> {
         match self.known_bounds() {
             Some(bounds) => Ok(bounds),
-            None => self.call(|log| log.inspect(|_, bounds| Ok(bounds))).await,
+            None => self.call(Self::current_bounds).await,
         }
     }
 
-    /// Runs a read-only `call` on the engine, and opens the log first if necessary. If the log is already open, this
+    /// Returns the bounds, and opens the log for writing only if there is no other way.
+    pub(crate) fn current_bounds(&self) -> Outcome<Bounds> {
+        match self.load_to_read().then(|| self.known_bounds()).flatten() {
+            Some(bounds) => Ok(bounds),
+            None => self.inspect(|_, bounds| Ok(bounds)),
+        }
+    }
+
+    /// Runs a read-only `call` on the engine. First opens the log and stores its tail, if necessary; otherwise this
     /// does not wait for a running commit.
     pub(crate) fn inspect<T>(
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
-        let published = |view: &View| Some((view.open.clone()?, view.bounds.clone()));
+        let published = |view: &View| {
+            let open = view.open.clone().filter(|_| view.tail.is_empty())?;
+            Some((open, view.bounds.clone()))
+        };
         let found = published(&self.view.borrow());
         let (open, mut bounds) = match found {
             Some(found) => found,

@@ -7,6 +7,7 @@ mod create;
 pub(crate) mod offline;
 mod policy;
 mod redact;
+mod replay;
 mod settings;
 pub(crate) mod snapshot;
 mod state;
@@ -14,19 +15,20 @@ mod stream;
 mod tidy;
 
 use std::{
+    array,
     collections::BTreeMap,
     hash::{BuildHasher, RandomState},
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
 
 use proglog::{Offset, Options};
 use tokio::{sync::watch, time::Instant};
 
-use self::{clock::ServerClock, settings::Settings};
+use self::{clock::ServerClock, settings::Settings, stream::Origin};
 pub(crate) use self::{
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
@@ -36,7 +38,7 @@ pub(crate) use self::{
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, lock,
-    served::READERS_FILE,
+    served::{Journal, JournalLimits, READERS_FILE},
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -53,6 +55,10 @@ pub struct Streams {
     /// Held while a stream is created, removed or redacted. The value is the time and error of the last cluster outage
     /// during such a change.
     changing: Mutex<Option<(Instant, Error)>>,
+    /// One of these is held during a creation. A hash of the stream's name chooses it.
+    creating: Box<[tokio::sync::Mutex<()>; 256]>,
+    /// Why the journal could not be read. No stream is served then, because each may lack records.
+    journal_error: Option<Error>,
     /// The homes of removed streams whose files still exist, each with its removal time. For streams removed before
     /// this run, that time is the server's start time.
     removed: Mutex<Vec<(Instant, Home)>>,
@@ -70,7 +76,7 @@ impl Streams {
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
-        let (mut streams, _) = Self::load(home, options, limits);
+        let (mut streams, _) = Self::load(home, options, limits, JournalLimits::default());
         streams
             .unreadable
             .extend(taken.err().map(|it| it.to_string()));
@@ -83,26 +89,46 @@ impl Streams {
     ///
     /// [`ErrorKind::Unavailable`] if a cluster does not list its streams; [`ErrorKind::Io`].
     pub fn open_in(server: Home, options: Options, limits: StreamLimits) -> Result<Self> {
+        Self::open_with(server, options, limits, JournalLimits::default())
+    }
+
+    pub(crate) fn open_with(
+        server: Home,
+        options: Options,
+        limits: StreamLimits,
+        journal: JournalLimits,
+    ) -> Result<Self> {
         server.backend.take_over()?;
-        let (streams, outage) = Self::load(server, options, limits);
+        let (streams, outage) = Self::load(server, options, limits, journal);
         outage.map_or(Ok(streams), Err)
     }
 
-    /// Loads the streams. If the cluster is unavailable, stops early and also returns that error.
-    fn load(home: Home, options: Options, limits: StreamLimits) -> (Self, Option<Error>) {
+    /// Loads the streams. If the cluster is unavailable or the journal cannot be read, stops early and also returns
+    /// that error.
+    fn load(
+        home: Home,
+        options: Options,
+        limits: StreamLimits,
+        journal: JournalLimits,
+    ) -> (Self, Option<Error>) {
         let (homes, clock) = (home.streams(), ServerClock::load(&home, options.clock));
+        let journal = Journal::new(&home, options.clone(), journal, limits.disk_reserve_bytes);
         let mut streams = Self {
             settings: Arc::new(Settings {
                 home,
                 options,
                 limits,
                 clock,
+                journal,
+                is_closed: AtomicBool::new(false),
                 state_bytes_max: AtomicU64::new(0),
             }),
             named: Mutex::default(),
             damaged: Mutex::default(),
             hasher: RandomState::new(),
             changing: Mutex::default(),
+            creating: Box::new(array::from_fn(|_| Default::default())),
+            journal_error: None,
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
@@ -113,8 +139,21 @@ impl Streams {
             |error| vec![Err(error)],
             |all| all.into_iter().map(Ok).collect(),
         );
+        let replayed = match streams.replay() {
+            Ok(replayed) => replayed,
+            Err(error) => {
+                lock(&streams.named).clear();
+                streams.unreadable.push(error.to_string());
+                streams.journal_error = Some(error.clone());
+                streams.settings.journal.iter().for_each(|it| it.abandon());
+                return (streams, Some(error));
+            }
+        };
         for home in homes {
             let place = home.as_ref().unwrap_or(streams.home()).to_string();
+            if replayed.contains(&place) {
+                continue;
+            }
             match home.and_then(|home| streams.adopt(&home)) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
@@ -135,7 +174,7 @@ impl Streams {
 
     /// Registers the stream in `home`, and returns its configuration. If the stream was removed, schedules its files
     /// for deletion instead. Ignores a home that has no stream.
-    fn adopt(&self, home: &Home) -> Result<Option<Config>> {
+    fn adopt(&self, home: &Home) -> Result<Option<Arc<Config>>> {
         if home.backend.is_discarded()? {
             // Remember the last life (generation of offsets), so that a new stream with this name does not reuse its
             // number.
@@ -146,7 +185,9 @@ impl Streams {
             return Ok(None);
         }
         let config = Config::of_log(home)?;
-        lock(&self.damaged).remove(&home.to_string());
+        if self.damaged_count() > 0 {
+            lock(&self.damaged).remove(&home.to_string());
+        }
         let Some(config) = config else {
             return Ok(None);
         };
@@ -155,13 +196,15 @@ impl Streams {
             let _ = config.write(home);
         }
         self.settings.clock.note_life(config.lives.latest());
-        let stream = Stream::new(config.clone(), home.clone(), &self.settings, false);
+        let stream = Stream::new(config, home.clone(), &self.settings, Origin::Files);
+        let config = Arc::clone(&stream.config);
         // If two directories contain the same stream, serve the one that is named after the stream.
-        let is_in_place =
-            home_of(self.home(), &config.name).is_ok_and(|it| it.to_string() == home.to_string());
+        let is_in_place = || {
+            home_of(self.home(), &config.name).is_ok_and(|it| it.to_string() == home.to_string())
+        };
         let mut named = self.named();
         let ignored = match named.get(&config.name) {
-            Some(_) if !is_in_place => Some(stream),
+            Some(_) if !is_in_place() => Some(stream),
             _ => named.insert(config.name.clone(), stream),
         };
         if let Some(copy) = ignored.map(|it| it.file.home.to_string()) {
@@ -269,6 +312,7 @@ impl Streams {
         damaged
             .get(&home.to_string())
             .or(damaged.get(&self.home().to_string()))
+            .or(self.journal_error.as_ref())
             .cloned()
     }
 
@@ -281,6 +325,7 @@ impl Streams {
                 }
                 (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                     let home = home_of(self.home(), name)?;
+                    self.void_entries(name)?;
                     // The stream's id is unknown. Derive one from the name, so that a retry finds the renamed home.
                     self.discard(&home, self.hasher.hash_one(name))?;
                     lock(&self.damaged).remove(&home.to_string());
@@ -312,25 +357,34 @@ impl Streams {
     /// source also removes that source.
     fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
         stream.is_leaving.store(true, SeqCst);
-        stream.log.begin_deletion();
+        stream.log().begin_deletion();
+        stream.log().leave_journal()?;
         if !self.forks_of(stream).is_empty() {
             if !stream.is_deleted() {
                 stream.file.update(|config| config.is_deleted = true)?;
             }
-            stream.log.mark_deleted();
-            stream.log.close_if_unused();
+            stream.log().mark_deleted();
+            stream.log().close_if_unused();
             return Ok(());
         }
         // Ignore errors: the records are being deleted.
-        let _ = stream.log.close();
+        let _ = stream.log().close();
         self.discard(&stream.file.home, stream.config.id)?;
-        stream.log.mark_deleted();
+        stream.log().mark_deleted();
         self.named().remove(&stream.config.name);
         if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
             // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.
             let _ = self.remove(&source);
         }
         Ok(())
+    }
+
+    /// Makes sure that no replay of the journal gives records or a configuration to a stream of this name.
+    fn void_entries(&self, name: &str) -> Result<()> {
+        self.settings
+            .journal
+            .as_ref()
+            .map_or(Ok(()), |it| it.void(name))
     }
 
     fn discard(&self, home: &Home, id: u64) -> Result<()> {
@@ -368,5 +422,11 @@ impl Streams {
 
     fn changing(&self) -> MutexGuard<'_, Option<(Instant, Error)>> {
         lock(&self.changing)
+    }
+}
+
+impl Drop for Streams {
+    fn drop(&mut self) {
+        self.settings.journal.iter().for_each(|it| it.abandon());
     }
 }

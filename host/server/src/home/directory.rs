@@ -6,12 +6,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use proglog::Options;
+use proglog::{JournalOwner, Options};
 use proglog_engine::{home::STREAMS, outage::OutageReporter};
 
 use super::{
     Home, HomeBackend,
-    disk::{Disk, FileSystem, Identity},
+    disk::{Disk, FileSystem, Identity, failed},
 };
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
@@ -45,12 +45,16 @@ impl Home {
             path: path.clone(),
             identity: OnceLock::new(),
         });
-        Self::of(Arc::new(Directory { disk, path, server }))
+        Self {
+            disk: Some(Arc::clone(&disk)),
+            backend: Arc::new(Directory { disk, path, server }),
+        }
     }
 }
 
 impl Directory {
-    fn at(&self, path: PathBuf) -> Arc<dyn HomeBackend> {
+    fn at(&self, mut path: PathBuf) -> Arc<dyn HomeBackend> {
+        path.shrink_to_fit();
         let (disk, server) = (Arc::clone(&self.disk), Arc::clone(&self.server));
         Arc::new(Self { disk, path, server })
     }
@@ -182,7 +186,10 @@ impl HomeBackend for Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             paths => paths.map_err(|error| failed("read", &all, &error))?,
         };
-        Ok(paths.into_iter().map(|path| self.at(path)).collect())
+        let paths = paths
+            .into_iter()
+            .filter(|it| !it.ends_with(JournalOwner::DIRECTORY));
+        Ok(paths.map(|path| self.at(path)).collect())
     }
 
     fn is_discarded(&self) -> Result<bool> {
@@ -229,9 +236,4 @@ impl fmt::Display for Directory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.display().fmt(f)
     }
-}
-
-fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
-    let message = format!("could not {what} {}: {error}", path.display());
-    Error::new(ErrorKind::Io, message)
 }

@@ -4,15 +4,25 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
-use proglog::Options;
+use proglog::{DirectoryLock, FileAccess, FsBackend, JournalOwner, LogEnd, Options};
 use proglog_engine::{native::open_to_read, outage::OutageReporter};
 
-use crate::{Engine, EngineKind, Mode, Result};
+use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
 /// The device and inode numbers of a directory.
 pub(crate) type Identity = (u64, u64);
+
+/// Holds a lock or a right until it is dropped.
+pub(crate) type Guard = Box<dyn Send>;
+/// Makes everything on a file system durable. Fails if any write has failed since this value was created.
+pub(crate) type SyncAll = Box<dyn Fn() -> io::Result<()>>;
+
+/// How often to try for a lock that another program takes only for a moment, with 10 ms between the attempts.
+const LOCK_ATTEMPTS: u32 = 50;
 
 /// Files, directories and the logs in them. A new or changed name is durable only after [`Disk::sync_directory`].
 pub(crate) trait Disk: Send + Sync {
@@ -41,6 +51,30 @@ pub(crate) trait Disk: Send + Sync {
     /// Returns `None` if nothing is at this path.
     fn identity(&self, path: &Path) -> Option<Identity>;
     fn free_bytes(&self, path: &Path) -> Option<u64>;
+
+    /// Returns the end of a closed log, as [`LogEnd::find`] does, or `None` if another writer has the log open.
+    fn log_end(
+        &self,
+        path: &Path,
+        unconfirmed_bytes_max: usize,
+    ) -> Result<Option<(LogEnd, Vec<u8>)>>;
+    /// Opens a log that needs no recovery read-only, without a sandbox.
+    fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>>;
+    /// Creates or overwrites a file, without syncing it.
+    fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()>;
+    /// Appends to a file without syncing it. Fails unless the file has `position` bytes and no other name.
+    fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()>;
+    /// Shortens a file without syncing it.
+    fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()>;
+    /// Syncs a file or a directory.
+    fn sync(&self, path: &Path) -> io::Result<()>;
+    /// Returns a function that syncs the whole file system of `path`, if this system has one that reports errors.
+    fn file_system(&self, path: &Path) -> Option<SyncAll>;
+    /// Returns whether a directory is a symbolic link, or is on another file system than its parent.
+    fn is_mounted_apart(&self, path: &Path) -> bool;
+    /// Admits this process to the logs in `streams` although their journal exists.
+    fn own_journal(&self, streams: &Path) -> io::Result<Guard>;
+    fn lock_directory(&self, path: &Path) -> Result<Guard>;
 }
 
 /// The real file system. Logs on it are opened with the given engine.
@@ -97,9 +131,14 @@ impl Disk for FileSystem {
     }
 
     fn subdirectories(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
-        let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-        let mut paths: Vec<_> = entries.collect::<io::Result<_>>()?;
-        paths.retain(|path| path.is_dir());
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(path)? {
+            let (entry, is_directory) = (entry?, |it: fs::FileType| it.is_dir());
+            paths.extend(
+                Some(entry.path())
+                    .filter(|it| entry.file_type().is_ok_and(is_directory) || it.is_dir()),
+            );
+        }
         Ok(paths)
     }
 
@@ -121,4 +160,111 @@ impl Disk for FileSystem {
         }
         None
     }
+
+    fn log_end(
+        &self,
+        path: &Path,
+        unconfirmed_bytes_max: usize,
+    ) -> Result<Option<(LogEnd, Vec<u8>)>> {
+        let Ok(_lock) = DirectoryLock::acquire(path) else {
+            return Ok(None);
+        };
+        let files = FsBackend::open_read_only(path)?.file_access(FileAccess::Calls);
+        Ok(LogEnd::find(&files, unconfirmed_bytes_max)?)
+    }
+
+    fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>> {
+        let options = Options::new().open_segments_max(std::num::NonZero::<u8>::MIN);
+        Ok(Box::new(open_to_read(path, options)?))
+    }
+
+    fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()> {
+        fs::write(file, content)
+    }
+
+    fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()> {
+        let mut file = open_to_change(file, File::options().append(true))?;
+        let found = file.metadata()?;
+        #[cfg(unix)]
+        let is_shared = std::os::unix::fs::MetadataExt::nlink(&found) > 1;
+        #[cfg(not(unix))]
+        let is_shared = false;
+        if found.len() != position || is_shared || !found.is_file() {
+            return Err(io::Error::other("another program has changed the file"));
+        }
+        file.write_all(content)
+    }
+
+    fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()> {
+        open_to_change(file, File::options().write(true))?.set_len(bytes)
+    }
+
+    fn sync(&self, path: &Path) -> io::Result<()> {
+        match path.is_dir() {
+            true => self.sync_directory(path),
+            false => open_to_change(path, File::options().write(true))?.sync_data(),
+        }
+    }
+
+    fn file_system(&self, _path: &Path) -> Option<SyncAll> {
+        #[cfg(target_os = "linux")]
+        {
+            // Linux reports failed writes to `syncfs` since 5.8. Network and FUSE file systems may not pass it on.
+            // These are ext4, XFS, Btrfs, F2FS and tmpfs.
+            const LOCAL: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010, 0x0102_1994];
+            let system = rustix::system::uname();
+            let mut numbers = system
+                .release()
+                .to_str()
+                .ok()?
+                .split(['.', '-'])
+                .map(str::parse::<u32>);
+            let version = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+            let directory = File::open(_path).ok()?;
+            let kind = u32::try_from(rustix::fs::fstatfs(&directory).ok()?.f_type).ok()?;
+            if version >= (5, 8) && LOCAL.contains(&kind) {
+                return Some(Box::new(move || {
+                    rustix::fs::syncfs(&directory)?;
+                    // Without a journal of its own, ext4 may flush the disk's cache before its last writes.
+                    directory.sync_all()
+                }));
+            }
+        }
+        None
+    }
+
+    fn is_mounted_apart(&self, path: &Path) -> bool {
+        let device = |path: Option<&Path>| Some(self.identity(path?)?.0);
+        path.is_symlink() || device(Some(path)).is_some_and(|it| Some(it) != device(path.parent()))
+    }
+
+    fn own_journal(&self, streams: &Path) -> io::Result<Guard> {
+        Ok(Box::new(JournalOwner::new(streams)?))
+    }
+
+    fn lock_directory(&self, path: &Path) -> Result<Guard> {
+        for _ in 1..LOCK_ATTEMPTS {
+            match DirectoryLock::acquire(path) {
+                Err(proglog::Error::Locked { .. }) => thread::sleep(Duration::from_millis(10)),
+                locked => return Ok(Box::new(locked?)),
+            }
+        }
+        Ok(Box::new(DirectoryLock::acquire(path)?))
+    }
+}
+
+/// Opens an existing file of a log. Like the engines, this follows no symbolic link and waits for no pipe.
+fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::Result<File> {
+    #[cfg(unix)]
+    {
+        use rustix::fs::OFlags;
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+        std::os::unix::fs::OpenOptionsExt::custom_flags(options, flags);
+    }
+    options.open(file)
+}
+
+pub(crate) fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
+    let message = format!("could not {what} {}: {error}", path.display());
+    Error::new(ErrorKind::Io, message)
 }

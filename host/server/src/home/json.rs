@@ -20,34 +20,26 @@ const DIGITS: usize = 16;
 impl Home {
     /// Reads a metadata file, if it exists. Damage is logged, counted, and returned as [`ErrorKind::Corrupt`].
     pub(crate) fn read_json<T: DeserializeOwned>(&self, file: &str) -> Result<Option<T>> {
-        let Some(bytes) = self.backend.read(file)? else {
-            return Ok(None);
-        };
-        let parsed = match checksum_matches(&bytes) == Some(false) {
-            true => Err(self.damaged(file, &"its checksum does not match")),
-            false => serde_json::from_slice(&bytes).map_err(|error| self.damaged(file, &error)),
-        };
+        let parsed = self
+            .backend
+            .read(file)?
+            .map(|it| self.parse_json(file, &it));
         parsed
-            .map(Some)
+            .transpose()
             .inspect_err(|error| METRICS.report_damage("metadata", error))
     }
 
-    /// Replaces a metadata file durably, and returns its size. The checksum goes into the innermost object at the end
-    /// of `content`, so that object must be a struct: a map would read the checksum as an entry.
+    /// Parses the content of a metadata file, and reports nothing.
+    pub(crate) fn parse_json<T: DeserializeOwned>(&self, file: &str, content: &[u8]) -> Result<T> {
+        match checksum_matches(content) == Some(false) {
+            true => Err(self.damaged(file, &"its checksum does not match")),
+            false => serde_json::from_slice(content).map_err(|error| self.damaged(file, &error)),
+        }
+    }
+
+    /// Replaces a metadata file durably, and returns its size.
     pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<u64> {
-        let json = serde_json::to_vec(content).map_err(|error| self.damaged(file, &error))?;
-        let (covered, braces) = split_braces(&json);
-        let sealed = match covered.ends_with(b"{") {
-            true => json.clone(),
-            false => [
-                covered,
-                MEMBER,
-                &sha256(covered).as_bytes()[..DIGITS],
-                b"\"",
-                braces,
-            ]
-            .concat(),
-        };
+        let sealed = sealed(content).map_err(|error| self.damaged(file, &error))?;
         self.backend.write(file, &sealed)?;
         Ok(sealed.len() as u64)
     }
@@ -65,6 +57,25 @@ impl Home {
         );
         Error::new(ErrorKind::Corrupt, message)
     }
+}
+
+/// Returns the content of a metadata file. The checksum goes into the innermost object at the end of `content`, so that
+/// object must be a struct: a map would read the checksum as an entry.
+pub(crate) fn sealed(content: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    let json = serde_json::to_vec(content)?;
+    let (covered, braces) = split_braces(&json);
+    if covered.ends_with(b"{") {
+        return Ok(json);
+    }
+    let checksum = sha256(covered);
+    Ok([
+        covered,
+        MEMBER,
+        &checksum.as_bytes()[..DIGITS],
+        b"\"",
+        braces,
+    ]
+    .concat())
 }
 
 fn split_braces(json: &[u8]) -> (&[u8], &[u8]) {

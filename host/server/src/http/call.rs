@@ -86,9 +86,11 @@ impl Call {
         let stream = matches!(self.log_name(), LogName::Stream(_))
             .then(|| self.stream())
             .transpose()?;
-        let log = stream.as_ref().map_or(&self.server.root, |it| &it.log);
+        let log = stream
+            .as_ref()
+            .map_or_else(|| Arc::clone(&self.server.root), |it| it.log());
         log.touch();
-        Ok((Arc::clone(log), stream))
+        Ok((log, stream))
     }
 
     /// Checks that the token has `right`. Use this when only some of a route's requests need that right.

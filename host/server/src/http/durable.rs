@@ -7,7 +7,7 @@ mod events;
 mod read;
 mod request;
 
-use std::num::NonZero;
+use std::{num::NonZero, sync::Arc};
 
 use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
@@ -71,10 +71,11 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .await?;
     create.messages = messages;
     let name = call.param("name").to_owned();
-    let created = call.with_streams(move |streams| {
-        let _memory = memory;
-        streams.create(&name, create)
-    });
+    let (streams, threads) = (
+        Arc::clone(call.server.streams()?),
+        Arc::clone(&call.server.calls),
+    );
+    let created = streams.create(name, create, memory, threads);
     let (stream, bounds, is_new) = created.await?;
     let mut headers = describe(&stream, &bounds);
     if !is_new {
@@ -108,7 +109,7 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
 
 pub(super) async fn head(call: Call) -> Outcome<Response> {
     let stream = call.stream()?;
-    let bounds = stream.log.bounds().await?;
+    let bounds = stream.log().bounds().await?;
     let mut headers = describe(&stream, &bounds);
     headers.insert(
         header::ETAG,
@@ -156,13 +157,13 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
         .iter()
         .filter(|it| visible(&it.config.name))
         .map(|stream| {
-            let bounds = stream.log.known_bounds();
+            let bounds = stream.known_bounds();
             Listed {
                 name: &stream.config.name,
                 content_type: &stream.config.content_type,
                 next_offset: bounds.as_ref().map(Bounds::end),
                 is_closed: bounds.map(|it| it.closed_at.is_some()),
-                waiting: stream.log.waiting(),
+                waiting: stream.awake_log().map_or(0, |it| it.waiting()),
             }
         });
     json(&List {

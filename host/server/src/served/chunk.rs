@@ -124,6 +124,21 @@ impl<F: Format> Rendering<F> {
         Ok(())
     }
 
+    /// Like [`Rendering::add_from`], but leaves out the offsets from `end` on.
+    pub(super) fn add_below(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        let all = self.left.end;
+        self.left.end = end.min(all);
+        let added = self.add_from(engine);
+        self.left.end = all;
+        added
+    }
+
+    /// Returns the offsets that may still be added, and the room for their frames. `None` if the chunk is complete.
+    pub(super) fn wanted(&self) -> Option<(Range<Offset>, usize)> {
+        let room = self.bytes_max.saturating_sub(self.bytes);
+        self.wants_more().then(|| (self.left.clone(), room))
+    }
+
     /// Verifies and adds frames, which must continue the chunk, until it is complete. Stops before a damaged frame, and
     /// fails only if that is the chunk's first.
     pub(super) fn add_frames(&mut self, mut frames: Frames) -> Outcome<()> {

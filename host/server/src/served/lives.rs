@@ -44,6 +44,7 @@ impl Lives {
             self.begun.remove(0);
         }
         self.begun[0].start = Offset(0);
+        self.begun.shrink_to_fit();
     }
 
     pub(crate) fn latest(&self) -> u64 {

@@ -23,6 +23,8 @@ use crate::{
 /// The file descriptors reserved for each open log. A sandbox needs the most: four each for its directory, the active
 /// segment and one sealed segment, and two for a new segment or a metadata file.
 const DESCRIPTORS: usize = 14;
+/// The file descriptors reserved for a log that is opened read-only for one call.
+pub(super) const READING_DESCRIPTORS: usize = 10;
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 
 /// The open logs that may be closed to free resources, keyed by their memory address.
@@ -83,6 +85,12 @@ impl ServedLog {
         let Ok(mut writer) = self.writer.try_lock() else {
             return;
         };
+        if writer.journaling.is_some() && (writer.open.is_some() || writer.policy.is_slow_to_load())
+        {
+            // Closing the engine stores the policy's state, which must not be ahead of the files.
+            let stored = self.ready(&mut writer).map(drop);
+            self.report(&mut writer, &stored);
+        }
         let mut is_unused = false;
         self.view.send_if_modified(|view| {
             let owners = 1 + usize::from(view.open.is_some());
@@ -101,7 +109,12 @@ impl ServedLog {
     /// Closes the log permanently. Running calls finish first.
     pub(crate) fn close(&self) -> Result<()> {
         let writer = &mut *lock(&self.writer);
+        if writer.open.is_some() && !self.view.borrow().tail.is_empty() {
+            // Ignore errors: the journal keeps the tail.
+            let _ = self.ready(writer);
+        }
         let closed = self.close_engine(writer);
+        writer.journaling = None;
         writer.policy = Box::new(NoPolicy);
         self.readers.close();
         closed
@@ -132,6 +145,7 @@ impl ServedLog {
             return Ok(());
         };
         lock(&OPEN).remove(&self.this.as_ptr().addr());
+        writer.journaling = None;
         let is_recovered = writer.generation.take() == Some(open.engine.generation());
         if is_recovered && !writer.is_deleted {
             // Ignore errors: without a checkpoint, the next opening only takes longer.
@@ -144,6 +158,16 @@ impl ServedLog {
             false
         });
         closed
+    }
+
+    /// Gives up a failed engine without closing it. Closing would turn the offsets of its unsynced records into a gap.
+    pub(super) fn drop_engine(&self, writer: &mut Writer) {
+        lock(&OPEN).remove(&self.this.as_ptr().addr());
+        writer.open = None;
+        self.view.send_if_modified(|view| {
+            view.open = None;
+            false
+        });
     }
 
     /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.
@@ -183,7 +207,7 @@ pub(crate) async fn descriptor_for_connection() -> Share {
 }
 
 /// Takes descriptors from the budget. If too few are free, closes the least recently used logs, or waits.
-fn take_descriptors(count: usize) -> Outcome<Share> {
+pub(super) fn take_descriptors(count: usize) -> Outcome<Share> {
     let began = Instant::now();
     let mut logs = Vec::new().into_iter();
     loop {

@@ -1,10 +1,10 @@
 //! The rules that a stream adds to a served log.
 
-use std::ops::Range;
+use std::{io, ops::Range, sync::Arc};
 
-use proglog::{Durability, Offset};
+use proglog::{Durability, Offset, Options};
 
-use super::{Append, Appended, Bounds};
+use super::{Append, Appended, Bounds, Tail};
 use crate::{Engine, Outcome, ServerError};
 
 /// A change to a log, other than an append.
@@ -49,7 +49,12 @@ pub(crate) trait Policy: Send {
     fn begin_commit(&mut self) {}
 
     /// Checks a request. Returns `None` to append it, the answer to send if it is a retry, or an error to refuse it.
-    fn check(&mut self, _engine: &dyn Engine, _request: &Append) -> Outcome<Option<Appended>> {
+    /// Without an engine, the caller has checked for space.
+    fn check(
+        &mut self,
+        _engine: Option<&dyn Engine>,
+        _request: &Append,
+    ) -> Outcome<Option<Appended>> {
         Ok(None)
     }
 
@@ -80,6 +85,46 @@ pub(crate) trait Policy: Send {
 
     /// Fills in the fields of `bounds` that depend on the policy. The caller has already set `lowest` and `next`.
     fn describe(&self, _bounds: &mut Bounds) {}
+
+    /// Returns whether so much was appended since the policy stored its state that the next opening would be slow.
+    fn is_slow_to_load(&self) -> bool {
+        false
+    }
+
+    /// Fails unless the home still has this log.
+    fn check_in_place(&self) -> Outcome<()> {
+        Ok(())
+    }
+
+    /// Like [`Policy::recover`], but from a read-only engine and the records that follow its own. Returns `false` if
+    /// the log must be opened for writing. Only a policy that returns `true` here needs the methods below.
+    fn load(&mut self, _engine: &dyn Engine, _tail: &Tail) -> Outcome<bool> {
+        Ok(false)
+    }
+
+    /// Returns the options of the log.
+    fn options(&self) -> Options {
+        Options::new()
+    }
+
+    /// Returns whether the request fits without removing records.
+    fn has_room_for(&self, _request: &Append) -> bool {
+        false
+    }
+
+    /// Like [`Policy::begin_life`], but stores nothing. Returns the new *description*: the content that the log's
+    /// configuration file must get. [`Policy::open`] stores it, unless a checkpoint has.
+    fn begin_life_in_memory(&mut self, _end: Offset) -> Outcome<Arc<[u8]>> {
+        Err(ServerError::Bug)
+    }
+
+    /// Calls `replace`, which writes the description to the file, unless a newer one is there.
+    fn replace_description(&self, _replace: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Called when the file durably has the description.
+    fn description_stored(&mut self) {}
 
     /// Writes a checkpoint, so that the next opening is fast.
     fn close(&mut self, _engine: &dyn Engine) -> Outcome<()> {

@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::blocking_permit::BlockingPermit;
-use crate::{blocking, lock, metrics::METRICS};
+use crate::{blocking, lock};
 
 /// A job that takes less time than this may block one of the runtime's threads.
 const SHORT: Duration = Duration::from_millis(1);
@@ -72,8 +72,7 @@ pub(crate) struct Queue<J> {
 }
 
 struct Jobs<J> {
-    /// The jobs, with their times of arrival.
-    waiting: Vec<(J, Instant)>,
+    waiting: Vec<J>,
     /// Whether a thread is working.
     is_working: bool,
     /// Whether the last batch had a single job and took less time than [`SHORT`].
@@ -109,7 +108,7 @@ impl<J> Queue<J> {
     /// Adds a job. Returns whether the caller must start a worker.
     fn add(&self, job: J) -> bool {
         let mut jobs = self.lock();
-        jobs.waiting.push((job, Instant::now()));
+        jobs.waiting.push(job);
         if jobs.enough == Some(jobs.waiting.len()) {
             self.are_enough.notify_one();
         }
@@ -150,12 +149,8 @@ impl<J> Queue<J> {
         let _working = Working(self);
         let waiting = mem::take(&mut self.lock().waiting);
         let (began, count) = (Instant::now(), waiting.len());
-        let (waiting, arrivals): (_, Vec<_>) = waiting.into_iter().unzip();
         carry_out(waiting);
         let ended = Instant::now();
-        for arrived in arrivals {
-            METRICS.append_answered(ended - arrived);
-        }
         let mut jobs = self.lock();
         jobs.was_short = count == 1 && ended - began < SHORT;
         jobs.is_working = !jobs.waiting.is_empty();

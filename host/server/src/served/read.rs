@@ -23,6 +23,9 @@ use crate::{
     metrics::METRICS,
 };
 
+/// A chunk of up to this size is rendered from memory without a blocking thread.
+const INLINE_BYTES: usize = 64 << 10;
+
 /// A request for records.
 #[derive(Clone)]
 pub(crate) struct Read {
@@ -37,6 +40,11 @@ pub(crate) struct Read {
 impl Read {
     /// The largest `bytes_max`.
     pub(crate) const BYTES_MAX: usize = 1 << 20;
+
+    /// Returns whether the read can do without an engine that has all records.
+    fn can_use_tail(&self) -> bool {
+        self.scope != Scope::OneRecord && !matches!(self.start, Start::Since(_))
+    }
 
     /// Returns whether a live reader has nothing to receive from this chunk, and more may follow.
     pub(super) fn must_wait_after(&self, chunk: &Chunk) -> bool {
@@ -141,6 +149,9 @@ impl ServedLog {
                         share,
                     )
                 }
+                None if let Some(chunk) = self.read_tail(read, format, INLINE_BYTES) => {
+                    charged(chunk?, share)
+                }
                 None => {
                     let read = read.clone();
                     self.call(move |log| Ok(charged(log.read_chunk(&read, format)?, share)))
@@ -171,37 +182,79 @@ impl ServedLog {
 
     /// Reads and renders a chunk on this thread. A chunk never mixes records from before and after a truncation.
     pub(crate) fn read_chunk(&self, read: &Read, format: impl Format) -> Outcome<(Chunk, Vec<u8>)> {
+        let read_from = |engine: &dyn Engine, mut bounds: Bounds, tail_start| {
+            let mut chunk = self.try_read(engine, read, bounds.clone(), tail_start, format);
+            // Retry if the first records were removed after the bounds were published. Ask the engine only after a
+            // failure, because it may wait for a sync.
+            while chunk.is_err()
+                && let lowest = engine.lowest_offset()?
+                && lowest > bounds.lowest
+            {
+                bounds.lowest = lowest;
+                chunk = self.try_read(engine, read, bounds.clone(), tail_start, format);
+            }
+            let now = &self.view.borrow().bounds;
+            let is_current = (now.cuts, now.is_deleted) == (bounds.cuts, bounds.is_deleted);
+            Ok(chunk.transpose().filter(|_| is_current))
+        };
         loop {
-            let chunk = self.inspect(|engine, mut bounds| {
-                let mut chunk = self.try_read(engine, read, bounds.clone(), format);
-                // Retry if the first records were removed after the bounds were published. Ask the engine only after a
-                // failure, because it may wait for a sync.
-                while chunk.is_err()
-                    && let lowest = engine.lowest_offset()?
-                    && lowest > bounds.lowest
-                {
-                    bounds.lowest = lowest;
-                    chunk = self.try_read(engine, read, bounds.clone(), format);
-                }
-                Ok((self.view.borrow().bounds.cuts == bounds.cuts).then_some(chunk))
-            })?;
-            if let Some(chunk) = chunk {
+            let is_journaled = read.can_use_tail() && self.load_to_read();
+            if is_journaled && let Some(chunk) = self.read_tail(read, format, usize::MAX) {
+                return chunk;
+            }
+            let chunk = match is_journaled.then(|| self.beside_tail(read_from)).flatten() {
+                Some(chunk) => chunk,
+                None => self.inspect(|engine, bounds| read_from(engine, bounds, Offset(u64::MAX))),
+            };
+            if let Some(chunk) = chunk? {
                 return chunk;
             }
         }
     }
 
-    fn try_read(
+    /// Reads a chunk from memory. Returns `None` unless it lies in the tail and has at most `bytes_max` bytes.
+    fn read_tail(
         &self,
-        engine: &dyn Engine,
         read: &Read,
-        bounds: Bounds,
         format: impl Format,
-    ) -> Outcome<(Chunk, Vec<u8>)> {
+        bytes_max: usize,
+    ) -> Option<Outcome<(Chunk, Vec<u8>)>> {
+        if !read.can_use_tail() || matches!(read.start, Start::Reader(_)) && bytes_max < usize::MAX
+        {
+            return None;
+        }
+        let bounds = self.known_bounds()?;
+        let (offsets, skipped) = self.offsets_of(None, read, &bounds).ok()?;
+        let view = self.view.borrow();
+        if view.tail.start()? > offsets.start || view.bounds.cuts != bounds.cuts {
+            return None;
+        }
+        let (frames, next) = view
+            .tail
+            .read(offsets.clone(), read.bytes_max.min(bytes_max));
+        drop(view);
+        if next < offsets.end && bytes_max < read.bytes_max {
+            return None;
+        }
+        let mut chunk = Rendering::new(format, bounds, offsets, read.bytes_max);
+        Some(
+            chunk
+                .add_frames(frames)
+                .and_then(|()| chunk.finish(skipped)),
+        )
+    }
+
+    /// Returns the offsets that a read may return, and the number of offsets that its named reader has missed.
+    fn offsets_of(
+        &self,
+        engine: Option<&dyn Engine>,
+        read: &Read,
+        bounds: &Bounds,
+    ) -> Outcome<(Range<Offset>, u64)> {
         if bounds.is_deleted {
             return Err(ServerError::NoSuchStream);
         }
-        let end = read.scope.end(&bounds);
+        let end = read.scope.end(bounds);
         let offsets = bounds.lowest.min(end)..end;
         let mut skipped = 0;
         let from = match &read.start {
@@ -211,7 +264,7 @@ impl ServedLog {
                 return Err(ServerError::UnknownOffset { offsets });
             }
             Start::At(cursor) => cursor.offset,
-            Start::Since(ms) => engine.first_since(*ms)?.min(end),
+            Start::Since(ms) => engine.ok_or(ServerError::Bug)?.first_since(*ms)?.min(end),
             Start::Last(count) => Offset(bounds.end().0.saturating_sub(*count)).max(offsets.start),
             Start::Reader(name) => {
                 let position = self
@@ -237,24 +290,48 @@ impl ServedLog {
                 }
             });
         }
+        Ok((from..end, skipped))
+    }
+
+    /// Reads the offsets below `tail_start` from the engine, and the others from the tail. Returns `None` if a
+    /// checkpoint has taken those from the tail meanwhile.
+    fn try_read(
+        &self,
+        engine: &dyn Engine,
+        read: &Read,
+        bounds: Bounds,
+        tail_start: Offset,
+        format: impl Format,
+    ) -> Outcome<Option<(Chunk, Vec<u8>)>> {
+        let (Range { start: from, end }, skipped) = self.offsets_of(Some(engine), read, &bounds)?;
         let lives = Arc::clone(&bounds.lives);
         let mut chunk = Rendering::new(format, bounds, from..end, read.bytes_max);
         let added = match read.scope {
             Scope::OneRecord => (engine.read(from).map_err(ServerError::from))
                 .and_then(|record| chunk.add_record(record.as_borrowed())),
-            Scope::Records | Scope::Messages => chunk.add_from(engine),
+            Scope::Records | Scope::Messages => chunk.add_below(engine, tail_start),
         };
-        match added {
-            Err(ServerError::Log(error)) if error.kind() == ErrorKind::Corrupt => {
-                let offset = past_gaps(engine, from);
-                if self.reported_damage.swap(offset.0, SeqCst) != offset.0 {
-                    METRICS.report_damage(&self.label, &error);
-                }
-                let next = lives.cursor(offset.next().min(end));
-                Err(ServerError::Damaged { error, next })
+        if let Err(ServerError::Log(error)) = &added
+            && error.kind() == ErrorKind::Corrupt
+        {
+            let offset = past_gaps(engine, from);
+            if self.reported_damage.swap(offset.0, SeqCst) != offset.0 {
+                METRICS.report_damage(&self.label, error);
             }
-            added => added.and_then(|()| chunk.finish(skipped)),
+            let (error, next) = (error.clone(), lives.cursor(offset.next().min(end)));
+            return Err(ServerError::Damaged { error, next });
         }
+        added?;
+        if let Some((offsets, room)) = chunk.wanted().filter(|(it, _)| it.start >= tail_start) {
+            let view = self.view.borrow();
+            if view.tail.start().is_none_or(|it| it > offsets.start) {
+                return Ok(None);
+            }
+            let (frames, _) = view.tail.read(offsets, room);
+            drop(view);
+            chunk.add_frames(frames)?;
+        }
+        chunk.finish(skipped).map(Some)
     }
 
     /// Adds the log's range of visible offsets to an `OffsetOutOfRange` error.

@@ -66,6 +66,16 @@ impl Readers {
         }
     }
 
+    /// Returns the home of the log.
+    pub(super) fn home(&self) -> Option<&Home> {
+        self.home.as_ref()
+    }
+
+    /// Returns whether the file is known to have the positions that are in memory.
+    pub(super) fn are_stored(&self) -> bool {
+        *lock(&self.file) == FileState::Current
+    }
+
     pub(crate) fn all(&self) -> Result<Arc<Positions>> {
         let positions = &mut *lock(&self.positions);
         if let (None, Some(home)) = (&positions, &self.home) {

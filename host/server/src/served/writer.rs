@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 
 use super::{
     Change, Cursor, Policy, ServedLog,
+    journaling::Journaling,
     open_logs::OpenLog,
     queue::{Queue, Worker, submit},
 };
@@ -19,6 +20,11 @@ use crate::{
     posted::PostedRecord,
 };
 
+/// The approximate size of a record without its value, key and headers.
+const RECORD_BYTES: u64 = 40;
+/// How often a log is prepared for the journal before a request goes to the log's own files instead.
+const PREPARATIONS_MAX: u8 = 2;
+
 /// Records to append, all or none.
 #[derive(Debug, Default)]
 pub(crate) struct Append {
@@ -26,6 +32,20 @@ pub(crate) struct Append {
     pub(crate) options: AppendOptions,
     /// If set, the append fails unless the stream currently ends at this cursor.
     pub(crate) expected_end: Option<Cursor>,
+}
+
+impl Append {
+    /// Returns the approximate size of the records in the log.
+    pub(crate) fn bytes(&self) -> u64 {
+        let bytes = self.records.iter().map(|record| {
+            let headers = record
+                .headers
+                .iter()
+                .map(|it| it.name.len() + it.value.len());
+            record.value.len() + record.key.len() + headers.sum::<usize>()
+        });
+        bytes.map(|bytes| bytes as u64 + RECORD_BYTES).sum()
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -50,9 +70,42 @@ impl Appended {
 }
 
 pub(crate) struct Job {
-    request: Append,
+    pub(super) request: Append,
+    pub(super) route: Route,
     answer: oneshot::Sender<Outcome<Appended>>,
+    arrived: Instant,
     _memory: Share,
+}
+
+/// Where a request becomes durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    /// In the log's own files.
+    Direct,
+    /// In the journal, which has passed it back this many times because the log was not prepared.
+    Journal(u8),
+    /// In the journal, together with the description of a log that has no files.
+    Creation,
+}
+
+impl Route {
+    /// Returns the route of a request that the journal has not taken.
+    pub(super) fn after_refusal(self, has_room: bool) -> Self {
+        match self {
+            Self::Journal(refusals) if has_room && refusals < PREPARATIONS_MAX => {
+                Self::Journal(refusals + 1)
+            }
+            _ => Self::Direct,
+        }
+    }
+}
+
+impl Job {
+    pub(super) fn finish(self, answer: Outcome<Appended>, now: Instant) {
+        METRICS.append_answered(now - self.arrived);
+        // Ignore errors: the client has left.
+        let _ = self.answer.send(answer);
+    }
 }
 
 pub(super) struct Writer {
@@ -62,10 +115,12 @@ pub(super) struct Writer {
     pub(super) generation: Option<u64>,
     /// `false` if a client may have seen an offset beyond the log's end. In that case, a new life (a generation of
     /// offsets) starts before the next append.
-    is_settled: bool,
+    pub(super) is_settled: bool,
     pub(super) is_deleted: bool,
     /// The error of the last append, if the log itself failed.
-    failure: Option<Error>,
+    pub(super) failure: Option<Error>,
+    /// Set while appends can go to the tail.
+    pub(super) journaling: Option<Journaling>,
 }
 
 impl Writer {
@@ -81,16 +136,22 @@ impl Writer {
             is_settled,
             is_deleted: false,
             failure: None,
+            journaling: None,
         }
     }
 
     /// If an error leaves the log's content uncertain, stores the error and marks the policy's state for recovery.
-    fn note<T>(&mut self, outcome: &Outcome<T>) {
+    pub(super) fn note<T>(&mut self, outcome: &Outcome<T>) {
         if let Err(ServerError::Log(error)) = outcome
             && error.kind().leaves_outcome_unknown()
         {
-            (self.generation, self.failure) = (None, Some(error.clone()));
+            self.fail(error);
         }
+    }
+
+    /// Stores an error. Until an append succeeds, the log is used only through its engine.
+    pub(super) fn fail(&mut self, error: &Error) {
+        (self.generation, self.journaling, self.failure) = (None, None, Some(error.clone()));
     }
 }
 
@@ -119,7 +180,7 @@ impl Commit<'_> {
         let wanted = *options
             .durability
             .get_or_insert_with(|| self.writer.policy.durability(engine));
-        if let Some(answer) = self.writer.policy.check(engine, request)? {
+        if let Some(answer) = self.writer.policy.check(Some(engine), request)? {
             // This is a retry, and the first attempt may have asked for weaker durability.
             self.owe(wanted, engine);
             return Ok(answer);
@@ -210,16 +271,46 @@ impl ServedLog {
         memory: Share,
         may_block: bool,
     ) -> impl Future<Output = Outcome<Appended>> + use<> {
+        let route = match self.member.as_ref().is_some_and(|it| it.wants(&request)) {
+            true => Route::Journal(0),
+            false => Route::Direct,
+        };
+        self.send(request, memory, route, may_block)
+    }
+
+    /// Makes a log that [`ServedLog::describe_new`] has prepared durable in the journal, with its first records.
+    pub(crate) async fn create(self: &Arc<Self>, request: Append, memory: Share) -> Outcome<()> {
+        self.send(request, memory, Route::Creation, true)
+            .await
+            .map(drop)
+    }
+
+    /// Counts a new log as busy, and returns whether it should be created in the journal.
+    pub(crate) fn wants_journal(&self, request: &Append) -> bool {
+        self.member
+            .as_ref()
+            .is_some_and(|it| it.wants(request) && it.journal.can_create())
+    }
+
+    fn send(
+        self: &Arc<Self>,
+        request: Append,
+        memory: Share,
+        route: Route,
+        may_block: bool,
+    ) -> impl Future<Output = Outcome<Appended>> + use<> {
         let (answer, answered) = oneshot::channel();
-        submit(
-            self,
-            Job {
-                request,
-                answer,
-                _memory: memory,
-            },
-            may_block,
-        );
+        let job = Job {
+            request,
+            route,
+            answer,
+            arrived: Instant::now(),
+            _memory: memory,
+        };
+        match self.member.as_ref().filter(|_| route != Route::Direct) {
+            Some(member) => submit(&member.journal, (Arc::clone(self), job), may_block),
+            None => submit(self, job, may_block),
+        }
         async { answered.await.unwrap_or(Err(ServerError::Bug)) }
     }
 
@@ -270,6 +361,9 @@ impl ServedLog {
         let is_cut = matches!(change, Change::CutAfter(_));
         if let Change::Skip = change {
             self.settle(&mut writer, engine)?;
+        }
+        if is_cut {
+            self.void_entries(&mut writer)?;
         }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
@@ -360,21 +454,29 @@ impl ServedLog {
     }
 
     /// Logs an error from background work, which no client would see.
-    fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
+    pub(super) fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
         writer.note(outcome);
         if let Err(ServerError::Log(error)) = outcome {
             tracing::warn!("{}: {error}", self.label);
         }
     }
 
-    /// Returns the open log. If necessary, first opens the log and rebuilds the policy's state from the records.
+    /// Returns the open log. If necessary, first opens the log, stores its tail, and rebuilds the policy's state from
+    /// the records.
     pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
+        writer.journaling = None;
+        let has_tail = !self.view.borrow().tail.is_empty();
         let open = match &writer.open {
             Some(open) if writer.generation == Some(open.engine().generation()) => {
-                return Ok(Arc::clone(open));
+                let open = Arc::clone(open);
+                if has_tail {
+                    self.store_tail(writer, open.engine())?;
+                }
+                return Ok(open);
             }
             Some(open) => Arc::clone(open),
             None => {
+                self.make_directory()?;
                 let open = match OpenLog::open(&self.this, || writer.policy.open()) {
                     Err(ServerError::NoSuchStream) => return Err(self.gone()),
                     opened => opened?,
@@ -396,6 +498,9 @@ impl ServedLog {
         {
             return Err(error.into());
         }
+        if has_tail {
+            self.store_tail(writer, engine)?;
+        }
         let generation = engine.generation();
         writer.policy.recover(engine)?;
         writer.is_settled &= engine.next_offset()? >= self.view.borrow().bounds.next;
@@ -407,7 +512,7 @@ impl ServedLog {
 
     /// Starts a new life (a generation of offsets) if offsets may be reused, so that readers cannot mistake new records
     /// for ones they have already seen.
-    fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
+    pub(super) fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
         if !writer.is_settled {
             let end = engine.next_offset()?;
             self.readers.move_back_to(end)?;
@@ -469,12 +574,19 @@ impl Worker for ServedLog {
     }
 
     fn carry_out(&self, jobs: Vec<Job>) {
+        if jobs.iter().all(|job| job.route != Route::Direct)
+            && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())
+            && self.prepare_to_stage()
+        {
+            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
+            return jobs.into_iter().for_each(submit);
+        }
         let mut answers = Vec::with_capacity(jobs.len());
         let committed = self.commit(jobs.len(), |commit| {
             answers.extend(jobs.iter().map(|job| commit.append(&job.request)));
             commit.writer.policy.needs_maintenance()
         });
-        let mut answers = answers.into_iter();
+        let (mut answers, now) = (answers.into_iter(), Instant::now());
         for job in jobs {
             let answer = match (&committed, answers.next()) {
                 (Ok(_), Some(answer)) | (_, Some(answer @ Err(ServerError::Log(_)))) => answer,
@@ -483,8 +595,7 @@ impl Worker for ServedLog {
                 (Err(error), _) => Err(error.clone()),
                 (Ok(_), None) => Err(ServerError::Bug),
             };
-            // Ignore errors: the client has left.
-            let _ = job.answer.send(answer);
+            job.finish(answer, now);
         }
         if let Ok(true) = committed {
             self.maintain(false);

@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, Options};
+use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, LogEnd, Options};
 use proglog_engine::{native::NativeLog, outage::OutageReporter, reopening::Opener};
 
 use super::volume::{RESERVE, RESERVE_SCALE, Volume};
 use crate::{
     Engine, Error, ErrorKind, Mode, Result,
-    home::disk::{Disk, Identity},
+    home::disk::{Disk, Guard, Identity, SyncAll},
     lock,
 };
 
@@ -178,6 +178,73 @@ impl Disk for SimulatedDisk {
 
     fn free_bytes(&self, _: &Path) -> Option<u64> {
         self.volume().free_bytes()
+    }
+
+    fn log_end(&self, path: &Path, bytes_max: usize) -> Result<Option<(LogEnd, Vec<u8>)>> {
+        let directory = self.directory(path).map_err(failed)?;
+        if self.volume().directories[directory.number]
+            .writer
+            .strong_count()
+            > 0
+        {
+            return Ok(None);
+        }
+        Ok(LogEnd::find(&directory, bytes_max)?)
+    }
+
+    fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>> {
+        Ok(Box::new(self.open_core(
+            path,
+            Mode::Read,
+            Options::new(),
+        )?))
+    }
+
+    fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()> {
+        let (directory, name) = self.parent(file)?;
+        let file = directory.open(name, Access::Create)?;
+        if !file.is_empty()? {
+            file.set_len(0)?;
+        }
+        file.write_at(content, 0)
+    }
+
+    fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()> {
+        let (directory, name) = self.parent(file)?;
+        let file = directory.open(name, Access::Write)?;
+        match file.len()? == position {
+            true => file.write_at(content, position),
+            false => Err(io::Error::other("the file has another length")),
+        }
+    }
+
+    fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()> {
+        let (directory, name) = self.parent(file)?;
+        directory.open(name, Access::Write)?.set_len(bytes)
+    }
+
+    fn sync(&self, path: &Path) -> io::Result<()> {
+        if let Ok(directory) = self.directory(path) {
+            return directory.sync_directory();
+        }
+        let (directory, name) = self.parent(path)?;
+        directory.open(name, Access::Write)?.sync()
+    }
+
+    fn file_system(&self, _: &Path) -> Option<SyncAll> {
+        None
+    }
+
+    fn is_mounted_apart(&self, _: &Path) -> bool {
+        false
+    }
+
+    fn own_journal(&self, _: &Path) -> io::Result<Guard> {
+        Ok(Box::new(()))
+    }
+
+    fn lock_directory(&self, _: &Path) -> Result<Guard> {
+        Ok(Box::new(()))
     }
 }
 

@@ -210,7 +210,7 @@ impl Stream {
             });
             Checkpoint::load(engine, home, own, effects)?.store(engine, home)
         };
-        self.log.mutate(Change::ReplaceState, adopt).map(drop)
+        self.log().mutate(Change::ReplaceState, adopt).map(drop)
     }
 }
 

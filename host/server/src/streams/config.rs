@@ -1,9 +1,10 @@
 //! `stream.json`: a stream's creation settings, its lives (generations of offsets), and its unfinished operations.
 
 use std::{
+    io,
     ops::Range,
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     time::{Duration, UNIX_EPOCH},
@@ -17,7 +18,7 @@ use super::clock::ServerClock;
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     access::sha256,
-    home::CONFIG_FILE,
+    home::{CONFIG_FILE, sealed},
     lock, random,
     served::{Lives, NAME_CHARS_MAX},
 };
@@ -39,7 +40,7 @@ pub(crate) struct Config {
     #[serde(flatten)]
     pub(crate) retention: StreamRetention,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) fork: Option<Fork>,
+    pub(crate) fork: Option<Box<Fork>>,
     /// Whether the stream was deleted while it had forks. Its name can be reused once the forks are deleted too.
     #[serde(default)]
     pub(crate) is_deleted: bool,
@@ -52,10 +53,10 @@ pub(crate) struct Config {
     pub(crate) own_start: Option<Offset>,
     /// The first record to remove. Set only while a cut (a truncation of the log's end) is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) cutting: Option<Intent>,
+    pub(super) cutting: Option<Box<Intent>>,
     /// The record that is being redacted in the stream and its forks.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) redacting: Option<Intent>,
+    pub(super) redacting: Option<Box<Intent>>,
     #[serde(default)]
     pub(super) lives: Lives,
 }
@@ -72,33 +73,72 @@ pub(super) struct Intent {
 /// The `stream.json` of a stream that is being served.
 pub(super) struct ConfigFile {
     pub(super) home: Home,
-    stored: Mutex<Config>,
+    stored: Mutex<Arc<Config>>,
+    /// Whether the file may lack `stored`, or be missing, because only the journal has that. Changed under `stored`.
+    is_behind: AtomicBool,
     /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
     is_in_doubt: AtomicBool,
 }
 
 impl ConfigFile {
-    pub(super) fn new(home: Home, config: Config) -> Self {
+    pub(super) fn new(home: Home, config: Arc<Config>, is_behind: bool) -> Self {
         let stored = Mutex::new(config);
         Self {
             home,
             stored,
+            is_behind: AtomicBool::new(is_behind),
             is_in_doubt: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn get(&self) -> Config {
+    pub(super) fn get(&self) -> Arc<Config> {
         lock(&self.stored).clone()
     }
 
     /// Changes the file durably. After an error, the file may have the old or the new content.
     pub(super) fn update(&self, change: impl FnOnce(&mut Config)) -> Result<()> {
         let mut stored = lock(&self.stored);
-        let mut config = stored.clone();
+        let mut config = Config::clone(&stored);
         change(&mut config);
         let written = config.write(&self.home);
         self.is_in_doubt.store(written.is_err(), SeqCst);
-        written.map(|()| *stored = config)
+        written?;
+        *stored = Arc::new(config);
+        self.is_behind.store(false, SeqCst);
+        Ok(())
+    }
+
+    /// Changes the configuration in memory only. Returns the content that the file must get.
+    pub(super) fn update_in_memory(&self, change: impl FnOnce(&mut Config)) -> Result<Arc<[u8]>> {
+        let mut stored = lock(&self.stored);
+        let mut config = Config::clone(&stored);
+        change(&mut config);
+        let content = config.content(&self.home)?;
+        *stored = Arc::new(config);
+        self.is_behind.store(true, SeqCst);
+        Ok(content)
+    }
+
+    /// Calls `replace`, which writes the result of [`ConfigFile::update_in_memory`], unless an update has done that.
+    pub(super) fn replace(&self, replace: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _no_update = lock(&self.stored);
+        match self.is_behind.load(SeqCst) {
+            true => replace(),
+            false => Ok(()),
+        }
+    }
+
+    /// Notes that [`ConfigFile::replace`] has become durable.
+    pub(super) fn mark_stored(&self) {
+        self.is_behind.store(false, SeqCst);
+    }
+
+    /// Writes the file durably if only the journal has the configuration.
+    pub(super) fn catch_up(&self) -> Result<()> {
+        match self.is_behind.load(SeqCst) {
+            true => self.update(|_| ()),
+            false => Ok(()),
+        }
     }
 
     /// Rolls back a failed update, which could otherwise take effect after a restart.
@@ -117,7 +157,12 @@ impl ConfigFile {
             return Ok(());
         }
         home.backend.check_in_charge()?;
-        match Config::read(home) {
+        let found = match self.is_behind.load(SeqCst) {
+            true => Config::read_if_whole(home)
+                .map(|it| it.or_else(|| Some(Config::clone(&self.get())))),
+            false => Config::read(home),
+        };
+        match found {
             Ok(Some(found)) if found.id == self.get().id => Ok(()),
             // Rewrite the damaged file from the copy in memory.
             Err(error) if error.kind() == ErrorKind::Corrupt => self.update(|_| ()),
@@ -200,7 +245,22 @@ impl Config {
 
     /// Reads the file of a stream. Returns `None` if this is not the home of a stream.
     pub(crate) fn read(home: &Home) -> Result<Option<Self>> {
-        match home.read_json(CONFIG_FILE)? {
+        Self::checked(home.read_json(CONFIG_FILE)?, home)
+    }
+
+    /// Reads a file that a checkpoint may have been writing. Returns `None` if it is missing or incomplete.
+    pub(super) fn read_if_whole(home: &Home) -> Result<Option<Self>> {
+        let content = home.backend.read(CONFIG_FILE)?;
+        content.map_or(Ok(None), |it| Self::parse(&it, home))
+    }
+
+    /// Returns `None` if the content is damaged.
+    pub(super) fn parse(content: &[u8], home: &Home) -> Result<Option<Self>> {
+        Self::checked(home.parse_json(CONFIG_FILE, content).ok(), home)
+    }
+
+    fn checked(config: Option<Self>, home: &Home) -> Result<Option<Self>> {
+        match config {
             Some(Self { version, .. }) if version != VERSION => {
                 let message = format!(
                     "{CONFIG_FILE} in {home} has version {version}, and this program reads version {VERSION}; upgrade proglog"
@@ -237,6 +297,13 @@ impl Config {
             }
         }
         Ok(all)
+    }
+
+    /// Returns the content of the file.
+    pub(super) fn content(&self, home: &Home) -> Result<Arc<[u8]>> {
+        Ok(sealed(self)
+            .map_err(|error| home.damaged(CONFIG_FILE, &error))?
+            .into())
     }
 
     pub(crate) fn write(&self, home: &Home) -> Result<()> {

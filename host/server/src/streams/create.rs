@@ -1,20 +1,26 @@
 //! Creates streams and forks.
 
-use std::{iter, sync::Arc, time::Duration};
+use std::{
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    iter,
+    sync::Arc,
+    time::Duration,
+};
 
 use proglog::{
     AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
     Sequencer,
 };
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     Config, Effect, Expiry, Stream, StreamRetention, Streams,
     config::{Fork, home_of, media_type},
-    policy::bytes_of,
+    stream::Origin,
 };
 use crate::{
-    Engine, Home, Outcome, Result, ServerError,
+    Engine, Home, Outcome, Result, ServerError, blocking,
+    budget::Share,
     copy::copy_portion,
     lock,
     metrics::METRICS,
@@ -42,35 +48,77 @@ pub(crate) struct ForkFrom {
     pub(crate) sub_offset: u64,
 }
 
+/// A stream, its bounds, and whether it is new.
+type Created = (Arc<Stream>, Bounds, bool);
+
+enum Creation {
+    Done(Created),
+    /// The stream exists once the journal has this request.
+    Journaled(Arc<Stream>, Append),
+}
+
 impl Streams {
     /// Creates a stream, or finds an existing stream with the same name and settings. Returns the stream, its bounds,
-    /// and whether it is new.
-    pub(crate) fn create(
-        &self,
-        name: &str,
+    /// and whether it is new. Blocking work takes one of `threads`.
+    pub(crate) async fn create(
+        self: Arc<Self>,
+        name: String,
         create: Create,
-    ) -> Outcome<(Arc<Stream>, Bounds, bool)> {
+        memory: Share,
+        threads: Arc<Semaphore>,
+    ) -> Outcome<Created> {
+        // A task continues if the client leaves. A stream that is in the journal must also be registered.
+        let created = tokio::spawn(async move {
+            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&name);
+            let _name = self.creating[usize::from(hash.to_le_bytes()[0])]
+                .lock()
+                .await;
+            let this = Arc::clone(&self);
+            let begun = blocking::run(&threads, move || this.begin_creation(&name, create));
+            let (stream, request) = match begun.await? {
+                Creation::Done(created) => return Ok(created),
+                Creation::Journaled(stream, request) => (stream, request),
+            };
+            let log = stream.log();
+            log.create(request, memory).await?;
+            log.touch();
+            let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
+            self.named()
+                .insert(stream.config.name.clone(), Arc::clone(&stream));
+            Ok((stream, bounds, true))
+        });
+        created.await.unwrap_or(Err(ServerError::Bug))
+    }
+
+    fn begin_creation(&self, name: &str, create: Create) -> Outcome<Creation> {
         let home = home_of(&self.settings.home, name)
             .map_err(|error| ServerError::invalid(error.to_string()))?;
-        let bounds_of = |stream: &Stream| stream.log.inspect(|_, bounds| Ok(bounds));
-        let (stream, is_new) = self.change(|| {
+        if let Some(error) = &self.journal_error {
+            return Err(error.clone().into());
+        }
+        let (stream, is_new, request) = self.change(|| {
             if let Some(stream) = self.existing(name, &home)? {
                 let is_same = is_like(&stream.config, &create)
-                    && create.is_closed == bounds_of(&stream)?.closed_at.is_some();
+                    && create.is_closed == stream.log().current_bounds()?.closed_at.is_some();
                 return if is_same {
-                    Ok((stream, false))
+                    Ok((stream, false, None))
                 } else {
                     Err(ServerError::Exists)
                 };
             }
-            let stream = self.build(name, home, create)?;
-            self.named().insert(name.to_owned(), Arc::clone(&stream));
-            Ok((stream, true))
+            let (stream, request) = self.build(name, home, create)?;
+            if request.is_none() {
+                self.named().insert(name.to_owned(), Arc::clone(&stream));
+            }
+            Ok((stream, true, request))
         })?;
+        if let Some(request) = request {
+            return Ok(Creation::Journaled(stream, request));
+        }
         // Opening the log must not use up a new stream's time to live.
-        let _in_use = is_new.then(|| stream.log.in_use());
-        let bounds = bounds_of(&stream)?;
-        Ok((stream, bounds, is_new))
+        let _in_use = is_new.then(|| stream.log().in_use());
+        let bounds = stream.log().current_bounds()?;
+        Ok(Creation::Done((stream, bounds, is_new)))
     }
 
     /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
@@ -97,8 +145,14 @@ impl Streams {
         }
     }
 
-    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
-    fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
+    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete. While many
+    /// streams are busy, writes nothing and also returns the request that creates the stream in the journal.
+    fn build(
+        &self,
+        name: &str,
+        home: Home,
+        create: Create,
+    ) -> Outcome<(Arc<Stream>, Option<Append>)> {
         let source = create
             .fork
             .as_ref()
@@ -112,7 +166,8 @@ impl Streams {
             ),
             other => other,
         })?;
-        let _no_cut = source.as_ref().map(|it| it.log.pause_maintenance());
+        let source_log = source.as_ref().map(|it| it.log());
+        let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
         let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
         let mut inherited_part = Vec::new();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
@@ -149,10 +204,26 @@ impl Streams {
             .settings
             .limits
             .bytes_max
-            .filter(|&max| bytes_of(&requests[1]) > max)
+            .filter(|&max| requests[1].bytes() > max)
         {
             return Err(ServerError::StreamFull { bytes_max });
         }
+        if source.is_none() {
+            let stream = Stream::new(
+                config.clone(),
+                home.clone(),
+                &self.settings,
+                Origin::NewInJournal,
+            );
+            let log = stream.log();
+            if log.wants_journal(&requests[1]) && log.describe_new(config.content(&home)?)? {
+                self.store_precautions();
+                let [_, request] = requests;
+                return Ok((stream, Some(request)));
+            }
+        }
+        // The journal may have an earlier attempt that failed.
+        self.void_entries(name)?;
         let unfinished = Home::of(home.backend.begin(config.id)?);
         let filled = self.fill(&unfinished, &config, source.as_deref(), &requests);
         let built = filled.and_then(|()| {
@@ -173,7 +244,7 @@ impl Streams {
             lock(&self.removed).push((Instant::now(), unfinished));
         }
         built?;
-        Ok(Stream::new(config, home, &self.settings, true))
+        Ok((Stream::new(config, home, &self.settings, Origin::New), None))
     }
 
     fn fill(
@@ -185,7 +256,7 @@ impl Streams {
     ) -> Outcome<()> {
         if let Some(source) = source {
             source
-                .log
+                .log()
                 .inspect(|engine, _| self.copy(source, engine, home, config))?;
         }
         let engine = self.settings.open(home, config, Offset(0))?;
@@ -210,7 +281,7 @@ impl Streams {
         let (lowest, end) = (engine.lowest_offset()?, config.own_start());
         // Flush first: the fork may include buffered records, which are not in any file yet.
         if engine.durable_offset()? < end {
-            source.log.flush()?;
+            source.log().flush()?;
         }
         if lowest < end {
             source
@@ -257,7 +328,7 @@ fn is_like(config: &Config, create: &Create) -> bool {
 /// Turns `config` into the configuration of a fork of `source`. Returns the messages that the sub-offset selects: a
 /// prefix of the message at the fork offset or, for a JSON stream, the first values of the request at that offset.
 fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<Vec<u8>>> {
-    let bounds = source.log.inspect(|_, bounds| Ok(bounds))?;
+    let bounds = source.log().inspect(|_, bounds| Ok(bounds))?;
     let ForkFrom {
         name,
         cursor,
@@ -269,12 +340,12 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
             "Stream-Fork-Offset is not an offset of {name:?}; use an offset returned by a read"
         )));
     }
-    config.fork = Some(Fork {
+    config.fork = Some(Box::new(Fork {
         from: name,
         id: source.config.id,
         offset: cursor.offset,
         sub_offset,
-    });
+    }));
     config.content_type.clone_from(&source.config.content_type);
     config.lives.clone_from(&bounds.lives);
     if config.expiry == Expiry::default() {
@@ -295,7 +366,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
             bytes_max: 1,
             wait: Duration::ZERO,
         };
-        let (_, frames) = source.log.read_chunk(&read, Stored)?;
+        let (_, frames) = source.log().read_chunk(&read, Stored)?;
         let record = Frames::new(frames)
             .flatten()
             .find(|it| it.offset() == offset)

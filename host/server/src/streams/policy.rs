@@ -1,11 +1,12 @@
 //! The [`Policy`] of a stream: tracks its producers and closed state, and enforces its limits and retention.
 
 use std::{
+    io,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use proglog::{Durability, GapCause, Offset, Retention};
+use proglog::{Durability, GapCause, Offset, Options, Retention};
 
 use super::{
     Settings,
@@ -16,13 +17,14 @@ use super::{
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
-    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, flush},
+    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, Tail, flush},
 };
 
 /// A checkpoint is written after this many appended bytes, so that opening a stream after a crash is fast.
 const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
-/// The approximate size of a record without its value, key and headers.
-const RECORD_BYTES: u64 = 40;
+/// An idle stream also writes one after this many bytes or records, even if it must open its log for that.
+const IDLE_CHECKPOINT_BYTES: u64 = 256 << 10;
+const IDLE_CHECKPOINT_RECORDS: u64 = 1000;
 /// The approximate size of a producer in `state.json`.
 const PRODUCER_BYTES: u64 = 200;
 
@@ -30,7 +32,7 @@ pub(super) struct StreamPolicy {
     settings: Arc<Settings>,
     file: Arc<ConfigFile>,
     /// A copy of `stream.json`, refreshed at each recovery and whenever a new life (generation of offsets) begins.
-    config: Config,
+    config: Arc<Config>,
     lives: Arc<Lives>,
     checkpoint: Checkpoint,
     /// The offset after the last record that the state includes.
@@ -112,6 +114,19 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
+    fn refresh_config(&mut self) {
+        self.config = self.file.get();
+        self.lives = Arc::new(self.config.lives.clone());
+    }
+
+    /// Counts appended records, which end at `next`.
+    fn count(&mut self, next: Offset, bytes: u64) {
+        self.next = next;
+        self.store_bytes += bytes;
+        self.bytes_since_checkpoint += bytes;
+        self.bytes_since_retention += bytes;
+    }
+
     fn note_state_size(&self) {
         let bytes = self.checkpoint.state.producers() as u64 * PRODUCER_BYTES;
         self.settings
@@ -147,13 +162,19 @@ impl StreamPolicy {
             offset: end,
             record: fingerprint(engine, end)?,
         };
-        Ok(self.file.update(|config| config.cutting = Some(intent))?)
+        Ok(self
+            .file
+            .update(|config| config.cutting = Some(Box::new(intent)))?)
     }
 }
 
 impl Policy for StreamPolicy {
     fn open(&mut self) -> Outcome<Box<dyn Engine>> {
+        if self.settings.is_closed.load(Relaxed) {
+            return Err(ServerError::NoSuchStream);
+        }
         self.file.check_in_place()?;
+        self.file.catch_up()?;
         Ok(self
             .settings
             .open(&self.file.home, &self.config, Offset(0))?)
@@ -164,11 +185,11 @@ impl Policy for StreamPolicy {
     }
 
     fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        self.config = self.file.get();
+        self.refresh_config();
         if let Some(Intent {
             offset: end,
             record,
-        }) = &self.config.cutting
+        }) = self.config.cutting.as_deref()
         {
             if engine.next_offset()? > *end
                 && fingerprint(engine, *end)?.is_none_or(|now| Some(now) == *record)
@@ -179,7 +200,6 @@ impl Policy for StreamPolicy {
                 engine.skip_to_because(*end, GapCause::Skipped)?;
             }
         }
-        self.lives = Arc::new(self.config.lives.clone());
         self.checkpoint =
             Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
         if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
@@ -206,16 +226,64 @@ impl Policy for StreamPolicy {
         }
         self.file
             .update(|config| config.begin_life(&self.settings.clock, end))?;
-        self.config = self.file.get();
-        self.lives = Arc::new(self.config.lives.clone());
+        self.refresh_config();
         Ok(())
+    }
+
+    fn is_slow_to_load(&self) -> bool {
+        self.bytes_since_checkpoint > IDLE_CHECKPOINT_BYTES
+            || self.next > self.checkpoint.end.plus(IDLE_CHECKPOINT_RECORDS)
+    }
+
+    fn check_in_place(&self) -> Outcome<()> {
+        Ok(self.file.check_in_place()?)
+    }
+
+    fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool> {
+        if self.file.get().cutting.is_some() {
+            return Ok(false);
+        }
+        self.recover(engine)?;
+        for record in tail.records() {
+            self.checkpoint.state.apply(Effect::of(&record));
+            self.count(record.offset().next(), record.frame().len() as u64);
+        }
+        Ok(!self.checkpoint.is_stale)
+    }
+
+    fn options(&self) -> Options {
+        self.settings.options_of(&self.config)
+    }
+
+    fn has_room_for(&self, request: &Append) -> bool {
+        let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
+        self.store_bytes.saturating_add(request.bytes()) <= bytes_max
+    }
+
+    fn begin_life_in_memory(&mut self, end: Offset) -> Outcome<Arc<[u8]>> {
+        let begin = |config: &mut Config| config.begin_life(&self.settings.clock, end);
+        let description = self.file.update_in_memory(begin)?;
+        self.refresh_config();
+        Ok(description)
+    }
+
+    fn replace_description(&self, replace: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        self.file.replace(replace)
+    }
+
+    fn description_stored(&mut self) {
+        self.file.mark_stored();
     }
 
     fn begin_commit(&mut self) {
         self.is_disk_full = self.settings.is_disk_full();
     }
 
-    fn check(&mut self, engine: &dyn Engine, request: &Append) -> Outcome<Option<Appended>> {
+    fn check(
+        &mut self,
+        engine: Option<&dyn Engine>,
+        request: &Append,
+    ) -> Outcome<Option<Appended>> {
         // Do not check copied records: their effects are accepted as they are.
         let last = request.records.last().filter(|_| !request.options.copied);
         let effect = last
@@ -240,13 +308,14 @@ impl Policy for StreamPolicy {
         }
         // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the
         // engine will refuse the append, so that no messages are removed in vain.
-        if !effect.is_marker
+        if let Some(engine) = engine
+            && !effect.is_marker
             && request
                 .options
                 .expected_next_offset
                 .is_none_or(|it| it == self.next)
         {
-            self.make_space(engine, bytes_of(request))?;
+            self.make_space(engine, request.bytes())?;
         }
         Ok(None)
     }
@@ -272,11 +341,7 @@ impl Policy for StreamPolicy {
             if last.producer.is_some() {
                 self.note_state_size();
             }
-            let bytes = bytes_of(request);
-            self.next = offsets.end;
-            self.store_bytes += bytes;
-            self.bytes_since_checkpoint += bytes;
-            self.bytes_since_retention += bytes;
+            self.count(offsets.end, request.bytes());
         }
         let is_marker = last.is_marker && !request.options.copied;
         self.answer(
@@ -353,16 +418,4 @@ impl Policy for StreamPolicy {
         self.checkpoint = Checkpoint::default();
         Ok(stored?)
     }
-}
-
-/// Returns the approximate size of a request's records in the log.
-pub(super) fn bytes_of(request: &Append) -> u64 {
-    let bytes = request.records.iter().map(|record| {
-        let headers = record
-            .headers
-            .iter()
-            .map(|it| it.name.len() + it.value.len());
-        record.value.len() + record.key.len() + headers.sum::<usize>()
-    });
-    bytes.map(|bytes| bytes as u64 + RECORD_BYTES).sum()
 }

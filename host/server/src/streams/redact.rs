@@ -27,6 +27,7 @@ impl Streams {
             .file
             .get()
             .redacting
+            .as_ref()
             .is_some_and(|it| it.offset != offset)
         {
             self.finish_redaction(stream)?;
@@ -34,11 +35,16 @@ impl Streams {
         // Hold the lock, so that no fork is created during the redaction.
         let _changing = self.changing();
         // Sync first: a failed log may still show a buffered record that it will lose when it is reopened.
-        stream.log.flush()?;
+        stream.log().flush()?;
         let family = self.family(stream);
         let Some(record) = record_at(stream, offset)? else {
             return Err(self.missing(&family, offset, visible));
         };
+        // Empty the journal first, so that no crash can leave the record there. It cannot return: `record_at` has
+        // stored the stream's tail.
+        if let Some(journal) = &self.settings.journal {
+            journal.checkpoint()?;
+        }
         // Any unreadable stream may be a fork that still has a copy.
         let mut are_left = !lock(&self.damaged).is_empty();
         let (mut dependents, mut holders) = (Vec::new(), Vec::new());
@@ -61,7 +67,7 @@ impl Streams {
             };
             stream
                 .file
-                .update(|config| config.redacting = Some(intent))?;
+                .update(|config| config.redacting = Some(Box::new(intent)))?;
         }
         for (member, copy) in dependents {
             match redact_in(member, &copy) {
@@ -88,13 +94,13 @@ impl Streams {
 
     /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
     pub(super) fn finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        let Some(intent) = stream.file.get().redacting else {
+        let Some(intent) = stream.file.get().redacting.clone() else {
             return Ok(());
         };
         // Hold the lock, so that no new stream takes this name while `stream.json` is written.
         let changing = self.changing();
         if stream
-            .log
+            .log()
             .inspect(|engine, _| Ok(fingerprint(engine, intent.offset)?))?
             == intent.record
         {
@@ -179,7 +185,7 @@ impl Streams {
             "the stream no longer has record {offset}, but forks of it do; redact it in {}",
             forks.join(", ")
         );
-        match stream.log.inspect(|engine, _| Ok(engine.read(offset)?)) {
+        match stream.log().inspect(|engine, _| Ok(engine.read(offset)?)) {
             Err(ServerError::Log(error)) if !forks.is_empty() => {
                 Error::new(error.kind(), message).into()
             }
@@ -227,7 +233,7 @@ impl Streams {
 /// Returns `None` only if the stream certainly has no record at this offset.
 fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
     stream
-        .log
+        .log()
         .inspect(|engine, _| Ok(read_if_present(engine, offset)?))
 }
 
@@ -267,7 +273,7 @@ fn has_set_aside(stream: &Stream, record: &Record) -> bool {
 
 /// Fails if the segment that holds `offset` is damaged, because a redaction could not rewrite that segment.
 fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
-    stream.log.inspect(|engine, _| {
+    stream.log().inspect(|engine, _| {
         let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
         let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
         sound_records(engine, offsets, |_| ())?.map_or(Ok(()), |damage| Err(damage.into()))
@@ -282,5 +288,5 @@ fn redact_in(stream: &Stream, record: &Record) -> Outcome<bool> {
         Some(now) if now.frame() == record.frame() => engine.redact(offset),
         _ => Ok(false),
     };
-    Ok(stream.log.mutate(Change::Redact(offset), redact)? == Some(true))
+    Ok(stream.log().mutate(Change::Redact(offset), redact)? == Some(true))
 }

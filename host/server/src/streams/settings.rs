@@ -1,11 +1,17 @@
 //! The settings that all streams of a server share: how their logs are opened, their limits, and their clock.
 
-use std::{num::NonZero, sync::atomic::AtomicU64};
+use std::{
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64},
+    },
+};
 
 use proglog::{Offset, Options};
 
 use super::{clock::ServerClock, config::Config};
-use crate::{Engine, Home, Mode, Result};
+use crate::{Engine, Home, Mode, Result, served::Journal};
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
@@ -26,6 +32,10 @@ pub(super) struct Settings {
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
     pub(super) clock: ServerClock,
+    /// `None` on NATS.
+    pub(super) journal: Option<Arc<Journal>>,
+    /// Whether the server has closed its streams.
+    pub(super) is_closed: AtomicBool,
     /// An estimate of the largest `state.json` that a removal may have to write.
     pub(super) state_bytes_max: AtomicU64,
 }
@@ -38,11 +48,16 @@ impl Settings {
         config: &Config,
         initial_offset: Offset,
     ) -> Result<Box<dyn Engine>> {
-        let mut options = self
-            .options
-            .clone()
-            .initial_offset(initial_offset)
-            .open_segments_max(NonZero::<u8>::MIN);
+        let (name, options) = (config.name.clone(), self.options_of(config));
+        home.open_telling(
+            Mode::Write,
+            options.initial_offset(initial_offset),
+            move |what| tracing::warn!("stream {name:?}: {what}"),
+        )
+    }
+
+    pub(super) fn options_of(&self, config: &Config) -> Options {
+        let mut options = self.options.clone().open_segments_max(NonZero::<u8>::MIN);
         if let Some(bytes) = config
             .retention
             .retain_bytes
@@ -54,10 +69,7 @@ impl Settings {
                 .segment_bytes_max
                 .min((bytes / 8).max(SEGMENT_BYTES_MIN));
         }
-        let name = config.name.clone();
-        home.open_telling(Mode::Write, options, move |what| {
-            tracing::warn!("stream {name:?}: {what}")
-        })
+        options
     }
 
     pub(super) fn is_disk_full(&self) -> bool {

@@ -1,8 +1,11 @@
 //! One stream: a served log with a name, a type and an expiry.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::SeqCst},
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    time::Duration,
 };
 
 use super::{
@@ -10,17 +13,38 @@ use super::{
     config::{Config, ConfigFile},
     policy::StreamPolicy,
 };
-use crate::{Home, served::ServedLog};
+use crate::{
+    Home, lock,
+    served::{Bounds, Resting, ServedLog},
+};
 
 pub(crate) struct Stream {
     /// The configuration as of when the stream was loaded or created. For fields that can change, use `file` instead.
-    pub(crate) config: Config,
+    pub(crate) config: Arc<Config>,
     pub(crate) is_json: bool,
-    pub(crate) log: Arc<ServedLog>,
+    log: Mutex<Served>,
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
     settings: Arc<Settings>,
+}
+
+enum Served {
+    Awake(Arc<ServedLog>),
+    Resting(Resting),
+}
+
+/// Where a stream comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// An earlier server has stored it.
+    Files,
+    /// Its configuration is from the journal of an earlier server.
+    Journal,
+    /// It was just created with its files.
+    New,
+    /// It is about to be created in the journal.
+    NewInJournal,
 }
 
 impl Stream {
@@ -28,23 +52,90 @@ impl Stream {
         config: Config,
         home: Home,
         settings: &Arc<Settings>,
-        is_new: bool,
+        origin: Origin,
     ) -> Arc<Self> {
-        let file = Arc::new(ConfigFile::new(home.clone(), config.clone()));
-        let policy = Box::new(StreamPolicy::new(Arc::clone(settings), Arc::clone(&file)));
-        let log = ServedLog::new(format!("stream {:?}", config.name), policy, home, is_new);
-        if config.is_deleted {
-            log.mark_deleted();
-        }
-        let (is_json, is_leaving) = (config.is_json(), AtomicBool::new(config.is_deleted));
-        Arc::new(Self {
-            config,
-            is_json,
-            log,
-            file,
-            is_leaving,
+        let (config, is_behind) = (
+            Arc::new(config),
+            matches!(origin, Origin::Journal | Origin::NewInJournal),
+        );
+        let resting = Resting::new(matches!(origin, Origin::New | Origin::NewInJournal));
+        let stream = Arc::new(Self {
+            is_json: config.is_json(),
+            log: Mutex::new(Served::Resting(resting)),
+            file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind)),
+            is_leaving: AtomicBool::new(config.is_deleted),
             settings: Arc::clone(settings),
-        })
+            config,
+        });
+        if stream.config.is_deleted {
+            stream.log().mark_deleted();
+        }
+        stream
+    }
+
+    /// Returns the stream's served log, and wakes it if it rests. Touches no files.
+    pub(crate) fn log(&self) -> Arc<ServedLog> {
+        let served = &mut *lock(&self.log);
+        let log = match served {
+            Served::Awake(log) => return Arc::clone(log),
+            Served::Resting(resting) => {
+                let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
+                let policy = Box::new(StreamPolicy::new(
+                    Arc::clone(settings),
+                    Arc::clone(&self.file),
+                ));
+                let member = settings.journal.as_ref().map(|it| it.member(*id, name));
+                let home = self.file.home.clone();
+                ServedLog::new(
+                    format!("stream {name:?}"),
+                    policy,
+                    home,
+                    member,
+                    resting.clone(),
+                )
+            }
+        };
+        *served = Served::Awake(Arc::clone(&log));
+        log
+    }
+
+    /// Returns the stream's served log, unless it rests.
+    pub(crate) fn awake_log(&self) -> Option<Arc<ServedLog>> {
+        match &*lock(&self.log) {
+            Served::Awake(log) => Some(Arc::clone(log)),
+            Served::Resting(_) => None,
+        }
+    }
+
+    /// Returns the bounds if they are known without asking the engine.
+    pub(crate) fn known_bounds(&self) -> Option<Bounds> {
+        match &*lock(&self.log) {
+            Served::Awake(log) => log.known_bounds(),
+            Served::Resting(resting) => resting.bounds.as_deref().cloned(),
+        }
+    }
+
+    /// Closes the stream's log and frees its memory, if no request has used it for this long.
+    pub(super) fn rest_after(&self, idle: Duration) {
+        let Some(log) = self.awake_log().filter(|it| it.idle() > idle) else {
+            return;
+        };
+        log.close_if_unused();
+        drop(log);
+        let served = &mut *lock(&self.log);
+        if let Served::Awake(log) = served
+            && let Some(resting) = log.resting()
+        {
+            *served = Served::Resting(resting);
+        }
+    }
+
+    /// Returns the time since the last request, or `None` while a request is using the stream.
+    fn unused_for(&self) -> Option<Duration> {
+        match &*lock(&self.log) {
+            Served::Awake(log) => (!log.is_in_use()).then(|| log.idle()),
+            Served::Resting(resting) => Some(resting.used.elapsed()),
+        }
     }
 
     pub(super) fn is_leaving(&self) -> bool {
@@ -60,7 +151,7 @@ impl Stream {
         let expiry = &self.config.expiry;
         expiry
             .ttl_seconds
-            .is_some_and(|ttl| !self.log.is_in_use() && self.log.idle().as_secs() >= ttl)
+            .is_some_and(|ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl))
             || expiry
                 .at_ms()
                 .is_some_and(|at_ms| at_ms <= self.settings.clock.now_ms())

@@ -15,7 +15,7 @@ use crate::{ErrorKind, Outcome, Result, ServerError, blocking, lock};
 
 /// How long the files of a removed stream are kept while the server runs, so that they can be put back by hand.
 const REMAINS_KEPT: Duration = Duration::from_secs(24 * 60 * 60);
-/// A stream's log is closed after this time without use.
+/// A stream's log is closed and dropped after this time without use.
 const IDLE: Duration = Duration::from_secs(30);
 /// How often retention by age is enforced.
 const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
@@ -28,6 +28,7 @@ impl Streams {
     /// Closes idle streams, enforces retention by age, and removes expired streams. Deletes the files of removed
     /// streams after a day, or sooner if disk space is low. Call this every few seconds.
     pub fn tidy(&self) {
+        self.settings.journal.iter().for_each(|it| it.tidy());
         self.finish_operations();
         let must_retain = lock(&self.retained).elapsed() > RETAIN_EVERY;
         if must_retain {
@@ -40,13 +41,11 @@ impl Streams {
                 && !stream.is_leaving()
             {
                 let _ = self.with_space(|| {
-                    stream.log.maintain(true);
+                    stream.log().maintain(true);
                     Ok(())
                 });
             }
-            if stream.log.idle() > IDLE {
-                stream.log.close_if_unused();
-            }
+            stream.rest_after(IDLE);
         }
         let needs_space = self.settings.is_disk_full() || self.lacks_space();
         // Hold the lock while deleting: on NATS, a new stream with the same name would use the same storage.
@@ -62,7 +61,7 @@ impl Streams {
         }
     }
 
-    /// Closes all streams. Running calls finish first.
+    /// Empties the journal, and closes all streams. Running calls finish first.
     ///
     /// # Errors
     ///
@@ -70,7 +69,14 @@ impl Streams {
     pub fn close(&self) -> Result<()> {
         // Remove expired streams now, because a restart would reset their time to live.
         self.finish_operations();
+        let emptied = self
+            .settings
+            .journal
+            .as_ref()
+            .map_or(Ok(()), |it| it.close());
+        self.settings.is_closed.store(true, SeqCst);
         let streams: Vec<_> = mem::take(&mut *self.named()).into_values().collect();
+        let streams: Vec<_> = streams.iter().filter_map(|it| it.awake_log()).collect();
         let threads = if blocking::is_simulated() {
             1
         } else {
@@ -78,8 +84,8 @@ impl Streams {
         };
         let (left, outcomes) = (Mutex::new(streams), Mutex::new(Vec::new()));
         let close_all = || {
-            for stream in iter::from_fn(|| lock(&left).pop()) {
-                let closed = stream.log.close();
+            for log in iter::from_fn(|| lock(&left).pop()) {
+                let closed = log.close();
                 lock(&outcomes).push(closed);
             }
         };
@@ -90,7 +96,9 @@ impl Streams {
             }
             close_all();
         });
-        lock(&outcomes).drain(..).collect()
+        iter::once(emptied)
+            .chain(lock(&outcomes).drain(..))
+            .collect()
     }
 
     /// Removes expired streams, and finishes the deletions and redactions that a failure or a crash has interrupted.

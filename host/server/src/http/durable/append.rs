@@ -71,7 +71,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
         Some(given) if are_lines || given == media_type(&stream.config.content_type) => {}
         // The type is wrong. If the stream is also closed, the protocol requires reporting the closure instead.
         Some(_) => {
-            let bounds = stream.log.bounds().await?;
+            let bounds = stream.log().bounds().await?;
             let closed = bounds.closed_at.map(|end| ServerError::Closed {
                 next: bounds.lives.cursor(end),
             });
@@ -94,7 +94,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     }
     let epoch = effect.producer.as_ref().map(|producer| producer.epoch);
     request.records = effect.into_records(messages);
-    let appended = stream.log.append(request, memory).await?;
+    let appended = stream.log().append(request, memory).await?;
     // For a producer, the status shows whether its messages were new.
     let is_new = epoch.is_some() && has_messages && !appended.is_retry;
     let mut response = if is_new {

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     http::Server,
-    served::{Bounds, Chunk, Format, InUse, Read, Start},
+    served::{Bounds, Chunk, Format, InUse, Read, ServedLog, Start},
     streams::{Stream, media_type},
 };
 
@@ -58,7 +58,8 @@ pub(super) async fn events(
         false if media_type(&stream.config.content_type).starts_with("text/") => Events::Text,
         false => Events::Base64,
     };
-    let first = stream.log.read(read.clone(), &server.stopping, format);
+    let log = stream.log();
+    let first = log.read(read.clone(), &server.stopping, format);
     let (first, first_events) = first.await?;
     let mut response = [
         (header::CONTENT_TYPE, "text/event-stream"),
@@ -71,9 +72,9 @@ pub(super) async fn events(
         response.headers_mut().insert(SSE_DATA_ENCODING, encoding);
     }
     let mut follower = Box::new(Follower {
-        _in_use: stream.log.in_use(),
+        _in_use: log.in_use(),
         server,
-        stream,
+        log,
         read,
         format,
         client_cursor,
@@ -93,7 +94,7 @@ pub(super) async fn events(
 /// The state of one response.
 struct Follower {
     server: Arc<Server>,
-    stream: Arc<Stream>,
+    log: Arc<ServedLog>,
     _in_use: InUse,
     /// The next read.
     read: Read,
@@ -113,7 +114,7 @@ impl Follower {
             if self.has_ended || now >= self.deadline || *stopping.borrow() {
                 return None;
             }
-            let (log, mut timer) = (&self.stream.log, self.timer.as_mut());
+            let (log, mut timer) = (&self.log, self.timer.as_mut());
             timer.as_mut().reset(self.deadline.min(now + KEEP_ALIVE));
             let read = log.read_live(self.read.clone(), stopping, self.format, timer);
             if let Err(error) = (read.await).and_then(|(chunk, events)| self.add(&chunk, events)) {

@@ -72,7 +72,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         true => Joined::Array,
         false => Joined::Bytes,
     };
-    let (chunk, body) = stream.log.read(read, &call.server.stopping, join).await?;
+    let (chunk, body) = stream.log().read(read, &call.server.stopping, join).await?;
     let mut headers = HeaderMap::new();
     add_next(&mut headers, chunk.next, chunk.is_last());
     add_skipped(&mut headers, &chunk);

@@ -1,0 +1,453 @@
+//! The journal: one log in which the appends of all streams share a sync.
+//!
+//! While many streams are busy, an append is checked and encoded in memory, added to its log's [`Tail`], and made
+//! durable in the journal (`commit.rs`). A checkpoint later writes the tails to the logs' own files (`checkpoint.rs`).
+//!
+//! The journal is a directory of *parts*, each a log, numbered in the order of their creation. Appends go to the last
+//! part. A checkpoint ends that part, and removes it when its entries are stored elsewhere. A part that has failed is
+//! never written again. The directory exists only while it is needed, and keeps other writers out of all streams.
+
+mod checkpoint;
+mod commit;
+mod crowd;
+mod entry;
+mod workers;
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use proglog::{Clock, Durability, JournalOwner, Offset, Options, Sequencer};
+use proglog_engine::home::STREAMS;
+use tokio::time::Instant;
+
+pub(super) use self::entry::Entries;
+pub(crate) use self::entry::Replayed;
+use self::{checkpoint::Progress, crowd::Crowd, entry::Entry};
+use super::{ServedLog, Tail, queue::Queue, sound_records, writer::Job};
+use crate::{
+    Engine, Error, ErrorKind, Home, Mode, Result, blocking,
+    budget::BUDGET,
+    home::disk::{Disk, Guard, failed},
+    lock,
+    metrics::METRICS,
+};
+
+/// The size of a part's segments. Recovery copies the last one.
+const SEGMENT_BYTES: u64 = 16 << 20;
+/// Ends the name of a part whose files are being removed.
+const REMOVED: &str = ".removed";
+
+/// When the journal is used, and how large it may become.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JournalLimits {
+    /// Up to this many busy logs sync their own files.
+    pub(crate) few_logs: u32,
+    /// A larger append goes to its own log, because writing it twice would cost more than a sync.
+    pub(crate) append_bytes_max: u64,
+    /// The size of all parts together. It also limits the tails in memory, and the time of a restart.
+    pub(crate) bytes_max: u64,
+    /// How many logs share one sync in a checkpoint.
+    pub(crate) logs_per_sync: usize,
+    /// Up to this many logs are synced file by file. Syncing the file system also waits for other programs' data.
+    pub(crate) synced_singly_max: usize,
+}
+
+impl Default for JournalLimits {
+    fn default() -> Self {
+        Self {
+            few_logs: 4,
+            append_bytes_max: 64 << 10,
+            bytes_max: BUDGET.journal_bytes_max,
+            logs_per_sync: 4096,
+            synced_singly_max: 16,
+        }
+    }
+}
+
+pub(crate) struct Journal {
+    this: Weak<Self>,
+    pub(super) disk: Arc<dyn Disk>,
+    server: Home,
+    /// The directory of the streams.
+    streams: PathBuf,
+    /// The journal's directory.
+    path: PathBuf,
+    /// Encodes records with the options of the streams.
+    pub(super) sequencer: Sequencer,
+    limits: JournalLimits,
+    /// The journal is not used while the disk has fewer free bytes than this.
+    disk_reserve_bytes: u64,
+    /// Whether checkpoints run on the caller's thread, and only when they are asked for.
+    is_simulated: bool,
+    queue: Queue<(Arc<ServedLog>, Job)>,
+    crowd: Crowd,
+    /// Held during a checkpoint. Take it before any log's `writer`.
+    checkpointing: Mutex<()>,
+    progress: Progress,
+    /// Held during a commit. Its holder never waits for a log's `writer`.
+    parts: Mutex<Parts>,
+    /// A number that identifies this existence of the directory, or 0 if there is no directory. What is known about a
+    /// closed log holds only within one opening, because other programs may write between two. Set under `parts`.
+    opening: AtomicU64,
+    is_closed: AtomicBool,
+    /// Whether a thread runs the checkpoints. Changed under `parts`.
+    has_thread: AtomicBool,
+}
+
+#[derive(Default)]
+struct Parts {
+    /// The directory's lock, and the right to write to the streams.
+    claim: Option<(Option<Guard>, Guard)>,
+    /// The part that takes appends.
+    active: Option<Active>,
+    /// The numbers and sizes of the other parts, oldest first.
+    ended: Vec<(u64, u64)>,
+    /// The highest number of a part or an opening so far.
+    last_number: u64,
+    /// The logs that got entries since the last checkpoint began.
+    dirty: Vec<Arc<ServedLog>>,
+    /// How many checkpoints have begun.
+    round: u64,
+    /// When the first and the last entry since the last checkpoint began were appended.
+    appended: Option<(Instant, Instant)>,
+}
+
+struct Active {
+    number: u64,
+    engine: Box<dyn Engine>,
+    bytes: u64,
+}
+
+/// A log's membership in the journal.
+pub(crate) struct Member {
+    pub(super) journal: Arc<Journal>,
+    /// Names the log in its entries.
+    key: Box<str>,
+    /// One more than the last [`Parts::round`] in which the log was added to [`Parts::dirty`].
+    listed_in: AtomicU64,
+    /// The last window in which [`Crowd`] has counted the log.
+    counted_in: AtomicU64,
+    /// Whether a thread of a checkpoint is working on the log.
+    is_in_step: AtomicBool,
+    /// Whether the log is on another file system, and so never uses the journal.
+    pub(super) is_apart: AtomicBool,
+}
+
+impl Journal {
+    /// Returns the journal of a server, or `None` unless the server is in a directory. Touches no files.
+    pub(crate) fn new(
+        server: &Home,
+        options: Options,
+        limits: JournalLimits,
+        disk_reserve_bytes: u64,
+    ) -> Option<Arc<Self>> {
+        let (disk, streams) = (server.disk.clone()?, server.backend.path()?.join(STREAMS));
+        Some(Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            disk,
+            server: server.clone(),
+            path: streams.join(JournalOwner::DIRECTORY),
+            streams,
+            sequencer: Sequencer::new(options),
+            limits,
+            disk_reserve_bytes,
+            is_simulated: blocking::is_simulated(),
+            queue: Queue::default(),
+            crowd: Crowd::new(limits.few_logs),
+            checkpointing: Mutex::default(),
+            progress: Progress::default(),
+            parts: Mutex::default(),
+            opening: AtomicU64::new(0),
+            is_closed: AtomicBool::new(false),
+            has_thread: AtomicBool::new(false),
+        }))
+    }
+
+    pub(crate) fn member(self: &Arc<Self>, id: u64, name: &str) -> Member {
+        Member {
+            journal: Arc::clone(self),
+            key: entry::key(id, name),
+            listed_in: AtomicU64::new(0),
+            counted_in: AtomicU64::new(0),
+            is_in_step: AtomicBool::new(false),
+            is_apart: AtomicBool::new(false),
+        }
+    }
+
+    /// Reads the parts that an earlier server has left, and returns the tail of each log, by name. Pass each served log
+    /// with such a tail to [`Journal::resume`].
+    pub(crate) fn replay(&self) -> Result<BTreeMap<String, Replayed>> {
+        let mut logs = BTreeMap::new();
+        let names = match self.disk.subdirectories(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(logs),
+            names => names.map_err(|error| failed("read", &self.path, &error))?,
+        };
+        let number_of = |path: &PathBuf| {
+            let name = path.file_name()?.to_str()?;
+            name.strip_suffix(REMOVED).unwrap_or(name).parse().ok()
+        };
+        let mut numbers: Vec<u64> = names.iter().filter_map(number_of).collect();
+        numbers.sort_unstable();
+        let parts = &mut *lock(&self.parts);
+        self.claim(parts)?;
+        for number in numbers {
+            let (path, mut bytes) = (self.part_path(number), 0);
+            // A part without its first store was being created or removed.
+            if self.disk.identity(&path.join("0.store")).is_some() {
+                // Open it for writing: that makes its last records durable, before anybody can read them.
+                let engine = self.open_part(&path)?;
+                let damage = sound_records(&*engine, Offset(0)..Offset(u64::MAX), |record| {
+                    bytes += record.frame().len() as u64;
+                    if let Some(entry) = Entry::of(record) {
+                        entry.replay(&mut logs);
+                    }
+                })?;
+                damage.inspect(|error| METRICS.report_damage("the journal", error));
+            }
+            parts.ended.push((number, bytes));
+            parts.last_number = number;
+        }
+        parts.last_number += 1;
+        self.opening.store(parts.last_number, SeqCst);
+        parts.publish_size();
+        Ok(logs)
+    }
+
+    /// Gives logs the tails that [`Journal::replay`] has returned, and lets checkpoints begin.
+    pub(crate) fn resume(&self, logs: Vec<(Arc<ServedLog>, Tail)>) -> Result<()> {
+        let parts = &mut *lock(&self.parts);
+        for (log, tail) in logs {
+            log.view.send_modify(|view| view.tail = tail);
+            parts.list(&log);
+        }
+        match self.opening() {
+            0 => Ok(()),
+            _ => self.start_checkpoints(),
+        }
+    }
+
+    pub(super) fn opening(&self) -> u64 {
+        self.opening.load(SeqCst)
+    }
+
+    /// Creates the journal's directory unless it exists, and returns the number of this opening.
+    pub(super) fn open(&self) -> Result<u64> {
+        match self.opening() {
+            0 => self.open_with(&mut lock(&self.parts)),
+            opening => Ok(opening),
+        }
+    }
+
+    fn open_with(&self, parts: &mut Parts) -> Result<u64> {
+        if self.is_closed.load(SeqCst) {
+            return Err(proglog::Error::Closed.into());
+        }
+        if self.opening() == 0 {
+            // Start the thread first: it also removes what a failed attempt has left.
+            self.start_checkpoints()?;
+            parts.appended = Some((Instant::now(), Instant::now()));
+            self.claim(parts).inspect_err(|_| self.crowd.pause())?;
+            parts.last_number += 1;
+            self.opening.store(parts.last_number, SeqCst);
+        }
+        Ok(self.opening())
+    }
+
+    /// Creates the directory durably, and locks it.
+    fn claim(&self, parts: &mut Parts) -> Result<()> {
+        let (disk, create) = (&*self.disk, |error| failed("create", &self.path, &error));
+        self.make_directory(&self.streams)?;
+        let claim = match &mut parts.claim {
+            Some(claim) => claim,
+            none => none.insert((None, disk.own_journal(&self.streams).map_err(create)?)),
+        };
+        self.make_directory(&self.path)?;
+        // A killed server may have left names that are not durable yet.
+        disk.sync_directory(&self.path).map_err(create)?;
+        if claim.0.is_none() {
+            claim.0 = Some(disk.lock_directory(&self.path)?);
+        }
+        Ok(())
+    }
+
+    /// Creates a directory below the server's, durably, unless it exists.
+    pub(super) fn make_directory(&self, path: &Path) -> Result<()> {
+        self.server.backend.check_in_charge()?;
+        let parent = path.parent().unwrap_or(path);
+        let made = self.disk.create_directory(path);
+        made.and_then(|()| self.disk.sync_directory(parent))
+            .map_err(|error| failed("create", path, &error))
+    }
+
+    /// Durably marks all entries of the log with this name as obsolete. Call this after its records are in its own
+    /// files, and before their offsets or the name can be reused.
+    pub(crate) fn void(&self, name: &str) -> Result<()> {
+        if self.opening() == 0 {
+            return Ok(());
+        }
+        let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
+        entries.void(name);
+        match self.opening() {
+            0 => Ok(()),
+            _ => self.append(parts, &entries),
+        }
+    }
+
+    /// Appends entries durably. After an error they may or may not be replayed.
+    fn append(&self, parts: &mut Parts, entries: &Entries) -> Result<()> {
+        let now = Instant::now();
+        parts.appended = Some((parts.appended.map_or(now, |(first, _)| first), now));
+        let appended = self.activate(parts).and_then(|active| {
+            active.bytes += entries.bytes();
+            let records = entries.records();
+            let appended = active
+                .engine
+                .append_batch_with(&records, Durability::Synced.into());
+            appended.map(drop)
+        });
+        if appended.is_err() {
+            // Syncing the part again could succeed without writing what the failed sync has lost.
+            parts.end_active();
+            self.crowd.pause();
+        }
+        parts.publish_size();
+        appended
+    }
+
+    fn activate<'a>(&self, parts: &'a mut Parts) -> Result<&'a mut Active> {
+        let active = match parts.active.take() {
+            Some(active) => active,
+            None => {
+                self.open_with(parts)?;
+                self.server.backend.check_in_charge()?;
+                parts.last_number += 1;
+                let number = parts.last_number;
+                let engine = self.open_part(&self.part_path(number));
+                Active {
+                    number,
+                    engine: engine.inspect_err(|_| parts.ended.push((number, 0)))?,
+                    bytes: 0,
+                }
+            }
+        };
+        Ok(parts.active.insert(active))
+    }
+
+    fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
+        let options = Options::new()
+            .segment_bytes_max(SEGMENT_BYTES)
+            .clock(Clock::NONE);
+        let report = |what: &str| tracing::warn!("the journal: {what}");
+        self.disk
+            .open_log(path, Mode::Write, options, Box::new(report))
+    }
+
+    fn part_path(&self, number: u64) -> PathBuf {
+        self.path.join(number.to_string())
+    }
+
+    /// Removes a part durably, at one rename. Safe to retry.
+    fn remove_part(&self, number: u64) -> io::Result<()> {
+        let (disk, path) = (&*self.disk, self.part_path(number));
+        let removed = self.path.join(format!("{number}{REMOVED}"));
+        if disk.identity(&path).is_some() {
+            disk.rename(&path, &removed)?;
+        }
+        disk.sync_directory(&self.path)?;
+        if disk.identity(&removed).is_some() {
+            disk.remove_directory(&removed)?;
+        }
+        disk.sync_directory(&self.path)
+    }
+
+    /// Removes the journal's directory if it has no parts.
+    fn remove_if_empty(&self) -> Result<()> {
+        let parts = &mut *lock(&self.parts);
+        let is_empty = parts.active.is_none() && parts.ended.is_empty() && parts.dirty.is_empty();
+        let Some((held, _)) = parts.claim.as_mut().filter(|_| is_empty) else {
+            return Ok(());
+        };
+        self.opening.store(0, SeqCst);
+        // Windows cannot remove a directory that is locked.
+        *held = None;
+        if self.disk.identity(&self.path).is_some() {
+            let removed = self.disk.remove_directory(&self.path);
+            removed.map_err(|error| failed("remove", &self.path, &error))?;
+        }
+        parts.claim = None;
+        // Ignore errors: an empty journal that reappears is removed at the next start.
+        let _ = self.disk.sync_directory(&self.streams);
+        Ok(())
+    }
+
+    /// Takes no more appends, writes all tails to their logs, and removes the journal.
+    pub(crate) fn close(&self) -> Result<()> {
+        self.crowd.disperse();
+        let mut stored = self.checkpoint();
+        // The first checkpoint misses a commit that was under way.
+        if stored.is_ok() && self.opening() != 0 {
+            stored = self.checkpoint();
+        }
+        let remains = self.opening() != 0;
+        self.abandon();
+        let cause = match stored {
+            Ok(()) if !remains => return Ok(()),
+            Ok(()) => "some streams cannot be written".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        let message = format!(
+            "the journal could not be emptied ({cause}); no record is lost; start the server again, or run \
+             `proglog checkpoint {}`",
+            self.server
+        );
+        Err(Error::new(ErrorKind::Io, message))
+    }
+
+    /// Leaves the journal as it is, for the next server.
+    pub(crate) fn abandon(&self) {
+        self.crowd.disperse();
+        self.is_closed.store(true, SeqCst);
+        let _no_checkpoint = lock(&self.checkpointing);
+        let parts = std::mem::take(&mut *lock(&self.parts));
+        // The logs refer to the journal, so they must be dropped outside its lock.
+        drop(parts);
+    }
+}
+
+impl Parts {
+    /// Adds a log to the next checkpoint.
+    fn list(&mut self, log: &Arc<ServedLog>) {
+        let is_new = |it: &Member| it.listed_in.swap(self.round + 1, SeqCst) != self.round + 1;
+        if log.member.as_ref().is_some_and(is_new) {
+            self.dirty.push(Arc::clone(log));
+        }
+    }
+
+    /// Ends the active part. Returns its engine, which closes the part when it is dropped.
+    fn end_active(&mut self) -> Option<Box<dyn Engine>> {
+        let active = self.active.take()?;
+        self.ended.push((active.number, active.bytes));
+        Some(active.engine)
+    }
+
+    fn active_bytes(&self) -> u64 {
+        self.active.as_ref().map_or(0, |it| it.bytes)
+    }
+
+    fn ended_bytes(&self) -> u64 {
+        self.ended.iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    fn publish_size(&self) {
+        METRICS
+            .journal_bytes
+            .set(self.active_bytes() + self.ended_bytes());
+    }
+}

@@ -1,0 +1,296 @@
+//! Writes the tails of all logs to their own files, and then removes the journal's parts.
+//!
+//! The order is: stores and descriptions; sync; index entries; sync; tails that could not be written go to a new part;
+//! the old parts are removed, oldest first.
+
+use std::{
+    mem,
+    path::PathBuf,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::{Entries, Journal, workers::HANG};
+use crate::{
+    Error, ErrorKind, Outcome, Result, ServerError,
+    home::disk::{Disk, failed},
+    lock,
+    metrics::METRICS,
+    served::ServedLog,
+};
+
+/// How often the background thread checks whether a checkpoint is due.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+/// A checkpoint begins after this time without an append to the journal.
+const QUIET: Duration = Duration::from_millis(300);
+/// Otherwise it begins a second after the first entry, later by this much for each log, so that it takes a small share
+/// of the time.
+const DELAY_PER_LOG: Duration = Duration::from_micros(300);
+const DELAY_MIN: Duration = Duration::from_secs(1);
+const DELAY_MAX: Duration = Duration::from_secs(20);
+/// The pause after a checkpoint that has failed, or has left a log behind.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// How far the running checkpoint is.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The steps of all checkpoints so far. Each log takes two.
+    steps: AtomicU64,
+    /// The values of `steps` at the beginning and the end of the running checkpoint. Equal if none runs.
+    first: AtomicU64,
+    last: AtomicU64,
+    /// Whether the journal is full, and no checkpoint makes room.
+    is_stuck: AtomicBool,
+}
+
+impl Progress {
+    pub(super) fn advance(&self, steps: usize) {
+        self.steps.fetch_add(steps as u64, SeqCst);
+    }
+
+    pub(super) fn is_stuck(&self) -> bool {
+        self.is_stuck.load(SeqCst)
+    }
+
+    fn begin(&self, logs: usize) {
+        let steps = self.steps.load(SeqCst);
+        self.first.store(steps, SeqCst);
+        self.last.store(steps + 2 * logs as u64, SeqCst);
+    }
+
+    /// Returns the share of `bytes` that appends may have used by now.
+    fn share_of(&self, bytes: u64) -> u64 {
+        let [first, steps, last] = [&self.first, &self.steps, &self.last].map(|it| it.load(SeqCst));
+        match last.saturating_sub(first) {
+            0 => bytes,
+            all => bytes / 4 + bytes / 4 * 3 * steps.saturating_sub(first).min(all) / all,
+        }
+    }
+}
+
+impl Journal {
+    /// Starts the thread that runs checkpoints for as long as the journal's directory exists.
+    pub(super) fn start_checkpoints(&self) -> Result<()> {
+        if self.is_simulated || self.has_thread.swap(true, SeqCst) {
+            return Ok(());
+        }
+        let (journal, builder) = (self.this.clone(), thread::Builder::new());
+        let started = builder
+            .name("proglog-journal".into())
+            .spawn(move || run(&journal));
+        started.map(drop).map_err(|error| {
+            self.has_thread.store(false, SeqCst);
+            Error::new(ErrorKind::Io, format!("could not start a thread: {error}"))
+        })
+    }
+
+    /// Runs a checkpoint if the journal has no thread for that.
+    pub(crate) fn tidy(&self) {
+        if self.is_simulated {
+            // Ignore errors: the next call tries again.
+            let _ = self.checkpoint();
+        }
+    }
+
+    /// Returns whether a checkpoint should begin, or `None` if the journal's thread should end.
+    fn is_due(&self) -> Option<bool> {
+        let parts = lock(&self.parts);
+        if parts.claim.is_none() {
+            self.has_thread.store(false, SeqCst);
+            return None;
+        }
+        let Some((first, last)) = parts.appended else {
+            return Some(true);
+        };
+        let logs = u32::try_from(parts.dirty.len()).unwrap_or(u32::MAX);
+        Some(
+            last.elapsed() > QUIET
+                || first.elapsed() > (DELAY_MIN + DELAY_PER_LOG * logs).min(DELAY_MAX)
+                || parts.active_bytes() + parts.ended_bytes() > self.limits.bytes_max / 5 * 3,
+        )
+    }
+
+    /// Waits until the journal may grow. While a checkpoint runs, the remaining room is given out in step with its
+    /// progress, so that appends slow down instead of stopping. Returns `false` if no checkpoint makes progress.
+    pub(super) fn wait_for_room(&self) -> bool {
+        let has_room = || {
+            let parts = lock(&self.parts);
+            let room = self.limits.bytes_max.saturating_sub(parts.ended_bytes());
+            parts.active_bytes() < self.progress.share_of(room)
+        };
+        let mut seen = None;
+        while !has_room() {
+            if self.is_simulated {
+                return self.checkpoint().is_ok() && has_room();
+            }
+            let steps = self.progress.steps.load(SeqCst);
+            seen.take_if(|(before, _)| *before != steps);
+            if self.progress.is_stuck()
+                || seen.get_or_insert((steps, Instant::now())).1.elapsed() > HANG
+            {
+                self.progress.is_stuck.store(true, SeqCst);
+                return false;
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+        self.progress.is_stuck.store(false, SeqCst);
+        true
+    }
+
+    /// Removes from the journal all entries that it has now, except those of logs that cannot be written. Those are
+    /// carried forward.
+    pub(crate) fn checkpoint(&self) -> Result<()> {
+        self.run_checkpoint().map(drop)
+    }
+
+    /// Returns whether every log was written.
+    fn run_checkpoint(&self) -> Result<bool> {
+        let _alone = lock(&self.checkpointing);
+        let mut parts = lock(&self.parts);
+        if parts.claim.is_none() {
+            return Ok(true);
+        }
+        self.server.backend.check_in_charge()?;
+        let (engine, mut logs) = (parts.end_active(), mem::take(&mut parts.dirty));
+        (parts.round, parts.appended) = (parts.round + 1, None);
+        let ended = parts.ended.len();
+        self.progress.begin(logs.len());
+        drop((parts, engine));
+        // Neighbours in this order were often created together, and so lie close to each other on the disk.
+        logs.sort_by_key(|log| log.created);
+        let (behind, synced) = self.store_tails(&logs);
+        let done = self
+            .carry_forward(&behind)
+            .and(synced)
+            .and_then(|()| self.remove_parts(ended));
+        self.progress.begin(0);
+        done.and_then(|()| self.remove_if_empty())?;
+        Ok(behind.is_empty())
+    }
+
+    /// Returns the logs whose tails were not stored, and whether the index entries of the others are durable.
+    fn store_tails(&self, logs: &[Arc<ServedLog>]) -> (Vec<Arc<ServedLog>>, Result<()>) {
+        let (mut behind, mut first_error, mut synced) = (Vec::new(), None, Ok(()));
+        let mut leave_behind = |log: &Arc<ServedLog>, error: Option<ServerError>| {
+            behind.push(Arc::clone(log));
+            let cause = error.map_or("its disk does not answer".to_owned(), |it| it.to_string());
+            first_error.get_or_insert(format!("{}: {cause}", log.label));
+        };
+        // Begin before the first write: only then does the sync report all errors of writing back.
+        let file_system = (logs.len() > self.limits.synced_singly_max)
+            .then(|| self.disk.file_system(&self.streams))
+            .flatten();
+        let sync_all = || {
+            file_system
+                .as_ref()
+                .map_or(Ok(()), |sync| sync())
+                .map_err(|error| failed("sync", &self.streams, &error))
+        };
+        let syncs_singly = file_system.is_none();
+        for logs in logs.chunks(self.limits.logs_per_sync) {
+            let disk = Arc::clone(&self.disk);
+            let results = self.for_each(logs, move |log| {
+                log.write_tail(&|paths| sync_each(&*disk, paths, syncs_singly))
+            });
+            let mut written = Vec::with_capacity(logs.len());
+            for (log, result) in logs.iter().zip(results) {
+                match result {
+                    Some(Ok(true)) => written.push(Arc::clone(log)),
+                    Some(Ok(false)) => {}
+                    result => leave_behind(log, result.and_then(Outcome::err)),
+                }
+            }
+            self.progress.advance(logs.len() - written.len());
+            if written.is_empty() {
+                continue;
+            }
+            let (disk, stores_synced) = (Arc::clone(&self.disk), sync_all());
+            let results = self.for_each(&written, move |log| {
+                log.confirm_tail(&stores_synced, &|paths| {
+                    sync_each(&*disk, paths, syncs_singly)
+                })
+            });
+            for (log, result) in written.iter().zip(results) {
+                if !matches!(result, Some(Ok(()))) {
+                    leave_behind(log, result.and_then(Outcome::err));
+                }
+            }
+            synced = synced.and(sync_all());
+        }
+        if let Some(error) = first_error {
+            tracing::warn!(
+                "the newest records of {} streams stay in the journal; {error}",
+                behind.len()
+            );
+        }
+        (behind, synced)
+    }
+
+    /// Appends the tails of logs to the journal again, so that its older parts can be removed.
+    fn carry_forward(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
+        // List all first: after an error the next checkpoint must store them before it removes any part.
+        logs.iter().for_each(|log| lock(&self.parts).list(log));
+        for (log, member) in logs.iter().filter_map(|it| Some((it, it.member.as_ref()?))) {
+            // Read the tail under this lock. Otherwise its entries could follow an entry that voids them.
+            let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
+            let view = log.view.borrow();
+            (view.tail.description.iter()).for_each(|it| entries.description(member, it));
+            (view.tail.pieces.iter()).for_each(|it| entries.frames(member, &it.frames));
+            drop(view);
+            if !entries.is_empty() {
+                self.append(parts, &entries)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.
+    fn remove_parts(&self, count: usize) -> Result<()> {
+        for _ in 0..count {
+            let (number, _) = lock(&self.parts).ended[0];
+            let removed = self.remove_part(number);
+            removed.map_err(|error| failed("remove", &self.part_path(number), &error))?;
+            let parts = &mut *lock(&self.parts);
+            parts.ended.remove(0);
+            parts.publish_size();
+        }
+        METRICS.checkpoints.inc_by((count > 0).into());
+        Ok(())
+    }
+}
+
+/// Syncs files and directories, unless a sync of the whole file system will follow.
+fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> {
+    let mut paths = paths.iter().filter(|_| is_needed);
+    paths.try_for_each(|path| {
+        disk.sync(path)
+            .map_err(|error| failed("sync", path, &error))
+    })
+}
+
+fn run(journal: &Weak<Journal>) {
+    let mut pause = POLL_EVERY;
+    loop {
+        thread::sleep(mem::replace(&mut pause, POLL_EVERY));
+        let Some(journal) = journal.upgrade() else {
+            return;
+        };
+        match journal
+            .is_due()
+            .map(|is_due| is_due.then(|| journal.run_checkpoint()))
+        {
+            None => return,
+            Some(None | Some(Ok(true))) => {}
+            Some(Some(outcome)) => {
+                outcome
+                    .inspect_err(|error| tracing::warn!("the journal: {error}"))
+                    .ok();
+                pause = RETRY_AFTER;
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Commits the appends of many logs with one sync of the journal.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use super::{Entries, Journal, Member};
+use crate::{
+    Outcome, ServerError, lock,
+    metrics::METRICS,
+    served::{
+        Append, Appended, ServedLog,
+        queue::{Queue, Worker, submit},
+        writer::{Job, Route},
+    },
+};
+
+impl Member {
+    /// Counts the log as busy, and returns whether this request should go to the journal.
+    pub(crate) fn wants(&self, request: &Append) -> bool {
+        let journal = &self.journal;
+        // Only the engine knows the producers that records name, and so only it can recognize their retries.
+        let is_plain =
+            !request.options.copied && request.records.iter().all(|it| it.producer.is_none());
+        !self.is_apart.load(Relaxed)
+            && journal.crowd.join(&self.counted_in)
+            && is_plain
+            && request.bytes() <= journal.limits.append_bytes_max
+    }
+}
+
+impl Worker for Journal {
+    type Job = (Arc<ServedLog>, Job);
+
+    fn queue(&self) -> &Queue<Self::Job> {
+        &self.queue
+    }
+
+    /// Waits for no log and touches no log's files. A request that would need that is passed to its log's own queue.
+    fn carry_out(&self, mut jobs: Vec<Self::Job>) {
+        let has_room = self.wait_for_room() && !self.is_disk_full();
+        // The sort is stable, so each log's requests stay in order.
+        jobs.sort_by(|(a, _), (b, _)| a.label.cmp(&b.label));
+        let answers = self.commit(&jobs, has_room);
+        let now = Instant::now();
+        for ((log, mut job), answer) in jobs.into_iter().zip(answers) {
+            match answer {
+                Some(answer) => job.finish(answer, now),
+                None if job.route == Route::Creation => job.finish(Err(ServerError::Stopping), now),
+                None => {
+                    job.route = job.route.after_refusal(has_room);
+                    submit(&log, job, false);
+                }
+            }
+        }
+    }
+}
+
+impl Journal {
+    /// Returns the answer to each job, or `None` if the job was not carried out.
+    fn commit(
+        &self,
+        jobs: &[(Arc<ServedLog>, Job)],
+        has_room: bool,
+    ) -> Vec<Option<Outcome<Appended>>> {
+        let (mut parts, began) = (lock(&self.parts), Instant::now());
+        let (mut entries, mut writers) = (Entries::default(), Vec::with_capacity(jobs.len()));
+        let mut answers = Vec::with_capacity(jobs.len());
+        let (opening, is_open) = (self.opening(), !self.crowd.is_dispersed());
+        for jobs in jobs.chunk_by(|(a, _), (b, _)| Arc::ptr_eq(a, b)) {
+            let ((log, first), end) = (&jobs[0], answers.len() + jobs.len());
+            // A creation cannot go another way, and has checked for space itself.
+            let is_creation = first.route == Route::Creation;
+            if is_open
+                && (has_room || is_creation)
+                && let Ok(mut writer) = log.writer.try_lock()
+                && writer.can_stage(opening)
+            {
+                let staged = jobs
+                    .iter()
+                    .map(|(_, job)| log.stage(&mut writer, &job.request, &mut entries));
+                answers.extend(staged.take_while(Option::is_some));
+                writers.push((log, writer, is_creation));
+            }
+            answers.resize_with(end, || None);
+        }
+        let appended = match entries.is_empty() {
+            true => Ok(()),
+            false => self.append(&mut parts, &entries),
+        };
+        for (log, mut writer, is_creation) in writers {
+            // Nobody will know a log whose creation has failed, so it must get no files.
+            if log.finish_staging(&mut writer, &appended) && (appended.is_ok() || !is_creation) {
+                parts.list(log);
+            }
+        }
+        if !entries.is_empty() {
+            METRICS.committed(began.elapsed(), answers.iter().flatten().count());
+        }
+        if let Err(error) = appended {
+            // Refusals get the error too: they were checked against appends that may be lost.
+            for answer in answers.iter_mut().flatten() {
+                *answer = Err(error.clone().into());
+            }
+        }
+        answers
+    }
+
+    /// Returns whether the logs' own files may lack the space for the tails.
+    fn is_disk_full(&self) -> bool {
+        let needed = self
+            .disk_reserve_bytes
+            .saturating_add(2 * self.limits.bytes_max);
+        self.server
+            .backend
+            .free_bytes()
+            .is_some_and(|free| free < needed)
+    }
+
+    /// Returns whether a log can be created in the journal now.
+    pub(crate) fn can_create(&self) -> bool {
+        !self.is_disk_full() && !self.progress.is_stuck()
+    }
+}

@@ -1,0 +1,68 @@
+//! Decides whether so many logs are busy that they should share the journal.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use tokio::time::Instant;
+
+/// Logs count as busy together if they get appends within the same window of this length.
+const WINDOW_MS: u128 = 100;
+/// For this many windows, the journal is used after a crowded one, and is avoided after a failure.
+const WINDOWS_HELD: u64 = 10;
+
+/// Counts the busy logs. Races between threads only shift the moment at which the journal is first used.
+pub(super) struct Crowd {
+    few_logs: u32,
+    began: Instant,
+    /// The current window, and the number of logs that were busy in it.
+    window: AtomicU64,
+    logs: AtomicU64,
+    crowded_until: AtomicU64,
+    paused_until: AtomicU64,
+}
+
+impl Crowd {
+    pub(super) fn new(few_logs: u32) -> Self {
+        Self {
+            few_logs,
+            began: Instant::now(),
+            window: AtomicU64::new(0),
+            logs: AtomicU64::new(0),
+            crowded_until: AtomicU64::new(0),
+            paused_until: AtomicU64::new(0),
+        }
+    }
+
+    /// Counts a log as busy, and returns whether it should use the journal. `counted_in` belongs to the log.
+    pub(super) fn join(&self, counted_in: &AtomicU64) -> bool {
+        let now = self.now();
+        if counted_in.swap(now, Relaxed) != now {
+            if self.window.swap(now, Relaxed) != now {
+                self.logs.store(0, Relaxed);
+            }
+            if self.logs.fetch_add(1, Relaxed) >= self.few_logs.into() {
+                self.crowded_until.store(now + WINDOWS_HELD, Relaxed);
+            }
+        }
+        now < self.crowded_until.load(Relaxed) && now >= self.paused_until.load(Relaxed)
+    }
+
+    /// Keeps all logs away from the journal for a while.
+    pub(super) fn pause(&self) {
+        self.paused_until
+            .fetch_max(self.now() + WINDOWS_HELD, Relaxed);
+    }
+
+    /// Keeps all logs away from the journal for good.
+    pub(super) fn disperse(&self) {
+        self.paused_until.store(u64::MAX, Relaxed);
+    }
+
+    pub(super) fn is_dispersed(&self) -> bool {
+        self.paused_until.load(Relaxed) == u64::MAX
+    }
+
+    /// Returns the number of the current window, from 1 on.
+    fn now(&self) -> u64 {
+        1 + u64::try_from(self.began.elapsed().as_millis() / WINDOW_MS).unwrap_or(0)
+    }
+}

@@ -1,0 +1,104 @@
+//! Runs one step of a checkpoint for many logs, so that a log on a slow or hanging disk does not stop the others.
+
+use std::{
+    sync::{
+        Arc, Condvar, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::Journal;
+use crate::{lock, served::ServedLog};
+
+/// A checkpoint continues without the logs that it has waited for this long. Appends wait no longer for a checkpoint
+/// that makes no progress.
+pub(super) const HANG: Duration = Duration::from_secs(2);
+/// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time.
+const TICK: Duration = Duration::from_millis(10);
+const FAST_STEPS: usize = 50;
+/// The most threads, unless they all hang.
+const THREADS_MAX: usize = 8;
+
+struct Work<T, S> {
+    logs: Vec<Arc<ServedLog>>,
+    step: S,
+    /// The index of the first log that no thread has taken.
+    next: AtomicUsize,
+    /// The result for each log, and the number of steps that have ended.
+    results: Mutex<(Vec<Option<T>>, usize)>,
+    is_done: Condvar,
+}
+
+impl Journal {
+    /// Returns the result of `step` for each log, or `None` where the step hangs.
+    pub(super) fn for_each<T: Send + 'static>(
+        &self,
+        logs: &[Arc<ServedLog>],
+        step: impl Fn(&ServedLog) -> T + Send + Sync + 'static,
+    ) -> Vec<Option<T>> {
+        let work = Arc::new(Work {
+            logs: logs.to_vec(),
+            step,
+            next: AtomicUsize::new(0),
+            results: Mutex::new((logs.iter().map(|_| None).collect(), 0)),
+            is_done: Condvar::new(),
+        });
+        if self.is_simulated {
+            work.run();
+        }
+        let (mut threads, mut seen, mut progressed) = (0, 0, Instant::now());
+        let mut results = lock(&work.results);
+        while results.1 < logs.len() {
+            let steps = results.1 - std::mem::replace(&mut seen, results.1);
+            if steps > 0 {
+                progressed = Instant::now();
+                self.progress.advance(steps);
+            }
+            let (hangs, has_more) = (
+                progressed.elapsed() > HANG,
+                work.next.load(SeqCst) < logs.len(),
+            );
+            if has_more && (hangs || steps < FAST_STEPS && threads < THREADS_MAX) {
+                let work = Arc::clone(&work);
+                // Ignore errors: the next tick tries again.
+                let _ = thread::Builder::new().spawn(move || work.run());
+                threads += 1;
+                progressed = if hangs { Instant::now() } else { progressed };
+            } else if hangs {
+                break;
+            }
+            let waited = work.is_done.wait_timeout(results, TICK);
+            results = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        self.progress.advance(logs.len() - seen);
+        results.0.iter_mut().map(Option::take).collect()
+    }
+}
+
+impl<T, S: Fn(&ServedLog) -> T> Work<T, S> {
+    fn run(&self) {
+        loop {
+            let at = self.next.fetch_add(1, SeqCst);
+            let Some(log) = self.logs.get(at) else {
+                return;
+            };
+            // Skip a log on which a thread of an earlier checkpoint still hangs.
+            let free = log
+                .member
+                .as_ref()
+                .filter(|it| !it.is_in_step.swap(true, SeqCst));
+            let result = free.map(|member| {
+                let result = (self.step)(log);
+                member.is_in_step.store(false, SeqCst);
+                result
+            });
+            let (results, ended) = &mut *lock(&self.results);
+            (results[at], *ended) = (result, *ended + 1);
+            if *ended == self.logs.len() {
+                self.is_done.notify_one();
+            }
+        }
+    }
+}

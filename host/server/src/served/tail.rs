@@ -1,0 +1,183 @@
+//! The part of a log that is in memory and in the journal, but not yet in the log's own files.
+
+use std::{ops::Range, sync::Arc};
+
+use proglog::{Frames, GapCause, Offset, Record};
+
+use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};
+
+/// The newest frames of a log, and its newest description.
+#[derive(Clone, Default)]
+pub(crate) struct Tail {
+    /// The content that the log's configuration file must get.
+    pub(crate) description: Option<Arc<[u8]>>,
+    /// In the order of their offsets. They leave a gap only if the journal was damaged.
+    pub(super) pieces: Vec<Piece>,
+}
+
+/// The frames of one append.
+#[derive(Clone)]
+pub(super) struct Piece {
+    pub(super) offsets: Range<Offset>,
+    pub(super) frames: Box<[u8]>,
+}
+
+impl Tail {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.description.is_none() && self.pieces.is_empty()
+    }
+
+    /// Returns the offset of the first record, if there is one.
+    pub(super) fn start(&self) -> Option<Offset> {
+        Some(self.pieces.first()?.offsets.start)
+    }
+
+    /// Adds a piece in its place. Replaces a piece with the same first offset: the journal may hold a piece twice.
+    pub(super) fn insert(&mut self, piece: Piece) {
+        let first = piece.offsets.start;
+        if self.pieces.last().is_none_or(|it| it.offsets.start < first) {
+            return self.pieces.push(piece);
+        }
+        match self
+            .pieces
+            .binary_search_by_key(&first, |it| it.offsets.start)
+        {
+            Ok(at) => self.pieces[at] = piece,
+            Err(at) => self.pieces.insert(at, piece),
+        }
+    }
+
+    /// Removes the pieces that end at or below `offset`, and returns them.
+    pub(super) fn take_below(&mut self, offset: Offset) -> Self {
+        let count = self.pieces.partition_point(|it| it.offsets.end <= offset);
+        let later = self.pieces.split_off(count);
+        Self {
+            description: None,
+            pieces: std::mem::replace(&mut self.pieces, later),
+        }
+    }
+
+    /// Returns the offset after the last record, if the records follow each other from `start` on.
+    pub(super) fn end_from(&self, start: Offset) -> Option<Offset> {
+        self.pieces.iter().try_fold(start, |next, piece| {
+            (piece.offsets.start == next).then_some(piece.offsets.end)
+        })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.pieces.iter().map(|it| it.frames.len()).sum()
+    }
+
+    /// Returns all frames.
+    pub(super) fn joined(&self) -> Vec<u8> {
+        let mut joined = Vec::with_capacity(self.bytes());
+        for piece in &self.pieces {
+            joined.extend_from_slice(&piece.frames);
+        }
+        joined
+    }
+
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record> + use<> {
+        Frames::new(self.joined()).flatten()
+    }
+
+    /// Returns the frames of the first `offsets`, up to `bytes_max`, and the offset after them. The first frame is returned
+    /// even if it is larger.
+    pub(super) fn read(&self, offsets: Range<Offset>, bytes_max: usize) -> (Frames, Offset) {
+        let skipped = self
+            .pieces
+            .partition_point(|it| it.offsets.end <= offsets.start);
+        let (mut read, mut next) = (Vec::new(), offsets.start);
+        for (offset, frame) in self.pieces[skipped..].iter().flat_map(Piece::split) {
+            if offset >= offsets.end || !read.is_empty() && read.len() + frame.len() > bytes_max {
+                break;
+            }
+            if offset >= offsets.start {
+                read.extend_from_slice(frame);
+                next = offset.next();
+            }
+        }
+        (Frames::new(read), next)
+    }
+
+    /// Appends the frames that the log lacks, durably. Where the log has other records at their offsets, the frames are
+    /// set aside in a file beside it. Offsets that neither has become a gap.
+    pub(crate) fn store(&self, engine: &dyn Engine, home: &Home) -> Result<()> {
+        let mut rest = self.clone();
+        let next = engine.next_offset()?;
+        let overlap = rest.pieces.partition_point(|it| it.offsets.start < next);
+        let earlier = Self {
+            description: None,
+            pieces: rest.pieces.drain(..overlap).collect(),
+        };
+        earlier.differing(engine)?.set_aside(home, "")?;
+        for run in rest
+            .pieces
+            .chunk_by(|a, b| a.offsets.end == b.offsets.start)
+        {
+            let (next, first) = (engine.next_offset()?, run[0].offsets.start);
+            if next < first {
+                let message = format!(
+                    "the records from offset {next} to {} are neither in the log nor in the journal, and are lost",
+                    first.0 - 1
+                );
+                METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
+                engine.skip_to_because(first, GapCause::Lost)?;
+            }
+            let frames: Vec<_> = run.iter().map(|it| &*it.frames).collect();
+            engine.append_frames(Frames::new(frames.concat()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the records that the log should have, but has not. Records that were removed on purpose do not count.
+    pub(super) fn differing(&self, engine: &dyn Engine) -> Result<Self> {
+        let (mut differing, lowest) = (Self::default(), engine.lowest_offset()?);
+        let pieces = self.pieces.iter().flat_map(Piece::split);
+        for (offset, frame) in pieces.filter(|(offset, _)| *offset >= lowest) {
+            let is_same = match engine.read(offset) {
+                Ok(record) => record.frame() == frame,
+                Err(error) => match error.kind() {
+                    ErrorKind::Gap => engine.locate(offset)?.gap.is_some_and(|it| {
+                        matches!(it.cause, GapCause::Compacted | GapCause::Redacted)
+                    }),
+                    ErrorKind::Corrupt | ErrorKind::OffsetOutOfRange => false,
+                    _ => return Err(error),
+                },
+            };
+            differing.pieces.extend((!is_same).then(|| Piece {
+                offsets: offset..offset.next(),
+                frames: frame.into(),
+            }));
+        }
+        Ok(differing)
+    }
+
+    /// Writes the frames durably to a file in `home` whose name begins with `prefix`, and reports that.
+    pub(crate) fn set_aside(&self, home: &Home, prefix: &str) -> Result<()> {
+        let Some(first) = self.start() else {
+            return Ok(());
+        };
+        let file = format!("{prefix}{first}.store.damaged-journal");
+        home.backend.write(&file, &self.joined())?;
+        let message = format!(
+            "the journal has records from offset {first} on that the stream's files have no place for; they are not \
+             served, and are kept in {file}"
+        );
+        METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
+        Ok(())
+    }
+}
+
+impl Piece {
+    /// Returns each frame with its offset.
+    fn split(&self) -> impl Iterator<Item = (Offset, &[u8])> {
+        let mut rest = &*self.frames;
+        (self.offsets.start.0..self.offsets.end.0).map_while(move |offset| {
+            let length = usize::try_from(u64::from_be_bytes(*rest.first_chunk()?)).ok()?;
+            let frame;
+            (frame, rest) = rest.split_at_checked(length.checked_add(size_of::<u64>())?)?;
+            Some((Offset(offset), frame))
+        })
+    }
+}
