@@ -8,7 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Error, Gap, Offset,
     error::Damaged,
-    format::{Check, Framed, Layout, Times, frame_bytes, parse_frame, parse_framed, parse_gap},
+    format::{
+        Check, Framed, Layout, Times, checksum_matches, frame_bytes, parse_frame, parse_framed,
+        parse_gap, parse_in_order,
+    },
 };
 
 /// A record to append: a value and, optionally, a key, headers, a timestamp and a producer. It borrows all of them.
@@ -370,7 +373,44 @@ impl Record {
     }
 }
 
-impl Record<&[u8]> {
+impl<'a> Record<&'a [u8]> {
+    /// Reads the record whose frame is at the start of `bytes`, without copying it. Checks the frame completely, like
+    /// [`Record::from_frame`].
+    ///
+    /// # Errors
+    ///
+    /// [`Damaged::Length`] if the bytes end within the frame. Any other [`Damaged`] if the frame is damaged, or a gap.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// use proglog::Record;
+    /// log.append_batch(["a", "b"])?;
+    /// let frames = log.read_batch(Offset(0), 1 << 20)?;
+    /// let first = Record::first_in(frames.as_bytes()).unwrap();
+    /// let rest = &frames.as_bytes()[first.frame().len()..];
+    /// assert_eq!(Record::first_in(rest).unwrap().value(), b"b");
+    /// assert!(Record::first_in(&rest[..rest.len() - 1]).is_err());
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    // Inlined for speed: see `parse_frame`.
+    #[inline(always)]
+    pub fn first_in(bytes: &'a [u8]) -> Result<Self, Damaged> {
+        let frame = &bytes[..frame_bytes(bytes, bytes.len() as u64).ok_or(Damaged::Length)?];
+        // Build the common record in place. If both ways returned a layout, it would be copied right after it was written.
+        match parse_in_order(frame) {
+            Some(layout) if checksum_matches(frame) => Ok(Self::of(frame, layout)),
+            _ => Self::from_any_frame(frame),
+        }
+    }
+
+    #[inline(never)]
+    fn from_any_frame(frame: &'a [u8]) -> Result<Self, Damaged> {
+        Ok(Self::of(frame, parse_frame(frame, Check::Checksum)?))
+    }
+
     /// Copies the record into memory of its own, so that it can be kept.
     #[must_use]
     pub fn to_record(self) -> Record {

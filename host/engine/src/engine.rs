@@ -43,7 +43,7 @@ pub trait Engine: Send + Sync {
         &self,
         offsets: Range<Offset>,
         bytes_hint: usize,
-        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
         let _ = (offsets, bytes_hint, visit);
     }

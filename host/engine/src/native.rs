@@ -98,7 +98,7 @@ where
         &self,
         offsets: Range<Offset>,
         bytes_hint: usize,
-        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
         if let Ok(log) = self.inner.log() {
             log.visit_records(offsets, bytes_hint, visit);

@@ -86,6 +86,16 @@ impl GuestDir {
         self.shared.mode
     }
 
+    /// Returns the directory as the host sees it.
+    pub(super) fn host(&self) -> &FsBackend {
+        &self.shared.host
+    }
+
+    /// Adds bytes that the host has read to [`GuestDir::bytes_read`].
+    pub(super) fn count_read(&self, bytes: usize) {
+        self.shared.bytes_read.fetch_add(bytes as u64, Relaxed);
+    }
+
     /// Takes the most recently opened file.
     pub(super) fn take_opened(&self) -> Option<OpenFile> {
         lock(&self.shared.opened).take()

@@ -21,6 +21,7 @@ use super::{
     directory::GuestDir,
     guest::{Fault, Guest},
     module::GuestModule,
+    store_reader::StoreReader,
     timer::SyncTimer,
 };
 use crate::{Error, ErrorKind, Mode, Result};
@@ -37,6 +38,7 @@ pub(super) struct GuestOpener {
 pub(super) struct GuestLog {
     timer: Option<SyncTimer>,
     pub(super) runner: Arc<Runner>,
+    pub(super) store_reader: StoreReader,
 }
 
 /// Runs calls in the guest. Shared by the log and its sync timer.
@@ -84,7 +86,11 @@ impl Opener for GuestOpener {
             let runner = Arc::clone(&runner);
             SyncTimer::new(interval, move || runner.in_background(Guest::sync))
         });
-        Ok(GuestLog { timer, runner })
+        Ok(GuestLog {
+            timer,
+            runner,
+            store_reader: StoreReader::default(),
+        })
     }
 }
 
@@ -160,7 +166,7 @@ impl OpenLog for GuestLog {
     /// Closes the log cleanly, so that it can be reopened without recovery. If the previous guest broke, starts a new
     /// guest to do the closing.
     fn close(self) -> Result<()> {
-        let Self { timer, runner } = self;
+        let Self { timer, runner, .. } = self;
         drop(timer);
         let mut guest = runner.take_or_start(&mut lock(&runner.guest))?;
         guest.close().map_err(|fault| match fault {

@@ -11,6 +11,7 @@ mod guest_stderr;
 )]
 mod module;
 mod scan;
+mod store_reader;
 mod subscription;
 #[cfg(test)]
 #[allow(unsafe_code, reason = "as in `module`")]
@@ -20,6 +21,7 @@ mod timer;
 mod wasi;
 
 use std::{
+    ops::Range,
     path::Path,
     sync::{
         Arc,
@@ -28,7 +30,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Frames, Limitation, Offset, Options};
+use proglog::{Frames, Limitation, Offset, Options, Record};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Records, Result, Subscription, forward,
     outage::OutageReporter,
@@ -170,6 +172,20 @@ impl Engine for WasmLog {
     fn append_frames(&self, frames: Frames) -> Result<()> {
         self.inner
             .change(|log| log.extend(|guest| guest.append_frames(&frames)))
+    }
+
+    fn visit_records(
+        &self,
+        offsets: Range<Offset>,
+        bytes_hint: usize,
+        visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
+    ) {
+        // The files of a failed log may hold records that it has given up.
+        if let Ok(log) = self.inner.writable() {
+            let directory = &log.runner.directory;
+            log.store_reader
+                .visit(directory, offsets, bytes_hint, visit);
+        }
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

@@ -32,6 +32,7 @@ mod damage;
 mod maintenance;
 mod outages;
 mod skipping;
+mod visits;
 
 /// Opens a log with a guest that exports the right functions and misbehaves in them.
 fn unruly(directory: &Path) -> WasmLog {

@@ -5,6 +5,7 @@
 //! `/openapi.json`.
 
 mod access;
+mod app;
 mod book;
 mod call;
 mod durable;
@@ -20,6 +21,7 @@ mod readers;
 mod records;
 mod routes;
 mod serve;
+mod socket;
 #[cfg(feature = "tls")]
 mod tls;
 
@@ -38,7 +40,10 @@ use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 use tower_http::cors::CorsLayer;
 
-pub use self::serve::{GRACE, serve};
+pub use self::{
+    app::App,
+    serve::{GRACE, serve},
+};
 #[cfg(feature = "tls")]
 pub use self::{
     serve::serve_tls,
@@ -107,7 +112,7 @@ pub struct Guards {
 ///
 /// The log is shared, so that the caller can close it after serving.
 pub fn app(engine: Arc<Box<dyn Engine>>, options: HttpOptions) -> Router {
-    router(engine, options, None, Guards::default())
+    router(&Server::new(engine, options, None, None), &[])
 }
 
 /// Returns a router like [`app`] that also serves `streams` at `/v1/stream/{name}`. It answers only the requests that
@@ -118,31 +123,17 @@ pub fn app_with_streams(
     streams: Arc<Streams>,
     guards: Guards,
 ) -> Router {
-    router(engine, options, Some(streams), guards)
+    App::with_streams(engine, options, streams, guards).router
 }
 
-fn router(
-    engine: Arc<Box<dyn Engine>>,
-    options: HttpOptions,
-    streams: Option<Arc<Streams>>,
-    guards: Guards,
-) -> Router {
-    let cors = match (options.allowed_origins.is_empty(), &streams) {
+fn router(server: &Arc<Server>, hosts: &[String]) -> Router {
+    let options = &server.options;
+    let cors = match (options.allowed_origins.is_empty(), &server.streams) {
         (true, _) => None,
         (false, None) => Some(options.cors()),
         (false, Some(_)) => Some(durable::cors(options.cors())),
     };
-    let server = Arc::new(Server {
-        root: ServedLog::shared(engine, streams.as_ref().map(|it| it.home().clone())),
-        stopping: streams
-            .as_ref()
-            .map_or_else(|| watch::channel(false).1, |it| it.stopping()),
-        streams,
-        options,
-        tokens: guards.tokens,
-        calls: Arc::new(Semaphore::new(CALLS_MAX)),
-    });
-    let mut app = routes::router(&server)
+    let mut app = routes::router(server)
         .merge(page::router())
         .fallback(async || {
             ServerError::protocol(
@@ -160,8 +151,8 @@ fn router(
     if let Some(cors) = cors {
         app = app.layer(cors);
     }
-    if !guards.hosts.is_empty() {
-        app = app.layer(from_fn_with_state(guards.hosts.into(), access::check_host));
+    if !hosts.is_empty() {
+        app = app.layer(from_fn_with_state(hosts.into(), access::check_host));
     }
     observe::observed(app)
 }
@@ -174,10 +165,30 @@ struct Server {
     options: HttpOptions,
     tokens: Option<Arc<Tokens>>,
     calls: Arc<Semaphore>,
+    groups: durable::Groups,
     stopping: watch::Receiver<bool>,
 }
 
 impl Server {
+    fn new(
+        engine: Arc<Box<dyn Engine>>,
+        options: HttpOptions,
+        streams: Option<Arc<Streams>>,
+        tokens: Option<Arc<Tokens>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            root: ServedLog::shared(engine, streams.as_ref().map(|it| it.home().clone())),
+            stopping: streams
+                .as_ref()
+                .map_or_else(|| watch::channel(false).1, |it| it.stopping()),
+            streams,
+            options,
+            tokens,
+            calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            groups: durable::Groups::default(),
+        })
+    }
+
     fn streams(&self) -> Outcome<&Arc<Streams>> {
         self.streams.as_ref().ok_or(ServerError::NoSuchStream)
     }

@@ -5,6 +5,7 @@
 //! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `rounds` and `view`.
 
 mod blocking_permit;
+mod body;
 mod chunk;
 mod journal;
 mod journaling;

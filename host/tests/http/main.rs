@@ -1,4 +1,4 @@
-//! The server's answers, without a socket.
+//! The server's answers, mostly without a socket.
 #![cfg(unix)]
 
 #[expect(dead_code, reason = "the core's tests use more of it")]
@@ -11,6 +11,7 @@ mod server;
 
 mod clocks;
 mod frames;
+mod live;
 mod log;
 mod page;
 mod scan_end;

@@ -120,7 +120,7 @@ pub(crate) fn checksum_matches(frame: &[u8]) -> bool {
 /// Parses a frame that ends with a checksum field and has only the most common fields, in the order in which the log
 /// writes them. This is [`parse_checked`] without its loop. Returns `None` for any other frame.
 #[inline(always)]
-pub(super) fn parse_in_order(frame: &[u8]) -> Option<Layout> {
+pub(crate) fn parse_in_order(frame: &[u8]) -> Option<Layout> {
     let mut rest = frame.get(LENGTH_BYTES..)?;
     let value = bytes_of(VALUE, frame, &mut rest)?;
     let offset = number_of(OFFSET, &mut rest)?;

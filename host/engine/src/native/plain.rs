@@ -41,13 +41,13 @@ where
         &self,
         offsets: Range<Offset>,
         bytes_hint: usize,
-        visit: &mut dyn FnMut(Record<&[u8]>) -> bool,
+        visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
         if bytes_hint < VISITED_BYTES_MIN {
             return;
         }
         let (mut next, mut scan) = (offsets.start, Log::scan(self, offsets));
-        while let Some(Ok(record)) = scan.next_borrowed()
+        while let Some(Ok(record)) = &scan.next_borrowed()
             && record.offset() == next
             && visit(record)
         {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::{
     extract::{Request, State},
-    http::{HeaderMap, header, uri::Authority},
+    http::{HeaderMap, HeaderName, header, uri::Authority},
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -15,6 +15,8 @@ use crate::{
     Outcome, ServerError, Token,
     access::{LogName, Right},
 };
+
+static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Checks that the request's token has one of these rights, and stores the token in `call`. Also refuses a cross-origin
 /// request that changes data, unless its origin is allowed.
@@ -73,11 +75,11 @@ pub(super) fn unauthorized() -> ServerError {
 /// without a preflight, so without this check any site could append to a log on this machine. The rule follows Go's
 /// `http.CrossOriginProtection`. Only browsers send `Sec-Fetch-Site` or `Origin`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    match (text("sec-fetch-site"), text("origin")) {
+    let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    match (text(&FETCH_SITE), text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
-            origin.split_once("://").map(|(_, authority)| authority) != text("host")
+            origin.split_once("://").map(|(_, authority)| authority) != text(&header::HOST)
         }
         (None, None) => false,
     }
@@ -107,21 +109,15 @@ pub(super) async fn check_host(
     request: Request,
     next: Next,
 ) -> Response {
-    let asked = request
-        .headers()
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let asked = asked.and_then(|host| host.parse::<Authority>().ok());
-    let is_known = |asked: &Authority| {
-        hosts
-            .iter()
-            .any(|host| host.eq_ignore_ascii_case(asked.host()))
-    };
-    match asked {
-        Some(asked) if is_known(&asked) => next.run(request).await,
-        _ => {
-            let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
-            ServerError::protocol(421, "other_host", message).into_response()
-        }
+    if is_known_host(&hosts, request.headers()) {
+        return next.run(request).await;
     }
+    let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
+    ServerError::protocol(421, "other_host", message).into_response()
+}
+
+pub(super) fn is_known_host(hosts: &[String], headers: &HeaderMap) -> bool {
+    let asked = headers.get(header::HOST);
+    let asked = asked.and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
+    asked.is_some_and(|asked| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host())))
 }

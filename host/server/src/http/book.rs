@@ -58,7 +58,7 @@ impl Format for Answer {
         "book"
     }
 
-    fn add_record(self, record: Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+    fn add_record(self, record: &Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
         #[derive(Serialize)]
         struct AnswerJson {
             record: RecordJson,

@@ -1,14 +1,16 @@
 //! The request that a handler receives. Provides the target log, the query and the body. Limits the body's size,
 //! transfer time and memory use.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{borrow::Cow, mem, sync::Arc, time::Duration};
 
 use axum::{
     body::{Body, HttpBody},
     extract::{RawPathParams, Request},
     http::{header, request::Parts},
 };
+use futures_util::FutureExt;
 use http_body_util::BodyExt;
+use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Server, access, query::Query};
@@ -21,6 +23,8 @@ use crate::{
     streams::Stream,
 };
 
+/// The path of a stream, up to its name.
+pub(super) const STREAM_PATH: &str = "/v1/stream/";
 /// The most messages or records in one request.
 pub(super) const RECORDS_MAX: usize = 100_000;
 /// The memory that an append needs for each record, besides the record's bytes.
@@ -43,11 +47,31 @@ pub(super) struct Call {
     pub(super) body: Body,
     /// `None` if the server or the route needs no token.
     pub(super) token: Option<Arc<Token>>,
-    params: RawPathParams,
+    params: Params,
+}
+
+/// The parameters in a request's path.
+pub(super) enum Params {
+    Routed(RawPathParams),
+    /// The path is that of a stream. Holds the stream's name if the path has it with escapes.
+    Stream(Option<String>),
+}
+
+impl Params {
+    /// Returns `None` unless the path is that of a stream, with a name that is valid UTF-8.
+    pub(super) fn of_stream(path: &str) -> Option<Self> {
+        let name = path.strip_prefix(STREAM_PATH).filter(|it| !it.is_empty())?;
+        Some(Self::Stream(
+            match percent_decode_str(name).decode_utf8().ok()? {
+                Cow::Borrowed(_) => None,
+                Cow::Owned(name) => Some(name),
+            },
+        ))
+    }
 }
 
 impl Call {
-    pub(super) fn new(server: Arc<Server>, params: RawPathParams, request: Request) -> Self {
+    pub(super) fn new(server: Arc<Server>, params: Params, request: Request) -> Self {
         let (head, body) = request.into_parts();
         Self {
             server,
@@ -60,10 +84,15 @@ impl Call {
 
     /// Returns a path parameter, or an empty string if the route has no such parameter.
     pub(super) fn param(&self, name: &str) -> &str {
-        self.params
-            .iter()
-            .find(|(param, _)| *param == name)
-            .map_or("", |(_, value)| value)
+        match &self.params {
+            Params::Routed(params) => params
+                .iter()
+                .find(|(param, _)| *param == name)
+                .map_or("", |(_, value)| value),
+            Params::Stream(_) if name != "name" => "",
+            Params::Stream(Some(name)) => name,
+            Params::Stream(None) => &self.head.uri.path()[STREAM_PATH.len()..],
+        }
     }
 
     pub(super) fn query(&self) -> Outcome<Query> {
@@ -177,10 +206,8 @@ impl Call {
         if body.0.len() <= PARSED_INLINE_BYTES {
             return Ok((parse(&body.0)?, memory));
         }
-        blocking::run(&self.server.calls, move || {
-            Ok((parse(body.as_ref())?, memory))
-        })
-        .await
+        let parse = move || Ok((parse(body.as_ref())?, memory));
+        Box::pin(blocking::run(&self.server.calls, parse)).await
     }
 }
 
@@ -234,10 +261,10 @@ async fn receive(
         }
         too_large()
     } else {
-        let deadline = Instant::now() + BODY_WAIT;
+        let mut deadline = None;
         let (mut bytes, mut memory) = (Vec::new(), None::<Share>);
         loop {
-            let Some(data) = next_data(&mut body, deadline).await? else {
+            let Some(data) = next_data(&mut body, &mut deadline).await? else {
                 return Ok(Charged(bytes, memory));
             };
             if data.len() > bytes_max - bytes.len() {
@@ -256,18 +283,30 @@ async fn receive(
         }
     };
     // Discard the rest of the body. After the timeout, send the answer anyway.
-    let _ = timeout(DISCARD_WAIT, async {
-        while let Some(Ok(_)) = body.frame().await {}
-    })
-    .await;
+    let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+    let _ = Box::pin(timeout(DISCARD_WAIT, discard)).await;
     Err(refusal)
 }
 
-async fn next_data(body: &mut Body, deadline: Instant) -> Outcome<Option<axum::body::Bytes>> {
+/// Returns the next part of a body. Sets `deadline` when it first has to wait: most bodies arrive with their headers, and
+/// need no timer.
+async fn next_data(
+    body: &mut Body,
+    deadline: &mut Option<Instant>,
+) -> Outcome<Option<axum::body::Bytes>> {
     if body.is_end_stream() {
         return Ok(None);
     }
-    match timeout_at(deadline.min(Instant::now() + PAUSE_MAX), body.frame()).await {
+    let frame = match body.frame().now_or_never() {
+        Some(frame) => Ok(frame),
+        None => {
+            let now = Instant::now();
+            let deadline = *deadline.get_or_insert(now + BODY_WAIT);
+            // Boxed, like other rare waits, so that the future of every request stays small.
+            Box::pin(timeout_at(deadline.min(now + PAUSE_MAX), body.frame())).await
+        }
+    };
+    match frame {
         Ok(Some(Ok(frame))) => Ok(Some(frame.into_data().unwrap_or_default())),
         Ok(Some(Err(error))) => Err(ServerError::invalid(format!(
             "the body did not arrive completely: {error}"

@@ -3,6 +3,7 @@
 //! The protocol is described at <https://github.com/durable-streams/durable-streams/blob/main/PROTOCOL.md>.
 
 mod append;
+mod broadcast;
 mod events;
 mod read;
 mod request;
@@ -17,8 +18,8 @@ use proglog::Offset;
 use serde::Serialize;
 use tower_http::cors::CorsLayer;
 
-use self::request::{create_request, cursor_text};
-pub(super) use self::{append::append, read::read, request::parse_cursor};
+use self::request::{create_request, cursor_bytes, cursor_text};
+pub(super) use self::{append::append, broadcast::Groups, read::read, request::parse_cursor};
 use super::{call::Call, json, records, serve::Encrypted};
 use crate::{
     Outcome, ServerError,
@@ -191,8 +192,12 @@ fn describe(stream: &Stream, bounds: &Bounds) -> HeaderMap {
 }
 
 fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
-    headers.extend(cursor_text(next).parse().map(|value| (NEXT_OFFSET, value)));
-    headers.extend(is_closed.then_some((CLOSED, TRUE)));
+    if let Ok(next) = HeaderValue::from_bytes(&cursor_bytes(next)) {
+        headers.insert(NEXT_OFFSET, next);
+    }
+    if is_closed {
+        headers.insert(CLOSED, TRUE);
+    }
 }
 
 pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
@@ -235,10 +240,13 @@ pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
 pub(super) fn add_security_headers(headers: &mut HeaderMap) {
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static("sandbox; default-src 'none'"),
+        const { HeaderValue::from_static("sandbox; default-src 'none'") },
     );
-    headers.insert(NOSNIFF, HeaderValue::from_static("nosniff"));
-    headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    headers.insert(NOSNIFF, const { HeaderValue::from_static("nosniff") });
+    headers.insert(
+        RESOURCE_POLICY,
+        const { HeaderValue::from_static("same-origin") },
+    );
 }
 
 /// Allows the methods and headers that cross-origin pages need to use streams.

@@ -16,7 +16,7 @@ use crate::metrics::METRICS;
 
 /// Adds metrics, logging and cache headers to each route.
 pub(super) fn observed(mut app: Router) -> Router {
-    if tracing::enabled!(Level::DEBUG) {
+    if logs_requests() {
         app = app.layer(from_fn(log));
     }
     // Unlike `from_fn`, these layers allocate nothing.
@@ -24,8 +24,12 @@ pub(super) fn observed(mut app: Router) -> Router {
     app.layer(layers.map_future(measure))
 }
 
+pub(super) fn logs_requests() -> bool {
+    tracing::enabled!(Level::DEBUG)
+}
+
 /// Copies the host of an HTTP/2 request from its URI to the `Host` header, which all later checks read.
-fn add_host(mut request: Request) -> Request {
+pub(super) fn add_host(mut request: Request) -> Request {
     let authority = request.uri().authority();
     let host = authority.and_then(|it| HeaderValue::from_str(it.as_str()).ok());
     if let Some(host) = host {
@@ -35,12 +39,12 @@ fn add_host(mut request: Request) -> Request {
 }
 
 /// Measures the time until the response headers are ready. Forbids caching, unless the handler has set `Cache-Control`.
-async fn measure(
+pub(super) async fn measure(
     answer: impl Future<Output = Result<Response, Infallible>>,
 ) -> Result<Response, Infallible> {
     let began = Instant::now();
     let mut response = answer.await?;
-    let no_store = HeaderValue::from_static("no-store");
+    let no_store = const { HeaderValue::from_static("no-store") };
     response
         .headers_mut()
         .entry(header::CACHE_CONTROL)

@@ -109,7 +109,12 @@ impl Format for Records {
         }
     }
 
-    fn add_record(self, record: Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+    fn add_record(
+        self,
+        record: &Record<&[u8]>,
+        bounds: &Bounds,
+        body: &mut Vec<u8>,
+    ) -> Outcome<()> {
         let plain = match record.offset() < bounds.inherited_below {
             true => without_state(&record.to_record())?,
             false => None,

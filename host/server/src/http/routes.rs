@@ -1,24 +1,28 @@
 //! The table of all routes: each one's path, the rights that it needs, its handler and its description.
 
-use std::{collections::BTreeMap, pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, convert::Infallible, pin::Pin, sync::Arc};
 
 use axum::{
     Router,
     extract::{RawPathParams, Request, rejection::RawPathParamsRejection},
-    http::{HeaderValue, Method, header},
+    http::{HeaderMap, HeaderValue, Method, header},
     response::{IntoResponse, Response},
     routing::{MethodFilter, MethodRouter},
 };
 
 #[cfg(feature = "grpc")]
 use super::grpc;
-use super::{Server, access, book, call::Call, durable, health, openapi, readers, records};
+use super::{
+    Server, access, book,
+    call::{Call, Params},
+    durable, health, openapi, readers, records,
+};
 use crate::{Outcome, ServerError, access::Right};
 
 pub(super) struct Route {
     pub(super) method: Method,
     /// A path that ends with `[/{*name}]` defines two routes: one for the log at `/`, and one for the named stream.
-    path: &'static str,
+    pub(super) path: &'static str,
     /// The token must have one of these rights to the log. An empty list accepts any valid token. `None` makes the
     /// route public.
     rights: Option<&'static [Right]>,
@@ -105,9 +109,14 @@ pub(super) fn router(server: &Arc<Server>) -> Router {
             let (server, methods) = (Arc::clone(server), paths.remove(&path).unwrap_or_default());
             paths.insert(
                 path,
-                methods.on(method, move |params, request| {
-                    route.answer(server, params, request)
-                }),
+                methods.on(
+                    method,
+                    move |params: Result<RawPathParams, RawPathParamsRejection>, request| {
+                        let invalid =
+                            |error: RawPathParamsRejection| ServerError::invalid(error.body_text());
+                        route.answer(server, params.map(Params::Routed).map_err(invalid), request)
+                    },
+                ),
             );
         }
     }
@@ -134,21 +143,29 @@ impl Route {
         .flatten()
     }
 
-    async fn answer(
-        &self,
+    /// Checks the request's rights, and returns the future of its answer.
+    pub(super) fn answer(
+        &'static self,
         server: Arc<Server>,
-        params: Result<RawPathParams, RawPathParamsRejection>,
+        params: Outcome<Params>,
         request: Request,
-    ) -> Response {
+    ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
         let is_guarded = server.tokens.is_some();
-        let answered = async {
-            let params = params.map_err(|error| ServerError::invalid(error.body_text()))?;
+        // Move the request into the handler's future at once. Each future that holds it costs a copy.
+        let answer = params.and_then(|params| {
             let mut call = Call::new(server, params, request);
             access::authorize(&mut call, self.rights)?;
-            (self.handler)(call).await
-        };
-        let mut response = answered.await.into_response();
-        let headers = response.headers_mut();
+            Ok((self.handler)(call))
+        });
+        let answer = answer.unwrap_or_else(|error| Box::pin(async { Err(error) }));
+        async move {
+            let mut response = answer.await.into_response();
+            self.add_headers(response.headers_mut(), is_guarded);
+            Ok(response)
+        }
+    }
+
+    fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {
         if self.path.starts_with("/v1/stream") {
             durable::add_security_headers(headers);
         }
@@ -160,6 +177,5 @@ impl Route {
         {
             *control = HeaderValue::from_static("private, no-cache");
         }
-        response
     }
 }

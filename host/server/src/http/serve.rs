@@ -2,13 +2,13 @@
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
-use axum::Router;
+use axum::{Router, body::Body, extract::Request};
+use hyper::{body::Incoming, service::service_fn};
 #[cfg(feature = "grpc")]
 use hyper_util::{rt::TokioExecutor, server::conn::auto};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
     server::graceful::{GracefulShutdown, Watcher},
-    service::TowerToHyperService,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -20,6 +20,10 @@ use tokio::{
 };
 use tokio_io_timeout::TimeoutStream;
 
+use super::{
+    App,
+    socket::{Lender, Socket},
+};
 use crate::{
     budget::BUDGET,
     metrics::{Counted, METRICS},
@@ -54,11 +58,7 @@ pub async fn serve(
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) -> bool {
-    let limits = Limits {
-        connections_max: BUDGET.connections_max,
-        write_wait: WRITE_WAIT,
-    };
-    serve_within(limits, listener, Security::default(), app, stop, grace).await
+    App::of(app).serve(listener, stop, grace).await
 }
 
 /// Serves `app` like [`serve`], over encrypted connections.
@@ -74,12 +74,48 @@ pub async fn serve_tls(
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) -> bool {
-    let limits = Limits {
-        connections_max: BUDGET.connections_max,
-        write_wait: WRITE_WAIT,
-    };
-    let app = app.layer(axum::Extension(Encrypted));
-    serve_within(limits, listener, Security(Some(tls)), app, stop, grace).await
+    App::of(app).serve_tls(listener, tls, stop, grace).await
+}
+
+impl App {
+    /// Serves the routes like [`serve`].
+    pub async fn serve(
+        self,
+        listener: TcpListener,
+        stop: impl Future<Output = ()>,
+        grace: Duration,
+    ) -> bool {
+        serve_within(
+            Limits::new(),
+            listener,
+            Security::default(),
+            self,
+            stop,
+            grace,
+        )
+        .await
+    }
+
+    /// Serves the routes like [`serve_tls`].
+    #[cfg(feature = "tls")]
+    pub async fn serve_tls(
+        mut self,
+        listener: TcpListener,
+        tls: Arc<super::Tls>,
+        stop: impl Future<Output = ()>,
+        grace: Duration,
+    ) -> bool {
+        self.router = self.router.layer(axum::Extension(Encrypted));
+        serve_within(
+            Limits::new(),
+            listener,
+            Security(Some(tls)),
+            self,
+            stop,
+            grace,
+        )
+        .await
+    }
 }
 
 /// A request extension that marks requests received over TLS.
@@ -96,11 +132,20 @@ struct Limits {
     write_wait: Duration,
 }
 
+impl Limits {
+    fn new() -> Self {
+        Self {
+            connections_max: BUDGET.connections_max,
+            write_wait: WRITE_WAIT,
+        }
+    }
+}
+
 async fn serve_within(
     limits: Limits,
     listener: TcpListener,
     security: Security,
-    app: Router,
+    app: App,
     stop: impl Future<Output = ()>,
     grace: Duration,
 ) -> bool {
@@ -118,7 +163,7 @@ async fn serve_within(
             accepted = accepted => accepted,
             () = &mut stop => break,
         };
-        let mut stream = TimeoutStream::new(stream);
+        let mut stream = TimeoutStream::new(Socket::new(stream));
         // Without a write timeout, a client that never reads would hold its connection slot and its response's memory
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
@@ -144,8 +189,8 @@ impl Security {
     /// caller of [`serve`] at that caller's optimisation level.
     fn serve(
         self,
-        stream: Pin<Box<TimeoutStream<TcpStream>>>,
-        app: Router,
+        stream: Pin<Box<TimeoutStream<Socket>>>,
+        app: App,
         watcher: Watcher,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
@@ -154,18 +199,20 @@ impl Security {
                 let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
                 // Ignore a failed handshake: the client has left, or has no acceptable certificate.
                 if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
-                    answer(stream, app, watcher).await;
+                    answer(stream, None, app, watcher).await;
                 }
                 return;
             }
-            answer(stream, app, watcher).await;
+            let lender = stream.get_ref().lender();
+            answer(stream, Some(lender), app, watcher).await;
         })
     }
 }
 
 async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    app: Router,
+    lender: Option<Lender>,
+    app: App,
     watcher: Watcher,
 ) {
     #[cfg(feature = "grpc")]
@@ -186,7 +233,10 @@ async fn answer(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(HEAD_WAIT);
-    let connection = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
+    let service = service_fn(move |request: Request<Incoming>| {
+        app.answer(request.map(Body::new), lender.as_ref())
+    });
+    let connection = builder.serve_connection(TokioIo::new(stream), service);
     // Errors do not matter: the requests were answered, or the client left.
     let _ = watcher.watch(connection).await;
 }
@@ -220,7 +270,7 @@ mod tests {
         time::timeout,
     };
 
-    use super::{Limits, Security, serve_within};
+    use super::{App, Limits, Security, serve_within};
     use crate::budget::Charged;
 
     const CONNECTIONS: u32 = 3;
@@ -275,7 +325,7 @@ mod tests {
             limits,
             listener,
             Security::default(),
-            app,
+            App::of(app),
             stopped,
             Duration::ZERO,
         ));

@@ -5,7 +5,7 @@ use std::ops::Range;
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::scan::damaged;
 
-use super::{Bounds, Cursor};
+use super::{Bounds, Cursor, body::enlarge};
 use crate::{Engine, Outcome};
 
 /// A body that outgrows this size gets room for a whole chunk at once, so that it is not copied again and again.
@@ -38,7 +38,8 @@ impl Chunk {
 pub(crate) trait Format: Copy + Send + Sync + 'static {
     /// Identifies the format. Live readers share a body if their formats have the same name.
     fn name(self) -> &'static str;
-    fn add_record(self, record: Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>) -> Outcome<()>;
+    fn add_record(self, record: &Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>)
+    -> Outcome<()>;
     fn add_gap(self, _gap: Gap, _body: &mut Vec<u8>) {}
     /// Completes the body after the last frame.
     fn finish(self, _chunk: &Chunk, body: Vec<u8>) -> Outcome<Vec<u8>> {
@@ -55,7 +56,7 @@ impl Format for Stored {
         "stored"
     }
 
-    fn add_record(self, record: Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+    fn add_record(self, record: &Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
         body.extend_from_slice(record.frame());
         Ok(())
     }
@@ -150,7 +151,7 @@ impl<F: Format> Rendering<F> {
                     self.left.start = self.left.end;
                     break;
                 }
-                Ok(Frame::Record(record)) => self.add_record(record.as_borrowed())?,
+                Ok(Frame::Record(record)) => self.add_record(&record.as_borrowed())?,
                 Ok(Frame::Gap(gap)) if self.admit(gap.to_frame().len(), gap.next()) => {
                     self.format.add_gap(gap, &mut self.body);
                 }
@@ -163,7 +164,7 @@ impl<F: Format> Rendering<F> {
 
     /// Adds a verified record, unless the chunk is full.
     #[inline]
-    pub(super) fn add_record(&mut self, record: Record<&[u8]>) -> Outcome<()> {
+    pub(super) fn add_record(&mut self, record: &Record<&[u8]>) -> Outcome<()> {
         match self.admit(record.frame().len(), record.offset().next()) {
             true => self.format.add_record(record, &self.bounds, &mut self.body),
             false => Ok(()),
@@ -197,9 +198,7 @@ impl<F: Format> Rendering<F> {
             return false;
         }
         if bytes > SMALL_BODY_BYTES && self.bytes <= SMALL_BODY_BYTES {
-            let body_bytes = self.bytes_max.max(bytes);
-            self.body
-                .reserve_exact(body_bytes.saturating_sub(self.body.len()));
+            enlarge(&mut self.body);
         }
         (self.bytes, self.left.start) = (bytes, next.min(self.left.end));
         true

@@ -7,7 +7,10 @@
 use std::{
     collections::HashMap,
     pin::Pin,
-    sync::{Arc, Mutex, OnceLock, Weak, atomic::Ordering::SeqCst},
+    sync::{
+        Arc, Mutex, OnceLock, Weak,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
@@ -33,9 +36,26 @@ const ROUNDS_MAX: usize = 2;
 
 /// The rounds of one log. Allocated for its first live reader.
 #[derive(Default)]
-pub(super) struct Rounds(OnceLock<Box<Mutex<RoundsByKey>>>);
+pub(super) struct Rounds(OnceLock<Box<Audience>>);
 
-type RoundsByKey = HashMap<Key, Weak<Round>>;
+#[derive(Default)]
+struct Audience {
+    rounds: Mutex<HashMap<Key, Weak<Round>>>,
+    /// The number of [`Waiting`] guards.
+    readers: AtomicUsize,
+}
+
+/// A guard that counts a request as waiting for new records.
+pub(crate) struct Waiting<'a> {
+    readers: &'a AtomicUsize,
+    _counted: Counted,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.readers.fetch_sub(1, SeqCst);
+    }
+}
 
 /// Everything that decides the body of a live read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -58,7 +78,7 @@ struct Round {
 impl Drop for Round {
     fn drop(&mut self) {
         self.task.get().inspect(|task| task.abort());
-        let mut rounds = lock(self.log.rounds.all());
+        let mut rounds = lock(&self.log.rounds.audience().rounds);
         // A newer round may have taken the key.
         if (rounds.get(&self.key)).is_some_and(|it| it.strong_count() == 0) {
             rounds.remove(&self.key);
@@ -89,18 +109,26 @@ impl Drop for Ending {
 }
 
 impl Rounds {
-    fn all(&self) -> &Mutex<RoundsByKey> {
+    fn audience(&self) -> &Audience {
         self.0.get_or_init(Box::default)
     }
 
-    /// Returns how many readers are in a round.
+    /// Returns how many requests are waiting.
     pub(super) fn readers(&self) -> usize {
-        let count = |all: &Mutex<RoundsByKey>| lock(all).values().map(Weak::strong_count).sum();
-        self.0.get().map_or(0, |all| count(all))
+        self.0.get().map_or(0, |it| it.readers.load(SeqCst))
     }
 }
 
 impl ServedLog {
+    pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
+        let readers = &self.rounds.audience().readers;
+        readers.fetch_add(1, SeqCst);
+        Waiting {
+            readers,
+            _counted: Counted::new(&METRICS.readers_waiting),
+        }
+    }
+
     /// Waits for the records at `from`, together with all other readers that do. The chunk is read from a log that
     /// reaches at least to `next_min`. Returns `None` if `timer` ends first, or the reader must read by itself.
     pub(super) async fn read_shared(
@@ -112,7 +140,6 @@ impl ServedLog {
         format: impl Format,
         mut timer: Pin<&mut Sleep>,
     ) -> Option<(Chunk, Bytes)> {
-        let _waiting = Counted::new(&METRICS.readers_waiting);
         let key = Key {
             life: from.life,
             from: from.offset,
@@ -150,7 +177,7 @@ impl ServedLog {
     fn join(self: &Arc<Self>, key: Key, next_min: Offset) -> (Arc<Round>, bool) {
         // Declared before the guard, because dropping a round takes the lock.
         let found;
-        let mut rounds = lock(self.rounds.all());
+        let mut rounds = lock(&self.rounds.audience().rounds);
         found = rounds.get(&key).and_then(Weak::upgrade);
         let is_usable = |round: &Round| match round.result.get() {
             None => true,
@@ -174,7 +201,7 @@ impl ServedLog {
     }
 
     /// Returns whether no record of a chunk was removed since it was read, and the log then reached to `next_min`.
-    fn is_current(&self, chunk: &Chunk, next_min: Offset) -> bool {
+    pub(crate) fn is_current(&self, chunk: &Chunk, next_min: Offset) -> bool {
         let (then, now) = (&chunk.bounds, &self.view.borrow().bounds);
         (then.cuts, then.revision) == (now.cuts, now.revision)
             && !now.is_deleted

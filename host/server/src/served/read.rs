@@ -16,11 +16,9 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-use super::{Bounds, Chunk, Cursor, Format, ServedLog, chunk::Rendering};
+use super::{Bounds, Chunk, Cursor, Format, ServedLog, body::charge, chunk::Rendering};
 use crate::{
-    Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    budget::{BUDGET, Charged, Share},
-    metrics::METRICS,
+    Engine, Error, ErrorKind, Outcome, Result, ServerError, budget::BUDGET, metrics::METRICS,
 };
 
 /// A chunk of up to this size is rendered from memory without a blocking thread.
@@ -97,12 +95,12 @@ impl ServedLog {
         if read.wait.is_zero() {
             return self.read_now(&read, format).await;
         }
-        let timer = pin!(sleep(read.wait));
+        let (_waiting, timer) = (self.begin_waiting(), pin!(sleep(read.wait)));
         self.read_live(read, stopping, format, timer).await
     }
 
     /// Reads like [`ServedLog::read`], but waits until `timer` ends. A reader that follows the log can keep one timer,
-    /// which is cheaper than a new one for each chunk. The caller must mark the log as in use.
+    /// which is cheaper than a new one for each chunk. The caller must mark the log as in use, and count as waiting.
     pub(crate) async fn read_live(
         self: &Arc<Self>,
         mut read: Read,
@@ -141,20 +139,18 @@ impl ServedLog {
         let mut reserved = None;
         loop {
             let share = reserved.take();
+            let charged = |(chunk, body)| (chunk, charge(body, share));
             let (chunk, body) = match self.bounds_if_at_end(read) {
                 Some(bounds) => {
                     let end = read.scope.end(&bounds);
-                    charged(
-                        Rendering::new(format, bounds, end..end, 0).finish(0)?,
-                        share,
-                    )
+                    charged(Rendering::new(format, bounds, end..end, 0).finish(0)?)
                 }
                 None if let Some(chunk) = self.read_tail(read, format, INLINE_BYTES) => {
-                    charged(chunk?, share)
+                    charged(chunk?)
                 }
                 None => {
                     let read = read.clone();
-                    self.call(move |log| Ok(charged(log.read_chunk(&read, format)?, share)))
+                    self.call(move |log| log.read_chunk(&read, format).map(charged))
                         .await?
                 }
             };
@@ -308,7 +304,7 @@ impl ServedLog {
         let mut chunk = Rendering::new(format, bounds, from..end, read.bytes_max);
         let added = match read.scope {
             Scope::OneRecord => (engine.read(from).map_err(ServerError::from))
-                .and_then(|record| chunk.add_record(record.as_borrowed())),
+                .and_then(|record| chunk.add_record(&record.as_borrowed())),
             Scope::Records | Scope::Messages => chunk.add_below(engine, tail_start),
         };
         if let Err(ServerError::Log(error)) = &added
@@ -344,23 +340,6 @@ impl ServedLog {
             _ => error.into(),
         }
     }
-}
-
-/// Charges a body to the `reserved` memory or to memory that is free now. If neither is enough, returns the number of
-/// bytes that the caller must wait for.
-fn charged(
-    (chunk, mut body): (Chunk, Vec<u8>),
-    reserved: Option<Share>,
-) -> (Chunk, Result<Bytes, usize>) {
-    // Leave a nearly full buffer as it is. The allocator can then reuse it for the next chunk, without page faults.
-    if body.len() < body.capacity() / 2 {
-        body.shrink_to_fit();
-    }
-    let (bytes, pool) = (body.capacity(), BUDGET.responses(body.capacity()));
-    let reserved = reserved.filter(|share| share.num_permits() >= bytes.min(pool.size));
-    let share = reserved.or_else(|| pool.try_take(bytes)).ok_or(bytes);
-    let body = share.map(|share| Bytes::from_owner(Charged(body, Some(share))));
-    (chunk, body)
 }
 
 /// Returns the first offset at or after `offset` that is not in a gap.

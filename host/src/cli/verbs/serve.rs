@@ -16,10 +16,10 @@ use axum::http::{HeaderValue, Uri, uri::Authority};
 use clap::Args;
 use proglog::Retention;
 #[cfg(feature = "tls")]
-use proglog_host::http::{Tls, TlsFiles, serve_tls};
+use proglog_host::http::{Tls, TlsFiles};
 use proglog_host::{
     Engine, ErrorKind, StreamLimits, Streams, Tokens,
-    http::{GRACE, Guards, HttpOptions, app_with_streams, serve},
+    http::{App, GRACE, Guards, HttpOptions},
     limit_memory,
 };
 use tokio::{
@@ -231,7 +231,7 @@ impl Serve {
         let to_tidy = Arc::clone(&streams);
         tokio::spawn(repeat(move || tidy(&to_tidy)));
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
-        let app = app_with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
         let mut signalled = Instant::now();
         let stopped = async {
             // Wait for a signal. The signal task drops the sender, so the error is expected.
@@ -240,8 +240,8 @@ impl Serve {
         };
         let finished = match tls {
             #[cfg(feature = "tls")]
-            Some(tls) => serve_tls(listener, tls, app, stopped, GRACE).await,
-            _ => serve(listener, app, stopped, GRACE).await,
+            Some(tls) => app.serve_tls(listener, tls, stopped, GRACE).await,
+            _ => app.serve(listener, stopped, GRACE).await,
         };
         if !finished {
             note("some requests did not finish in time and were cut off");

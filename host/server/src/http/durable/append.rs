@@ -37,9 +37,9 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
     let (stream, headers, has_messages) = (call.stream()?, &call.head.headers, !body.0.is_empty());
     let mut request = Append::default();
-    request.options.durability =
-        Query::parse_only(call.head.uri.query().unwrap_or_default(), &["durability"])?
-            .durability()?;
+    if let Some(query) = call.head.uri.query() {
+        request.options.durability = Query::parse_only(query, &["durability"])?.durability()?;
+    }
     request.expected_end = text(headers, &header::IF_MATCH)?
         .map(|tag| parse_cursor(tag.trim_matches('"')))
         .transpose()?;
@@ -51,11 +51,10 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
         closes: is_true(headers, &CLOSED),
         ..Effect::default()
     };
-    let (content_type, is_json) = (
-        text(headers, &header::CONTENT_TYPE)?.map(media_type),
-        stream.is_json,
-    );
-    let are_lines = is_json && content_type.as_deref() == Some(LINES);
+    let (content_type, is_json) = (text(headers, &header::CONTENT_TYPE)?, stream.is_json);
+    let is_identical = content_type == Some(&stream.config.content_type);
+    let are_lines =
+        is_json && !is_identical && content_type.is_some_and(|it| media_type(it) == LINES);
     match content_type {
         _ if !has_messages && effect.closes => {}
         _ if !has_messages => {
@@ -68,10 +67,11 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
                 "the request has no Content-Type; send the stream's content type",
             ));
         }
-        Some(given) if are_lines || given == media_type(&stream.config.content_type) => {}
+        Some(_) if is_identical || are_lines => {}
+        Some(given) if media_type(given) == media_type(&stream.config.content_type) => {}
         // The type is wrong. If the stream is also closed, the protocol requires reporting the closure instead.
         Some(_) => {
-            let bounds = stream.log().bounds().await?;
+            let bounds = Box::pin(stream.log().bounds()).await?;
             let closed = bounds.closed_at.map(|end| ServerError::Closed {
                 next: bounds.lives.cursor(end),
             });
@@ -105,8 +105,14 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     .into_response();
     let headers = response.headers_mut();
     add_next(headers, appended.next, appended.is_closed);
-    headers.extend(epoch.map(|epoch| (PRODUCER_EPOCH, epoch.into())));
-    headers.extend(appended.producer_seq.map(|seq| (PRODUCER_SEQ, seq.into())));
+    for (name, number) in [
+        (PRODUCER_EPOCH, epoch),
+        (PRODUCER_SEQ, appended.producer_seq),
+    ] {
+        if let Some(number) = number {
+            headers.insert(name, number.into());
+        }
+    }
     Ok(response)
 }
 

@@ -12,16 +12,21 @@ use futures_util::stream;
 use memchr::memmem;
 use proglog::Record;
 use serde::Serialize;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::{
+    select,
+    time::{Instant, Sleep, sleep},
+};
 
 use super::{
-    SSE_DATA_ENCODING, add_skipped, cursor_text,
+    SSE_DATA_ENCODING, add_skipped,
+    broadcast::{Group, Left},
+    cursor_text,
     read::{Joined, cache_cursor},
 };
 use crate::{
     Outcome, ServerError,
-    http::Server,
-    served::{Bounds, Chunk, Format, InUse, Read, ServedLog, Start},
+    http::{Server, socket::Lender},
+    served::{Bounds, Chunk, Cursor, Format, InUse, Read, Scope, Start},
     streams::{Stream, media_type},
 };
 
@@ -52,6 +57,7 @@ pub(super) async fn events(
     stream: Arc<Stream>,
     read: Read,
     client_cursor: Option<u64>,
+    lender: Option<Lender>,
 ) -> Outcome<Response> {
     let format = match stream.is_json {
         true => Events::Json,
@@ -59,7 +65,7 @@ pub(super) async fn events(
         false => Events::Base64,
     };
     let log = stream.log();
-    let first = log.read(read.clone(), &server.stopping, format);
+    let first = log.read(read, &server.stopping, format);
     let (first, first_events) = first.await?;
     let mut response = [
         (header::CONTENT_TYPE, "text/event-stream"),
@@ -73,17 +79,21 @@ pub(super) async fn events(
     }
     let mut follower = Box::new(Follower {
         _in_use: log.in_use(),
-        server,
-        log,
-        read,
-        format,
+        group: Group {
+            server,
+            log,
+            format,
+            from: first.next,
+        },
+        lender,
         client_cursor,
         deadline: Instant::now() + EVENTS_FOR,
         timer: Box::pin(sleep(KEEP_ALIVE)),
         unsent: VecDeque::new(),
+        is_at_end: false,
         has_ended: false,
     });
-    follower.add(&first, first_events)?;
+    follower.add(&first, first_events);
     let events = stream::unfold(follower, async |mut follower| {
         Some((Ok::<_, Infallible>(follower.next().await?), follower))
     });
@@ -93,16 +103,15 @@ pub(super) async fn events(
 
 /// The state of one response.
 struct Follower {
-    server: Arc<Server>,
-    log: Arc<ServedLog>,
     _in_use: InUse,
-    /// The next read.
-    read: Read,
-    format: Events,
+    /// What the reader needs next.
+    group: Group,
+    lender: Option<Lender>,
     client_cursor: Option<u64>,
     deadline: Instant,
     timer: Pin<Box<Sleep>>,
     unsent: VecDeque<Bytes>,
+    is_at_end: bool,
     has_ended: bool,
 }
 
@@ -110,45 +119,96 @@ impl Follower {
     /// Returns the next bytes of the response, or `None` at its end.
     async fn next(&mut self) -> Option<Bytes> {
         if self.unsent.is_empty() {
-            let (now, stopping) = (Instant::now(), &self.server.stopping);
-            if self.has_ended || now >= self.deadline || *stopping.borrow() {
+            let now = Instant::now();
+            if self.has_ended || now >= self.deadline || *self.group.server.stopping.borrow() {
                 return None;
             }
-            let (log, mut timer) = (&self.log, self.timer.as_mut());
-            timer.as_mut().reset(self.deadline.min(now + KEEP_ALIVE));
-            let read = log.read_live(self.read.clone(), stopping, self.format, timer);
-            if let Err(error) = (read.await).and_then(|(chunk, events)| self.add(&chunk, events)) {
-                let (mut events, json) = (Vec::new(), error.to_json());
-                event(
-                    "error",
-                    String::from_utf8_lossy(&json).trim_end(),
-                    &mut events,
-                );
-                self.unsent.push_back(events.into());
-                self.has_ended = true;
+            match self.read().await? {
+                Ok((chunk, events)) => self.add(&chunk, events),
+                Err(error) => {
+                    let (mut events, json) = (Vec::new(), error.to_json());
+                    event(
+                        "error",
+                        String::from_utf8_lossy(&json).trim_end(),
+                        &mut events,
+                    );
+                    self.unsent.push_back(events.into());
+                    self.has_ended = true;
+                }
             }
         }
         self.unsent.pop_front()
     }
 
-    /// Queues the events of a chunk. A client whose cache cursor is ahead of the clock gets a `control` event of its own.
-    fn add(&mut self, chunk: &Chunk, mut events: Bytes) -> Outcome<()> {
-        (self.read.start, self.has_ended) = (Start::At(chunk.next), chunk.is_last());
-        if (self.client_cursor).is_some_and(|it| it >= cache_cursor(None)) {
-            let mut own = Vec::new();
-            control(chunk, self.client_cursor, &mut own)?;
-            events.truncate(memmem::rfind(&events, b"event: control\n").unwrap_or(0));
-            self.unsent.extend((!events.is_empty()).then_some(events));
-            events = own.into();
+    /// Returns the next chunk that must go through the connection, or `None` if the response has ended meanwhile.
+    async fn read(&mut self) -> Option<Outcome<(Chunk, Bytes)>> {
+        let Group {
+            server,
+            log,
+            format,
+            ..
+        } = &self.group;
+        let (_waiting, mut from) = (log.begin_waiting(), self.group.from);
+        if let Some(lender) = self.lender.as_ref().filter(|_| self.is_at_end) {
+            self.timer.as_mut().reset(self.deadline);
+            let left = select! {
+                biased;
+                left = self.group.clone().follow(lender, self.client_cursor) => left?,
+                () = &mut self.timer => return None,
+            };
+            match left {
+                Left::At(cursor) => from = cursor,
+                Left::Before(chunk, events) => return Some(Ok((chunk, events))),
+            }
         }
-        self.unsent.push_back(events);
-        Ok(())
+        let (read, mut timer) = (read_from(from), self.timer.as_mut());
+        timer
+            .as_mut()
+            .reset(self.deadline.min(Instant::now() + read.wait));
+        Some(log.read_live(read, &server.stopping, *format, timer).await)
     }
+
+    fn add(&mut self, chunk: &Chunk, events: Bytes) {
+        self.group.from = chunk.next;
+        (self.is_at_end, self.has_ended) = (chunk.is_at_end(), chunk.is_last());
+        match for_cursor(chunk, &events, self.client_cursor) {
+            None => self.unsent.push_back(events),
+            Some((data, control)) => {
+                let parts = [data, control.into()];
+                self.unsent
+                    .extend(parts.into_iter().filter(|it| !it.is_empty()));
+            }
+        }
+    }
+}
+
+/// Returns the read of a reader that follows a stream.
+pub(super) fn read_from(cursor: Cursor) -> Read {
+    Read {
+        start: Start::At(cursor),
+        scope: Scope::Messages,
+        bytes_max: Read::BYTES_MAX,
+        wait: KEEP_ALIVE,
+    }
+}
+
+/// If a client's cache cursor is ahead of the clock, returns the shared `data` event and a `control` event of the
+/// client's own. Other clients take `events` as they are.
+pub(super) fn for_cursor(
+    chunk: &Chunk,
+    events: &Bytes,
+    client_cursor: Option<u64>,
+) -> Option<(Bytes, Vec<u8>)> {
+    client_cursor.filter(|&it| it >= cache_cursor(None))?;
+    let mut own = Vec::new();
+    control(chunk, client_cursor, &mut own).ok()?;
+    let data_bytes = memmem::rfind(events, b"event: control\n")?;
+    Some((events.slice(..data_bytes), own))
 }
 
 /// How the messages of a `data` event are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Events {
+pub(super) enum Events {
     Json,
     Text,
     Base64,
@@ -172,7 +232,12 @@ impl Format for Events {
         }
     }
 
-    fn add_record(self, record: Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+    fn add_record(
+        self,
+        record: &Record<&[u8]>,
+        bounds: &Bounds,
+        body: &mut Vec<u8>,
+    ) -> Outcome<()> {
         self.join().add_record(record, bounds, body)
     }
 

@@ -58,7 +58,10 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     match live.as_deref() {
         None => {}
         Some("long-poll") => read.wait = LONG_POLL,
-        Some("sse") => return events(call.server, stream, read, client_cursor).await,
+        Some("sse") => {
+            let lender = call.head.extensions.get().cloned();
+            return events(call.server, stream, read, client_cursor, lender).await;
+        }
         Some(_) => {
             return Err(ServerError::invalid(
                 "`live` is invalid; give `long-poll` or `sse`",
@@ -125,7 +128,7 @@ impl Format for Joined {
     }
 
     #[inline]
-    fn add_record(self, record: Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
+    fn add_record(self, record: &Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
         let value = record.value();
         match self {
             // Skip tombstones: a record without a value is not a message.

@@ -11,23 +11,33 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
+    http::call::STREAM_PATH,
     served::Cursor,
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
 
-/// The URL prefix of streams. `Stream-Forked-From` may include it before the stream's name.
-const PATH: &str = "/v1/stream/";
 /// An offset is written as two groups of this many digits, so that offsets compare as text.
 const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
 /// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
 
-pub(super) fn cursor_text(Cursor { life, offset }: Cursor) -> String {
+pub(super) fn cursor_text(cursor: Cursor) -> String {
+    cursor_bytes(cursor).map(char::from).iter().collect()
+}
+
+/// Returns the text of a cursor. It is part of every answer, and `format!` is several times slower.
+pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS + 1] {
     let high = life
         .saturating_mul(LIFE_FACTOR)
         .saturating_add(offset.0 / GROUP);
-    format!("{high:0DIGITS$}_{:0DIGITS$}", offset.0 % GROUP)
+    let mut text = [b'_'; 2 * DIGITS + 1];
+    for (digits, mut number) in text.chunks_mut(DIGITS + 1).zip([high, offset.0]) {
+        for digit in digits[..DIGITS].iter_mut().rev() {
+            (*digit, number) = (b'0' + (number % 10) as u8, number / 10);
+        }
+    }
+    text
 }
 
 pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
@@ -63,7 +73,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         }
         None => None,
         Some(from) => Some(ForkFrom {
-            name: match from.strip_prefix(PATH) {
+            name: match from.strip_prefix(STREAM_PATH) {
                 // In a path, the name is percent-encoded, as in the source's URL.
                 Some(name) => percent_decode_str(name).decode_utf8_lossy().into_owned(),
                 None => from.to_owned(),

@@ -176,11 +176,10 @@ async fn streams_end_when_their_token_is_taken_back() {
         tokens: Some(Arc::clone(&tokens)),
         hosts: Vec::new(),
     };
+    let (log, options) = (Arc::clone(&client.log), HttpOptions::for_records(1000));
     let mut guarded = Grpc::new(router(
-        Arc::clone(&client.log),
-        HttpOptions::for_records(1000),
-        None,
-        guards,
+        &crate::http::Server::new(log, options, None, guards.tokens),
+        &guards.hosts,
     ));
     fn with_token<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);

@@ -1,0 +1,141 @@
+//! Sends new events to the readers at a stream's end, straight to their sockets.
+//!
+//! Waking a connection's task costs nearly as much as the system call that sends a small event. So idle readers at the
+//! same place form a *group*. One task waits for the group's next chunk and writes it to all sockets. A reader leaves
+//! its group as soon as it cannot take a chunk at once, and then continues through its connection.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    pin::pin,
+    sync::{Arc, Mutex},
+};
+
+use axum::body::Bytes;
+use proglog::Offset;
+use tokio::{sync::oneshot, time::sleep};
+
+use super::events::{Events, for_cursor, read_from};
+use crate::{
+    http::{
+        Server,
+        socket::{Lender, Loan, Sent, chunk_of},
+    },
+    lock,
+    served::{Chunk, Cursor, ServedLog},
+};
+
+/// Larger events go through the connections. That bounds the copies, which the memory budget does not count.
+const EVENTS_BYTES_MAX: usize = 8 << 10;
+/// The most sockets that one task writes to. Several threads can then serve a large group, and none for long.
+const SOCKETS_MAX: usize = 256;
+
+/// The groups of a server. Each has a task that will remove it.
+#[derive(Default)]
+pub(in crate::http) struct Groups(Mutex<HashMap<Key, Vec<Member>>>);
+
+/// The address of the log, and the life and offset of the cursor. The group's task keeps the log alive.
+type Key = (usize, u64, Offset);
+
+/// What the members of a group wait for.
+#[derive(Clone)]
+pub(super) struct Group {
+    pub(super) server: Arc<Server>,
+    pub(super) log: Arc<ServedLog>,
+    /// The same for all readers of a stream.
+    pub(super) format: Events,
+    pub(super) from: Cursor,
+}
+
+struct Member {
+    loan: Loan,
+    client_cursor: Option<u64>,
+    left: oneshot::Sender<Left>,
+}
+
+/// How a reader continues after leaving its group.
+pub(super) enum Left {
+    /// It must read from here by itself.
+    At(Cursor),
+    /// It must send these events, and continue after them.
+    Before(Chunk, Bytes),
+}
+
+impl Group {
+    /// Lends a reader's socket to the group until the reader must continue by itself. Dropping the future ends the
+    /// loan, but then nobody knows where the reader is. The same holds if this returns `None`.
+    pub(super) async fn follow(self, lender: &Lender, client_cursor: Option<u64>) -> Option<Left> {
+        let ((loan, _lent), (left, has_left)) = (lender.lend(), oneshot::channel());
+        self.join(vec![Member {
+            loan,
+            client_cursor,
+            left,
+        }]);
+        has_left.await.ok()
+    }
+
+    fn key(&self) -> Key {
+        let Cursor { life, offset } = self.from;
+        (Arc::as_ptr(&self.log).addr(), life, offset)
+    }
+
+    fn join(self, mut members: Vec<Member>) {
+        match lock(&self.server.groups.0).entry(self.key()) {
+            Entry::Occupied(mut group) => return group.get_mut().append(&mut members),
+            Entry::Vacant(group) => drop(group.insert(members)),
+        }
+        tokio::spawn(self.serve());
+    }
+
+    /// Waits for the next chunk, or for the time of a keep-alive event, and sends it to the members.
+    async fn serve(self) {
+        let read = read_from(self.from);
+        let (stopping, timer) = (&self.server.stopping, pin!(sleep(read.wait)));
+        let found = self.log.read_live(read, stopping, self.format, timer).await;
+        let members = lock(&self.server.groups.0).remove(&self.key());
+        let mut members = members.unwrap_or_default();
+        // Check the chunk again, for members that joined after the read.
+        let is_current = |(chunk, _): &(Chunk, _)| self.log.is_current(chunk, chunk.bounds.next);
+        let Some((chunk, events)) = found.ok().filter(is_current) else {
+            return members
+                .into_iter()
+                .for_each(|it| it.leave(Left::At(self.from)));
+        };
+        if events.len() > EVENTS_BYTES_MAX || chunk.is_last() || *stopping.borrow() {
+            let before = || Left::Before(chunk.clone(), events.clone());
+            return members.into_iter().for_each(|it| it.leave(before()));
+        }
+        while members.len() > SOCKETS_MAX {
+            let some = members.split_off(members.len() - SOCKETS_MAX);
+            let (group, chunk, events) = (self.clone(), chunk.clone(), events.clone());
+            tokio::spawn(async move { group.send(some, &chunk, &events) });
+        }
+        self.send(members, &chunk, &events);
+    }
+
+    /// Sends a chunk's events. The members that took them join the next group.
+    fn send(mut self, members: Vec<Member>, chunk: &Chunk, events: &Bytes) {
+        let (common, mut staying) = (chunk_of(&[events]), Vec::with_capacity(members.len()));
+        for member in members {
+            let sent = match for_cursor(chunk, events, member.client_cursor) {
+                None => member.loan.send(&common),
+                Some((data, control)) => member.loan.send(&chunk_of(&[&data, &control])),
+            };
+            match sent {
+                Sent::All => staying.push(member),
+                Sent::Part => member.leave(Left::At(chunk.next)),
+                Sent::Nothing => member.leave(Left::Before(chunk.clone(), events.clone())),
+            }
+        }
+        if !staying.is_empty() {
+            self.from = chunk.next;
+            self.join(staying);
+        }
+    }
+}
+
+impl Member {
+    fn leave(self, left: Left) {
+        // Ignore an error: the response has ended.
+        let _ = self.left.send(left);
+    }
+}

@@ -1,0 +1,218 @@
+//! A connection's socket. hyper reads and writes it, and can lend it to another task while a response is idle.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{Arc, Mutex, Weak},
+    task::{Context, Poll, ready},
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+};
+
+use crate::lock;
+
+pub(super) struct Socket(Arc<Mutex<Wire>>);
+
+struct Wire {
+    stream: TcpStream,
+    /// The number of the only [`Loan`] that may write.
+    loan: u64,
+    /// Whether hyper has flushed since that loan began. Until then, earlier bytes may be in its buffer.
+    is_flushed: bool,
+    /// The bytes of a loan's last write that did not fit into the socket. They are sent before any others.
+    rest: Vec<u8>,
+}
+
+/// A request extension that lets the response's body lend the socket. Present only if the body's chunks reach the socket
+/// unchanged: on HTTP/1.1 without TLS, and without layers of an embedding program.
+#[derive(Clone)]
+pub(super) struct Lender(Weak<Mutex<Wire>>);
+
+/// Permission to write chunks of the current response, until its [`Lent`] is dropped.
+pub(super) struct Loan {
+    wire: Weak<Mutex<Wire>>,
+    number: u64,
+}
+
+/// A guard that ends a loan when dropped. While it exists, the body must give hyper nothing to write.
+pub(super) struct Lent(Lender);
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Sent {
+    All,
+    /// The socket is full. The connection's task must be woken, and then sends the rest.
+    Part,
+    Nothing,
+}
+
+impl Socket {
+    pub(super) fn new(stream: TcpStream) -> Self {
+        Self(Arc::new(Mutex::new(Wire {
+            stream,
+            loan: 0,
+            is_flushed: false,
+            rest: Vec::new(),
+        })))
+    }
+
+    pub(super) fn lender(&self) -> Lender {
+        Lender(Arc::downgrade(&self.0))
+    }
+
+    /// Runs `write` once the rest of a loan's write has been sent.
+    fn poll_in_order<T>(
+        &self,
+        cx: &mut Context<'_>,
+        write: impl FnOnce(&mut Wire, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let wire = &mut *lock(&self.0);
+        while !wire.rest.is_empty() {
+            match ready!(Pin::new(&mut wire.stream).poll_write(cx, &wire.rest))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => wire.rest = wire.rest.split_off(written),
+            }
+        }
+        write(wire, cx)
+    }
+}
+
+impl Lender {
+    /// Begins a loan. Must be called while hyper polls the body.
+    pub(super) fn lend(&self) -> (Loan, Lent) {
+        let (wire, number) = (self.0.clone(), self.end_loan());
+        (Loan { wire, number }, Lent(self.clone()))
+    }
+
+    /// Returns the number for the next loan.
+    fn end_loan(&self) -> u64 {
+        self.0.upgrade().map_or(0, |wire| {
+            let wire = &mut *lock(&wire);
+            (wire.loan, wire.is_flushed) = (wire.loan + 1, false);
+            wire.loan
+        })
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        self.0.end_loan();
+    }
+}
+
+impl Loan {
+    /// Writes the result of [`chunk_of`], without waiting. After an error it sends nothing, and leaves it to hyper to
+    /// find the error.
+    pub(super) fn send(&self, chunk: &[u8]) -> Sent {
+        let Some(wire) = self.wire.upgrade() else {
+            return Sent::Nothing;
+        };
+        let wire = &mut *lock(&wire);
+        if wire.loan != self.number || !wire.is_flushed {
+            return Sent::Nothing;
+        }
+        match wire.stream.try_write(chunk) {
+            Ok(written) if written == chunk.len() => Sent::All,
+            Ok(written) => {
+                (wire.rest, wire.is_flushed) = (chunk[written..].to_vec(), false);
+                Sent::Part
+            }
+            Err(_) => Sent::Nothing,
+        }
+    }
+}
+
+/// Returns bytes of a body as one chunk of HTTP/1.1's chunked coding. They must not be empty: that would end the body.
+pub(super) fn chunk_of(parts: &[&[u8]]) -> Vec<u8> {
+    let bytes: usize = parts.iter().map(|it| it.len()).sum();
+    let mut chunk = format!("{bytes:X}\r\n").into_bytes();
+    chunk.reserve_exact(bytes + 2);
+    parts.iter().for_each(|part| chunk.extend_from_slice(part));
+    chunk.extend_from_slice(b"\r\n");
+    chunk
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut lock(&self.0).stream).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_in_order(cx, |wire, cx| match parts {
+            // `send` is cheaper than `writev`.
+            [bytes] => Pin::new(&mut wire.stream).poll_write(cx, bytes),
+            parts => Pin::new(&mut wire.stream).poll_write_vectored(cx, parts),
+        })
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes only after writing its whole buffer, and a TCP stream has no buffer to flush.
+        self.poll_in_order(cx, |wire, _| {
+            wire.is_flushed = true;
+            Poll::Ready(Ok(()))
+        })
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_in_order(cx, |wire, cx| Pin::new(&mut wire.stream).poll_shutdown(cx))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_loan_writes_only_in_its_turn_and_its_rest_comes_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let mut socket = Socket::new(listener.accept().await.unwrap().0);
+        socket.write_all(b"head ").await.unwrap();
+        socket.flush().await.unwrap();
+        let (ended, _) = socket.lender().lend();
+        let (loan, lent) = socket.lender().lend();
+        assert_eq!(loan.send(b"early "), Sent::Nothing);
+        socket.flush().await.unwrap();
+        assert_eq!(ended.send(b"late "), Sent::Nothing);
+        assert_eq!(loan.send(b"small "), Sent::All);
+        // Larger than the sockets' buffers.
+        let large: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat(64 << 10);
+        assert_eq!(loan.send(&large), Sent::Part);
+        assert_eq!(loan.send(b"between "), Sent::Nothing);
+        drop(lent);
+        tokio::spawn(async move { socket.write_all(b" end").await });
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert!(received == [b"head small ", &*large, b" end"].concat());
+    }
+}

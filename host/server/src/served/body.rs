@@ -1,0 +1,73 @@
+//! The buffers of response bodies: charges them to the memory budget, and reuses the large ones.
+//!
+//! The allocator returns a freed large buffer to the system. For a reader that catches up, the page faults of new ones
+//! would cost more than verifying the records.
+
+use std::{mem, sync::Mutex};
+
+use axum::body::Bytes;
+
+use super::Read;
+use crate::{
+    budget::{BUDGET, Share},
+    lock,
+};
+
+const LARGE_BYTES: usize = Read::BYTES_MAX;
+/// The most buffers that are kept for reuse. They also take at most a sixteenth of the budget for large responses.
+const SPARE_MAX: usize = 16;
+
+static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+
+/// A body with its share of the budget, which it holds until it has been sent.
+struct Body {
+    bytes: Vec<u8>,
+    _share: Share,
+}
+
+impl AsRef<[u8]> for Body {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Body {
+    fn drop(&mut self) {
+        recycle(mem::take(&mut self.bytes));
+    }
+}
+
+/// Moves a body into a buffer that has room for a whole chunk.
+#[cold]
+pub(super) fn enlarge(body: &mut Vec<u8>) {
+    let spare = lock(&SPARE).pop();
+    let mut large = spare.unwrap_or_else(|| Vec::with_capacity(LARGE_BYTES));
+    large.extend_from_slice(body);
+    *body = large;
+}
+
+/// Charges a body to the `reserved` memory or to memory that is free now. If neither is enough, returns the number of
+/// bytes that the caller must wait for.
+pub(super) fn charge(mut bytes: Vec<u8>, reserved: Option<Share>) -> Result<Bytes, usize> {
+    if bytes.capacity() != LARGE_BYTES {
+        bytes.shrink_to_fit();
+    } else if bytes.len() < LARGE_BYTES / 2 {
+        let exact = bytes.clone();
+        recycle(mem::replace(&mut bytes, exact));
+    }
+    let (size, pool) = (bytes.capacity(), BUDGET.responses(bytes.capacity()));
+    let reserved = reserved.filter(|share| share.num_permits() >= size.min(pool.size));
+    let _share = reserved.or_else(|| pool.try_take(size)).ok_or(size)?;
+    Ok(Bytes::from_owner(Body { bytes, _share }))
+}
+
+fn recycle(mut buffer: Vec<u8>) {
+    if buffer.capacity() == LARGE_BYTES {
+        let spare_max = SPARE_MAX.min(BUDGET.responses(LARGE_BYTES).size / 16 / LARGE_BYTES);
+        let mut spare = lock(&SPARE);
+        if spare.len() < spare_max {
+            buffer.clear();
+            spare.push(buffer);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Live readers, which share their reads and have new events written straight to their sockets.
+
+use std::{
+    io::{BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpStream},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Waker},
+    thread,
+    time::Duration,
+};
+
+use axum::body::Bytes;
+use proglog::Options;
+use proglog_host::{
+    EngineKind, StreamLimits, Streams,
+    http::{App, Guards, HttpOptions, app_with_streams},
+};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tower::ServiceExt;
+
+use crate::program::on_both_engines;
+use crate::server::{Server, request};
+
+on_both_engines!(
+    readers_that_wait_together_get_the_same_bytes,
+    a_shared_read_is_not_given_to_later_readers_once_it_is_outdated,
+    every_reader_of_events_gets_each_message_once,
+);
+
+const STREAM: &str = "/v1/stream/s";
+const JSON: (&str, &str) = ("content-type", "application/json");
+
+/// A server with one JSON stream.
+struct Live {
+    server: Server,
+    streams: Arc<Streams>,
+    _directory: TempDir,
+}
+
+impl Live {
+    fn new(engine: &str) -> Self {
+        let kind = match engine {
+            "wasm" => EngineKind::Wasm,
+            _ => EngineKind::Native,
+        };
+        let (directory, mut server) = (tempfile::tempdir().unwrap(), Server::new(engine));
+        let limits = StreamLimits::default();
+        let streams = Arc::new(Streams::open(
+            directory.path(),
+            kind,
+            Options::new(),
+            limits,
+        ));
+        let (log, options) = (
+            Arc::clone(&server.engine),
+            HttpOptions::for_records(100_000),
+        );
+        server.app = app_with_streams(log, options, Arc::clone(&streams), Guards::default());
+        assert_eq!(server.status(request("PUT", STREAM, &[JSON], "")), 201);
+        Self {
+            server,
+            streams,
+            _directory: directory,
+        }
+    }
+
+    /// Appends a message, and returns the path of a long poll for the next one.
+    fn append(&self, message: &str) -> String {
+        let path = format!("{STREAM}?durability=written");
+        let (status, headers, _) = self.server.call(request("POST", &path, &[JSON], message));
+        assert_eq!(status, 204);
+        let next = headers["stream-next-offset"].to_str().unwrap();
+        format!("{STREAM}?offset={next}&live=long-poll")
+    }
+
+    fn get(&self, path: &str) -> Bytes {
+        self.server.call(request("GET", path, &[], "")).2
+    }
+
+    /// Begins a request that must wait. It does not go on until its future is polled again.
+    fn begin(&self, path: &str, accept: &str) -> Pin<Box<dyn Future<Output = Bytes>>> {
+        let request = request("GET", path, &[("accept", accept)], "");
+        let answer = self.server.app.clone().oneshot(request);
+        let mut body = Box::pin(async {
+            let body = answer.await.unwrap().into_body();
+            axum::body::to_bytes(body, usize::MAX).await.unwrap()
+        });
+        let _in_runtime = self.server.runtime.enter();
+        let polled = body.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(polled.is_pending());
+        body
+    }
+
+    fn waiting(&self) -> Value {
+        self.server.get("/v1/streams", "").1["streams"][0]["waiting"].clone()
+    }
+
+    /// Serves the same logs on a socket too.
+    fn listen(&self) -> SocketAddr {
+        let runtime = &self.server.runtime;
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let (log, streams) = (Arc::clone(&self.server.engine), Arc::clone(&self.streams));
+        let app = App::with_streams(log, HttpOptions::for_records(1), streams, Guards::default());
+        runtime.spawn(app.serve(listener, std::future::pending(), Duration::ZERO));
+        address
+    }
+}
+
+fn readers_that_wait_together_get_the_same_bytes(engine: &str) {
+    let live = Live::new(engine);
+    let poll = live.append("0");
+    let leaving = live.begin(&poll, "*/*");
+    let readers = ["*/*", "*/*", "application/x-ndjson"].map(|accept| live.begin(&poll, accept));
+    // The others must not depend on the reader that began their round.
+    drop(leaving);
+    assert_eq!(live.waiting(), 3);
+    live.append("1");
+    let [first, second, lines] = readers.map(|it| live.server.runtime.block_on(it));
+    assert_eq!([&*first, &*second, &*lines], [&b"[1]"[..], b"[1]", b"1\n"]);
+    assert_eq!(first.as_ptr(), second.as_ptr());
+    assert_eq!(live.waiting(), 0);
+    assert_ne!(
+        live.get(&poll).as_ptr(),
+        first.as_ptr(),
+        "nothing is kept without readers"
+    );
+}
+
+fn a_shared_read_is_not_given_to_later_readers_once_it_is_outdated(engine: &str) {
+    let changes: [(_, _, &str); 3] = [
+        (None, Some("3"), "[1,2,3]"),
+        (Some("offset=1"), None, "[2]"),
+        (Some("after=0"), Some("[3,4]"), "[3,4]"),
+    ];
+    for (removal, appended, expected) in changes {
+        let live = Live::new(engine);
+        let poll = live.append("0");
+        // Readers that are not polled keep their round alive, with its result.
+        let [slow, _slower] = [(); 2].map(|()| live.begin(&poll, "*/*"));
+        live.append("[1,2]");
+        assert_eq!(live.get(&poll), "[1,2]");
+        if let Some(query) = removal {
+            let removal = request("DELETE", &format!("/v1/records/s?{query}"), &[], "");
+            assert_eq!(live.server.status(removal), 200);
+        }
+        appended.map(|messages| live.append(messages));
+        assert_eq!(live.get(&poll), expected);
+        let late = live.server.runtime.block_on(slow);
+        assert_eq!(late, removal.map_or("[1,2]", |_| expected));
+    }
+}
+
+/// Reads a response to its end, and returns its events.
+fn events_of(reader: &mut BufReader<TcpStream>, is_chunked: bool) -> String {
+    let line = |reader: &mut BufReader<TcpStream>| reader.lines().next().unwrap().unwrap();
+    while !line(reader).is_empty() {}
+    let mut events = String::new();
+    if !is_chunked {
+        reader.read_to_string(&mut events).unwrap();
+        return events;
+    }
+    loop {
+        let bytes = u64::from_str_radix(&line(reader), 16).unwrap();
+        reader.take(bytes).read_to_string(&mut events).unwrap();
+        assert_eq!(line(reader), "");
+        if bytes == 0 {
+            return events;
+        }
+    }
+}
+
+fn every_reader_of_events_gets_each_message_once(engine: &str) {
+    const AHEAD: u64 = 1 << 40;
+    // Together they overfill the socket of a reader that pauses.
+    const MESSAGES: usize = 1000;
+    let live = Live::new(engine);
+    let address = live.listen();
+    let follow = |version: &'static str, cursor: u64| {
+        let mut socket = TcpStream::connect(address).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(60)))
+            .unwrap();
+        let path = format!("{STREAM}?offset=-1&live=sse&cursor={cursor}");
+        write!(socket, "GET {path} HTTP/{version}\r\nHost: test\r\n\r\n").unwrap();
+        move || {
+            let events = events_of(&mut BufReader::new(socket), version == "1.1");
+            let (mut numbers, mut last) = (Vec::new(), Value::Null);
+            for event in events.split_terminator("\n\n") {
+                let (kind, data) = event.split_once("\ndata:").unwrap();
+                last = serde_json::from_str(data).unwrap();
+                match (kind, last["streamCursor"].as_str()) {
+                    ("event: data", _) => {
+                        numbers.extend(last.as_array().unwrap().iter().map(|it| it["n"].clone()))
+                    }
+                    (_, Some(given)) => assert!(given.parse::<u64>().unwrap() > cursor),
+                    _ => assert_eq!(kind, "event: control"),
+                }
+            }
+            assert_eq!(last["streamClosed"], true);
+            assert!(numbers.into_iter().eq(0..MESSAGES));
+        }
+    };
+    let readers = [("1.1", 0), ("1.1", 0), ("1.1", AHEAD), ("1.0", 0)];
+    let readers = readers.map(|(version, cursor)| thread::spawn(follow(version, cursor)));
+    let paused = follow("1.1", 0);
+    while live.waiting() != 5 {
+        thread::sleep(Duration::from_millis(1));
+    }
+    let text = |bytes| "x".repeat(bytes);
+    for n in 0..MESSAGES {
+        let bytes = if n % 100 == 10 { 20_000 } else { 6000 };
+        live.append(&json!({"n": n, "text": text(bytes)}).to_string());
+    }
+    let close = request("POST", STREAM, &[("stream-closed", "true")], "");
+    assert_eq!(live.server.status(close), 204);
+    paused();
+    readers.into_iter().for_each(|it| it.join().unwrap());
+}
