@@ -1,5 +1,5 @@
 //! The records of the journal. Their key is a letter for the kind, the log's id in 16 hexadecimal digits, and the log's
-//! name. docs/server.md describes them.
+//! name. docs/journal.md describes them.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
