@@ -410,7 +410,9 @@ impl<'a> Record<&'a [u8]> {
     fn from_any_frame(frame: &'a [u8]) -> Result<Self, Damaged> {
         Ok(Self::of(frame, parse_frame(frame, Check::Checksum)?))
     }
+}
 
+impl Record<&[u8]> {
     /// Copies the record into memory of its own, so that it can be kept.
     #[must_use]
     pub fn to_record(self) -> Record {
