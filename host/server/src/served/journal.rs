@@ -15,7 +15,10 @@ mod workers;
 
 use std::{
     collections::BTreeMap,
-    io,
+    io::{
+        self,
+        ErrorKind::{NotADirectory, NotFound},
+    },
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, Weak,
@@ -186,7 +189,7 @@ impl Journal {
     pub(crate) fn replay(&self) -> Result<BTreeMap<String, Replayed>> {
         let mut logs = BTreeMap::new();
         let names = match self.disk.subdirectories(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(logs),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(logs),
             names => names.map_err(|error| failed("read", &self.path, &error))?,
         };
         let number_of = |path: &PathBuf| {
