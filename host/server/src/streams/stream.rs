@@ -10,7 +10,7 @@ use std::{
 
 use super::{
     Settings,
-    config::{Config, ConfigFile},
+    config::{Config, ConfigFile, directory_name},
     policy::StreamPolicy,
 };
 use crate::{
@@ -84,8 +84,12 @@ impl Stream {
                     Arc::clone(settings),
                     Arc::clone(&self.file),
                 ));
-                let member = settings.journal.as_ref().map(|it| it.member(*id, name));
                 let home = self.file.home.clone();
+                // A replay looks for a stream only in the directory that is named after it.
+                let directory = home.backend.path().and_then(|it| it.file_name()?.to_str());
+                let is_in_place = directory == directory_name(name).as_deref();
+                let journal = settings.journal.as_ref().filter(|_| is_in_place);
+                let member = journal.map(|it| it.member(*id, name));
                 ServedLog::new(
                     format!("stream {name:?}"),
                     policy,
