@@ -12,8 +12,8 @@ static OWNED: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// Lets this process write to a server's streams although their journal exists. Only a server needs this.
 ///
 /// A stream's newest records may be in the journal alone, so another writer would give their offsets to other records.
-/// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that has a `stream.json` and
-/// lies beside a [`JournalOwner::DIRECTORY`].
+/// [`DirectoryLock::acquire`](super::DirectoryLock::acquire) therefore refuses a directory that lies beside a
+/// [`JournalOwner::DIRECTORY`], if it has a `stream.json` or their parent is called `streams`.
 #[derive(Debug)]
 pub struct JournalOwner(PathBuf);
 
@@ -47,8 +47,15 @@ impl Drop for JournalOwner {
 pub(super) fn is_foreign_beside(log: &Path) -> bool {
     let streams = log.join("..");
     let has_journal = || streams.join(JournalOwner::DIRECTORY).is_dir();
+    // A stream that is only in the journal has no `stream.json` yet.
+    let is_stream = || {
+        log.join("stream.json").exists()
+            || streams
+                .canonicalize()
+                .is_ok_and(|it| it.ends_with("streams"))
+    };
     has_journal()
-        && log.join("stream.json").exists()
+        && is_stream()
         && !streams.canonicalize().is_ok_and(|it| owned().contains(&it))
         // The owner may have removed the journal meanwhile.
         && has_journal()
