@@ -23,7 +23,7 @@ use proglog_host::{
     limit_memory,
 };
 use tokio::{
-    net::TcpListener,
+    net::{TcpListener, TcpSocket, lookup_host},
     runtime::Builder,
     sync::oneshot,
     task::spawn_blocking,
@@ -46,6 +46,10 @@ use crate::cli::{
 /// The time limit for shutdown: up to [`GRACE`] for running requests, and the rest for closing the logs. Kept below the
 /// ten seconds after which Docker kills a container.
 const STOPPING_MAX: Duration = Duration::from_secs(9);
+
+/// How many connections may wait to be accepted, unless the system allows fewer. Beyond that, the system drops a
+/// client's request to connect, and the client repeats it only after a second.
+const BACKLOG: u32 = 16_384;
 
 /// How often the server closes idle streams, removes expired streams and reloads the tokens.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
@@ -169,7 +173,7 @@ impl Serve {
         set_file_limit(self.descriptors_max);
         limit_memory(self.memory_max);
         // Listen first, so that the log is not touched if the port is taken.
-        let listener = TcpListener::bind(&self.listen).await.map_err(|error| {
+        let listener = listen(&self.listen).await.map_err(|error| {
             Failure::new(
                 "io",
                 format!(
@@ -299,6 +303,24 @@ impl Serve {
             self.engine.name(&self.dir),
         );
     }
+}
+
+/// Listens on the first address of `host_and_port` that works.
+async fn listen(host_and_port: &str) -> io::Result<TcpListener> {
+    let mut listener = Err(io::Error::other("the name has no address"));
+    for address in lookup_host(host_and_port).await? {
+        listener = listener.or_else(|_| {
+            let socket = match address {
+                SocketAddr::V4(_) => TcpSocket::new_v4(),
+                SocketAddr::V6(_) => TcpSocket::new_v6(),
+            }?;
+            // On Windows, this option would let another program take over the port.
+            socket.set_reuseaddr(cfg!(not(windows)))?;
+            socket.bind(address)?;
+            socket.listen(BACKLOG)
+        });
+    }
+    listener
 }
 
 /// An uninhabited placeholder for builds without the `tls` feature.
