@@ -51,6 +51,7 @@ pub(crate) fn run() -> ExitCode {
         Err(exit) => return exit,
     };
     signals::take_file_size_signal();
+    proglog_host::journal::report_waits_to(output::note);
     verb.run(command)
 }
 

@@ -6,6 +6,7 @@ mod budget;
 mod error;
 mod home;
 pub mod http;
+pub mod journal;
 pub mod metadata;
 mod metrics;
 mod mirror;

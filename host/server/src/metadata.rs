@@ -15,6 +15,7 @@ pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     home::{CONFIG_FILE, corrected},
+    journal::{Backlog, created_streams, wait_for_files, wait_for_stream},
     served::{Position, READERS_FILE, sound_records},
     streams::{Config, checkpoint, clock, directory_name},
 };
@@ -57,15 +58,17 @@ const FILES: [(&str, Check, &str); 4] = [
     ),
 ];
 
-/// Returns the directories of a server's streams, sorted, including those whose `stream.json` is damaged.
+/// Returns the directories of a server's streams, sorted, including those whose `stream.json` is damaged. First
+/// waits until they have all records that the server has acknowledged.
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`] if they cannot be listed.
+/// [`ErrorKind::Io`] if they cannot be listed, and the errors of [`wait_for_stream`].
 pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
     if server.join(proglog_engine::home::STREAMS).is_dir() {
-        for home in home_at(server).streams()? {
+        Backlog::of_server(server)?.map_or(Ok(()), |it| it.wait())?;
+        for home in created_streams(&home_at(server))? {
             if !home.backend.is_discarded()? && !matches!(Config::of_log(&home), Ok(None)) {
                 directories.extend(home.backend.path().map(Path::to_owned));
             }
@@ -80,8 +83,10 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`] if a file cannot be read, or has a newer version.
+/// [`ErrorKind::Io`] if a file cannot be read, or has a newer version. For a stream whose files a checkpoint has yet to
+/// create, the errors of [`wait_for_stream`].
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
+    wait_for_files(directory)?;
     let mut damaged = Vec::new();
     for (file, check, loses) in FILES
         .into_iter()
@@ -104,8 +109,9 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`].
+/// [`ErrorKind::Io`], and the errors of [`wait_for_stream`].
 pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
+    wait_for_stream(directory)?;
     let (home, file) = (home_at(directory), damaged.file);
     let content = home.backend.read(file)?;
     if let Some((content, copy)) = content.as_ref().zip(
@@ -135,8 +141,9 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::Io`].
+/// [`ErrorKind::Io`]. For a stream whose files a checkpoint has yet to create, the errors of [`wait_for_stream`].
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    wait_for_files(from)?;
     FILES
         .iter()
         .try_for_each(|(file, ..)| home_at(from).copy_file(file, &home_at(to)))

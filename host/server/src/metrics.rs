@@ -58,7 +58,7 @@ metrics! {
     requests: Histogram = durations()
         => "request" in Seconds, "Time until the response headers were ready, including any wait for new records";
     failures: Counter = Counter::default() => "failed_requests", "Requests answered with a status of 500 or more";
-    damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
+    pub(crate) damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
     restarts: Counter = Counter::default()
         => "sandbox_restarts", "How often a wasm module was discarded and started again";
     pub(crate) checkpoints: Counter = Counter::default()

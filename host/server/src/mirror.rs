@@ -1,6 +1,10 @@
 //! Maintains an exact copy of a log, including a server's streams and readers, in another home (storage location).
 
-use std::{collections::BTreeMap, ops::ControlFlow};
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
 
 use proglog::{Frames, Offset, Options};
 use serde::Serialize;
@@ -9,8 +13,12 @@ use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     copy::{copy_portion, joined, read_portion},
     home::CONFIG_FILE,
+    journal::{Backlog, created_streams},
     streams::{Config, FILES, home_of},
 };
+
+/// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
 /// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
@@ -91,12 +99,51 @@ impl Mirror {
     /// Copies the originals' new records. Calls `go_on` after each megabyte, and stops if it returns `Break`. On
     /// return, the copied records are on stable storage. The logs stay open for the next call.
     ///
+    /// The copies get all records that were acknowledged before this call. If some are in a server's
+    /// [journal](crate::journal), the call waits for the server's next checkpoint, and copies the others meanwhile.
+    ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::Conflict`] if a copy is not a prefix of its original, and any error from reading or
     /// appending. An original in a directory is checked first, so a damaged or oversized record fails the call before
-    /// anything is copied.
+    /// anything is copied. Returns [`ErrorKind::Unavailable`] if records stay in a server's journal.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        let Some(backlog) = self.backlog()? else {
+            return self.copy_all(go_on).map(drop);
+        };
+        let (mut copied, mut due) = (Ok(ControlFlow::Continue(())), Instant::now());
+        let mut is_stopped = false;
+        let waited = backlog.wait_for_checkpoint(|| {
+            // After an error, only wait: the checkpoint may be rewriting a log's end. The last round reports the error.
+            if copied.is_ok() && Instant::now() >= due {
+                copied = self.copy_all(go_on);
+                due = Instant::now() + PAUSE;
+            }
+            is_stopped = copied == Ok(ControlFlow::Break(())) || go_on(self.progress).is_break();
+            !is_stopped
+        });
+        let unavailable = |error: Error| Error::new(ErrorKind::Unavailable, error.to_string());
+        waited.map_err(unavailable)?;
+        if is_stopped {
+            return Ok(());
+        }
+        let written = backlog.check_none_carried().map_err(unavailable);
+        written.and(self.copy_all(go_on).map(drop))
+    }
+
+    /// Returns what a server's journal has of the originals now.
+    fn backlog(&self) -> Result<Option<Backlog>> {
+        let Some(path) = self.from.backend.path() else {
+            return Ok(None);
+        };
+        Backlog::of_server(path)?.map_or_else(|| Backlog::of_stream(path), |it| Ok(Some(it)))
+    }
+
+    /// Copies the records that the originals' files have now.
+    fn copy_all(
+        &mut self,
+        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
         self.find_logs()?;
         let (mut files, mut lag) = (Vec::new(), 0_u64);
         for (stream, pair) in &self.pairs {
@@ -110,10 +157,10 @@ impl Mirror {
             let id = id_of(stream);
             let copied = pair.catch_up(id, &self.options, files, &mut self.progress, go_on);
             if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
-                break;
+                return Ok(ControlFlow::Break(()));
             }
         }
-        Ok(())
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Returns the names of the streams that only the copy has.
@@ -122,7 +169,7 @@ impl Mirror {
     ///
     /// Returns an error if the copy's streams cannot be listed.
     pub fn left_over(&self) -> Result<Vec<String>> {
-        let streams = Config::all(&self.to)?
+        let streams = Config::all(self.to.streams()?)?
             .into_iter()
             .map(|(it, _)| (it.name, it.id));
         let alone = streams.filter(|stream| !self.pairs.contains_key(&Some(stream.clone())));
@@ -132,7 +179,7 @@ impl Mirror {
     /// Opens the logs that are new, and closes those that were removed.
     fn find_logs(&mut self) -> Result<()> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
-        for (config, from) in Config::all(&self.from)? {
+        for (config, from) in Config::all(created_streams(&self.from)?)? {
             let to = home_of(&self.to, &config.name)?;
             found.insert(Some((config.name, config.id)), (from, to));
         }

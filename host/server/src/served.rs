@@ -36,7 +36,7 @@ use tokio::{
 
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
-    journal::{Journal, JournalLimits, Member, Replayed},
+    journal::{Journal, JournalLimits, Member, Observer, Replayed},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, Policy},

@@ -103,17 +103,24 @@ impl Streams {
         outage.map_or(Ok(streams), Err)
     }
 
-    /// Loads the streams. If the cluster is unavailable or the journal cannot be read, stops early and also returns
-    /// that error.
-    fn load(
+    /// Writes the records in the journal to their streams, and touches no other stream. The caller must hold the lock
+    /// of the server's directory. Returns the number of streams written.
+    pub(crate) fn empty_journal(server: Home, options: Options) -> Result<u64> {
+        server.backend.take_over()?;
+        let streams = Self::unloaded(server, options, Default::default(), Default::default());
+        let replayed = streams.replay()?;
+        streams.close_logs().map(|()| replayed.len() as u64)
+    }
+
+    fn unloaded(
         home: Home,
         options: Options,
         limits: StreamLimits,
         journal: JournalLimits,
-    ) -> (Self, Option<Error>) {
-        let (homes, clock) = (home.streams(), ServerClock::load(&home, options.clock));
+    ) -> Self {
+        let clock = ServerClock::load(&home, options.clock);
         let journal = Journal::new(&home, options.clone(), journal, limits.disk_reserve_bytes);
-        let mut streams = Self {
+        Self {
             settings: Arc::new(Settings {
                 home,
                 options,
@@ -134,7 +141,19 @@ impl Streams {
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
             spare_bytes: AtomicU64::new(0),
-        };
+        }
+    }
+
+    /// Loads the streams. If the cluster is unavailable or the journal cannot be read, stops early and also returns
+    /// that error.
+    fn load(
+        home: Home,
+        options: Options,
+        limits: StreamLimits,
+        journal: JournalLimits,
+    ) -> (Self, Option<Error>) {
+        let homes = home.streams();
+        let mut streams = Self::unloaded(home, options, limits, journal);
         let homes = homes.map_or_else(
             |error| vec![Err(error)],
             |all| all.into_iter().map(Ok).collect(),

@@ -11,7 +11,9 @@ use std::{
 };
 
 use proglog::{Backend, Durability, FileAccess, FsBackend, Log, Offset, Options, Report};
-use proglog_host::{Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog};
+use proglog_host::{
+    Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog, journal::wait_for_stream,
+};
 
 use crate::cli::{
     failure::Failure,
@@ -52,8 +54,26 @@ fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine
     Ok(Box::new(log.map_err(Failure::of_options)?))
 }
 
-/// Opens a log for reading. Another process may be writing to it.
+/// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits for the records
+/// that are only in the server's journal.
 pub(crate) fn open_to_read(
+    engine: &EngineArgs,
+    directory: &Path,
+) -> Result<Box<dyn Engine>, Failure> {
+    wait_for_journal(engine, directory)?;
+    open_without_waiting(engine, directory)
+}
+
+/// If the log is a stream's directory, waits until it has all records that the server has acknowledged.
+pub(crate) fn wait_for_journal(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+    match engine.is_remote(directory) {
+        true => Ok(()),
+        false => Ok(wait_for_stream(directory)?),
+    }
+}
+
+/// Like [`open_to_read`], for a log that the command has already waited for.
+pub(crate) fn open_without_waiting(
     engine: &EngineArgs,
     directory: &Path,
 ) -> Result<Box<dyn Engine>, Failure> {

@@ -18,7 +18,7 @@ Exit codes:
     2  invalid command line
     3  no record has the requested offset
     4  another failure, such as a missing log, a record that is too large, or a full disk
-    5  another writer has the log open
+    5  another writer has the log open, or its newest records are in the journal of a server
     6  the first record would not get the offset given by --expect-next, or a mirror differs
   130  stopped by Ctrl-C (serve and --follow exit with 0 instead)
   143  stopped by SIGTERM (likewise)";

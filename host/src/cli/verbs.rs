@@ -1,6 +1,7 @@
 //! The verbs of the command line.
 
 mod append;
+mod checkpoint;
 mod compact;
 mod completions;
 mod dump;
@@ -42,6 +43,7 @@ pub(super) enum Verb {
     Snapshot(snapshot::Snapshot),
     Upgrade(upgrade::Upgrade),
     Serve(serve::Serve),
+    Checkpoint(checkpoint::Checkpoint),
     Token(token::NewToken),
     Completions(completions::Completions),
     Man(man::Man),
@@ -67,6 +69,7 @@ impl Verb {
             Self::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
             Self::Upgrade(upgrade) => (upgrade.json, upgrade.run()),
             Self::Serve(serve) => (false, serve.run()),
+            Self::Checkpoint(checkpoint) => (checkpoint.json, checkpoint.run()),
             Self::Token(token) => (false, token.run()),
             Self::Completions(completions) => (false, completions.run(command())),
             Self::Man(man) => (man.json, man.run(command())),

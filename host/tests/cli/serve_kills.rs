@@ -26,7 +26,7 @@ const CLIENTS: u64 = 6;
 /// The last client appends to the log at `/`.
 const STREAMS: u64 = 2;
 
-fn number(variable: &str, default: u64) -> u64 {
+pub(crate) fn number(variable: &str, default: u64) -> u64 {
     let set = env::var(variable).ok();
     set.and_then(|text| text.parse().ok()).unwrap_or(default)
 }

@@ -150,6 +150,20 @@ impl Site {
         self.served.as_ref().unwrap()
     }
 
+    pub(crate) fn engine(&self) -> &str {
+        &self.engine
+    }
+
+    /// Returns the value of a metric. `name` lacks the prefix `proglog_`.
+    pub(crate) fn metric(&self, name: &str) -> u64 {
+        let (all, name) = (
+            self.send("GET /metrics", &[], ""),
+            format!("proglog_{name} "),
+        );
+        let value = all.0.body().lines().find_map(|it| it.strip_prefix(&name));
+        value.expect(&name).parse().unwrap()
+    }
+
     pub(crate) fn url(&self, stream: &str) -> String {
         format!("{}/v1/stream/{stream}", self.served().1)
     }

@@ -11,6 +11,7 @@ mod checkpoint;
 mod commit;
 mod crowd;
 mod entry;
+mod observer;
 mod workers;
 
 use std::{
@@ -31,8 +32,8 @@ use proglog_engine::home::STREAMS;
 use tokio::time::Instant;
 
 pub(super) use self::entry::Entries;
-pub(crate) use self::entry::Replayed;
 use self::{checkpoint::Progress, crowd::Crowd, entry::Entry};
+pub(crate) use self::{entry::Replayed, observer::Observer};
 use super::{ServedLog, Tail, queue::Queue, sound_records, writer::Job};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result, blocking,
@@ -46,6 +47,9 @@ use crate::{
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// Ends the name of a part whose files are being removed.
 const REMOVED: &str = ".removed";
+/// Lists the logs that the last checkpoint has carried forward, for readers outside the server. Missing if there are
+/// none.
+const CARRIED_FILE: &str = "carried.json";
 
 /// When the journal is used, and how large it may become.
 #[derive(Clone, Copy, Debug)]

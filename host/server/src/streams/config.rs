@@ -288,10 +288,10 @@ impl Config {
         }
     }
 
-    /// Returns all streams of a server, with their homes.
-    pub(crate) fn all(server: &Home) -> Result<Vec<(Self, Home)>> {
+    /// Returns the streams that are in these homes, each with its home.
+    pub(crate) fn all(homes: Vec<Home>) -> Result<Vec<(Self, Home)>> {
         let mut all = Vec::new();
-        for home in server.streams()? {
+        for home in homes {
             if !home.backend.is_discarded()? {
                 all.extend(Self::read(&home)?.map(|config| (config, home)));
             }

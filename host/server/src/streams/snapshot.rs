@@ -1,30 +1,60 @@
 //! Copies the streams of a server.
 
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 use super::{Config, checkpoint, clock, home_of};
-use crate::{EngineKind, Error, ErrorKind, Home, Result, served::READERS_FILE};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Result,
+    journal::{Backlog, created_streams},
+    served::READERS_FILE,
+};
 
 /// The maximum number of attempts to copy a stream. The copy is retried if the stream is truncated during an attempt.
 const ATTEMPTS: usize = 5;
 
 /// Copies all streams from a server's directory to `copy`, which must have no streams. Each stream is copied as of one
-/// moment, so the server may keep running. Returns the number of streams copied.
+/// moment, so the server may keep running. The copy has all records that were acknowledged before this call, and no
+/// [journal](crate::journal). Returns the number of streams copied.
 ///
 /// # Errors
 ///
 /// Returns an error if a stream cannot be read or copied. The other streams are still copied completely.
+/// Also has the errors of [`wait_for_stream`](crate::journal::wait_for_stream).
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     let [from, to] = [server, copy].map(|path| Home::directory(EngineKind::Native, path));
-    snapshot_home(&from, &to)
+    let mut refused = BTreeMap::new();
+    if let Some(backlog) = Backlog::of_server(server)? {
+        backlog.wait_for_checkpoint(|| true)?;
+        for name in backlog.carried()? {
+            refused.insert(
+                home_of(&from, &name)?.to_string(),
+                backlog.not_written(&name),
+            );
+        }
+    }
+    let mut streams = created_streams(&from)?;
+    streams.retain(|it| !refused.contains_key(&it.to_string()));
+    copy_streams(&from, &streams, &to, refused.into_values())
 }
 
+/// Copies the streams of a server whose journal is empty.
+#[cfg(test)]
 pub(crate) fn snapshot_home(from: &Home, to: &Home) -> Result<u64> {
+    copy_streams(from, &from.streams()?, to, [])
+}
+
+/// `refused` has an error for each stream that is not in `streams` although it should be copied.
+fn copy_streams(
+    from: &Home,
+    streams: &[Home],
+    to: &Home,
+    refused: impl IntoIterator<Item = Error>,
+) -> Result<u64> {
     // Copy the readers of the log at `/`. A server that opens the copy lowers any position beyond the copy's end.
     from.copy_file(READERS_FILE, to)?;
     from.copy_file(clock::FILE, to)?;
-    let streams = from.streams()?;
-    let copied: Vec<_> = streams.iter().map(|it| snapshot_stream(it, to)).collect();
+    let copied = streams.iter().map(|it| snapshot_stream(it, to));
+    let copied: Vec<_> = copied.chain(refused.into_iter().map(Err)).collect();
     let failed = copied.iter().filter(|it| it.is_err()).count();
     let count: Result<u64> = copied.into_iter().map(|it| it.map(u64::from)).sum();
     count.map_err(|error| {

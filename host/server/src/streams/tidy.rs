@@ -69,6 +69,10 @@ impl Streams {
     pub fn close(&self) -> Result<()> {
         // Remove expired streams now, because a restart would reset their time to live.
         self.finish_operations();
+        self.close_logs()
+    }
+
+    pub(super) fn close_logs(&self) -> Result<()> {
         let emptied = self
             .settings
             .journal

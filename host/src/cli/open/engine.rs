@@ -64,6 +64,14 @@ impl EngineArgs {
         }
     }
 
+    /// Returns the engine for a log in a directory.
+    pub(crate) fn kind(&self) -> EngineKind {
+        match self.engine {
+            EngineArg::Wasm => EngineKind::Wasm,
+            _ => EngineKind::Native,
+        }
+    }
+
     /// Returns where the log is stored: in a directory or on NATS.
     pub(crate) fn home(&self, log: &Path) -> Result<Home, Failure> {
         match (log.to_str().and_then(split_url), self.engine) {
@@ -73,8 +81,7 @@ impl EngineArgs {
                  with --engine nats",
             )),
             (Some((servers, name)), _) => self.nats.home(servers, name),
-            (None, EngineArg::Wasm) => Ok(Home::directory(EngineKind::Wasm, log)),
-            (None, EngineArg::Native) => Ok(Home::directory(EngineKind::Native, log)),
+            (None, EngineArg::Wasm | EngineArg::Native) => Ok(Home::directory(self.kind(), log)),
             (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
                 (Some(servers), Some(name)) => self.nats.home(servers, name),
                 (None, _) => Err(Failure::usage(

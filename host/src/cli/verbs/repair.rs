@@ -90,13 +90,14 @@ impl Repair {
         }
         let mut root = self.repair(dir, false)?;
         // Report what was done even if a later stream fails.
-        let finished = metadata::stream_directories(dir)?
-            .iter()
-            .try_for_each(|directory| {
+        let streams = metadata::stream_directories(dir).map_err(Failure::from);
+        let finished = streams.and_then(|streams| {
+            streams.iter().try_for_each(|directory| {
                 let stream = self.repair(directory, true)?;
                 root.streams.extend((!stream.is_empty()).then_some(stream));
-                Ok::<(), Failure>(())
-            });
+                Ok(())
+            })
+        });
         let logs = || [&root].into_iter().chain(&root.streams);
         let printed = match self.json {
             true => print_json(&root),
@@ -157,9 +158,10 @@ impl Outcome {
 
 /// Copies a log, its metadata and its streams, even if they are damaged.
 fn copy_with_streams(from: &Path, to: &Path) -> Result<(), Failure> {
+    let streams = metadata::stream_directories(from)?;
     snapshot(from, to)?;
     metadata::copy(from, to)?;
-    for stream in metadata::stream_directories(from)? {
+    for stream in streams {
         let copy = to.join(stream.strip_prefix(from).unwrap_or(&stream));
         snapshot(&stream, &copy)?;
         metadata::copy(&stream, &copy)?;

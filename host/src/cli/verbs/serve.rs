@@ -1,12 +1,12 @@
 //! `proglog serve`
 
-mod log_format;
+pub(super) mod log_format;
 mod retention;
 
 use std::{
     io::{self, Write},
     net::SocketAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
     sync::Arc,
     time::{Duration, Instant},
@@ -14,7 +14,7 @@ use std::{
 
 use axum::http::{HeaderValue, Uri, uri::Authority};
 use clap::Args;
-use proglog::Retention;
+use proglog::{JournalOwner, Retention};
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles};
 use proglog_host::{
@@ -62,6 +62,8 @@ const TIDY_EVERY: Duration = Duration::from_secs(5);
 /// On Ctrl-C or SIGTERM, the server syncs the log at once, gives running requests up to 6 seconds to finish, closes the
 /// log and exits with 0. The whole log is then on stable storage. Shutdown takes less than Docker's 10-second stop
 /// timeout. A second signal ends the server at once; --durability then determines whether acknowledged records survive.
+///
+/// If a stop leaves the journal of the streams behind, the server says so, and `proglog checkpoint` empties it.
 ///
 /// Each option can also be an environment variable: PROGLOG_LISTEN is --listen. The command line takes
 /// precedence.
@@ -251,7 +253,7 @@ impl Serve {
             note("some requests did not finish in time and were cut off");
         }
         let left = STOPPING_MAX.saturating_sub(signalled.elapsed());
-        close(log, streams, left).await
+        close(log, streams, left, &self.dir).await
     }
 
     /// Returns whether clients must authenticate.
@@ -455,13 +457,26 @@ fn parse_origin(text: &str) -> Result<HeaderValue, String> {
 }
 
 /// Closes the log and the streams, even if an aborted request is still using them.
-async fn close(log: Arc<Box<dyn Engine>>, streams: Arc<Streams>, within: Duration) -> Done {
+async fn close(
+    log: Arc<Box<dyn Engine>>,
+    streams: Arc<Streams>,
+    within: Duration,
+    dir: &Path,
+) -> Done {
     let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
     match timeout(within, closing).await {
         Ok(Ok(closed)) => {
             closed?;
             Ok(ExitCode::SUCCESS)
         }
+        _ if dir.join("streams").join(JournalOwner::DIRECTORY).exists() => Err(Failure::new(
+            "io",
+            format!(
+                "the streams were not written in time, so the journal remains; records acknowledged as synced are \
+                 safe; start the server again, or run `proglog checkpoint {}`",
+                dir.display()
+            ),
+        )),
         _ => Err(Failure::new(
             "io",
             "the log is still busy and was not closed; records acknowledged as synced are safe, and the next start \

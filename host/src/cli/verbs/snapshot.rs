@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use proglog_host::snapshot_streams;
+use proglog_host::{journal, snapshot_streams};
 use serde_json::json;
 
 use crate::cli::{
@@ -24,7 +24,8 @@ use crate::cli::{
 /// If the file system has hard links, both logs share the stores of sealed segments, so the copy takes little space.
 /// Later changes to one log do not affect the other, but if the disk damages a shared store, both are damaged.
 ///
-/// In a server's directory, the streams are copied too, each at its own point in time.
+/// In a server's directory, the streams are copied too, each at its own point in time. They have all records that were
+/// acknowledged before the command began; beside a busy server, the command waits for its next checkpoint.
 ///
 /// The copy is always made by native code; --engine selects the engine that opens the copy afterwards.
 #[derive(Debug, Args)]
@@ -52,6 +53,8 @@ impl Snapshot {
         require_files(&self.engine, &self.dir)?;
         require_files(&self.engine, &self.dest)?;
         require_log(&self.engine, &self.dir)?;
+        // Fail before the copy exists, so that the command can be run again after `proglog checkpoint`.
+        journal::check_server(&self.dir)?;
         snapshot(&self.dir, &self.dest)?;
         let streams = snapshot_streams(&self.dir, &self.dest)?;
         let copy = open_to_read(&self.engine, &self.dest)?;

@@ -8,7 +8,7 @@ use proglog_host::{Engine, ErrorKind, Records};
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{Identity, engine::EngineArgs, identity, open_to_read},
+    open::{Identity, engine::EngineArgs, identity, open_without_waiting, wait_for_journal},
     options::{parse_number, parse_offset, parse_time},
     output::{
         note,
@@ -32,6 +32,9 @@ const RECORDS_UNCHECKED_MAX: u32 = 4096;
 /// removed, the command reports this on standard error and continues at the log's new end, or at the log's lowest
 /// offset if that is higher. The command notices a truncation within a tenth of a second. Records that reuse the
 /// truncated offsets within that time are not printed.
+///
+/// In the directory of a stream, --follow prints records when the server has written them there: up to 20 seconds after
+/// their append while many streams are busy. With the stream's URL, it prints them at once.
 ///
 /// With --follow, the exit code is 4 if the directory is removed or replaced.
 #[derive(Debug, Args)]
@@ -76,8 +79,10 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub(crate) fn run(&self) -> Done {
+        // Wait first: a new stream gets its directory at a checkpoint.
+        wait_for_journal(&self.engine, &self.dir)?;
         let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
-        let log = open_to_read(&self.engine, &self.dir)?;
+        let log = open_without_waiting(&self.engine, &self.dir)?;
         let from = match (self.from, self.since) {
             (Some(offset), _) => offset,
             (None, Some(time_ms)) => log.first_since(time_ms)?,

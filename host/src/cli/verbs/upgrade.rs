@@ -103,6 +103,7 @@ impl Outcome<'_> {
 impl Upgrade {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
+        proglog_host::journal::wait_for_stream(&self.dir)?;
         let source = BookLog::open(&self.dir)?;
         let found = &source.found;
         let copy = Unfinished::begin(&self.dir, &self.dest).map_err(not_copied)?;

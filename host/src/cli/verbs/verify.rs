@@ -11,12 +11,15 @@ use std::{
 
 use clap::Args;
 use proglog::{Report, TornTail};
-use proglog_host::metadata::{self, DamagedFile};
+use proglog_host::{
+    journal::wait_for_stream,
+    metadata::{self, DamagedFile},
+};
 use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit},
-    open::{engine::EngineArgs, indexes_without_store, open_to_read, require_files},
+    open::{engine::EngineArgs, indexes_without_store, open_without_waiting, require_files},
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
@@ -78,6 +81,7 @@ struct Verdict {
 impl Verify {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
+        wait_for_stream(&self.dir)?;
         let mut verdict = self.verify(&self.dir, false)?;
         for directory in metadata::stream_directories(&self.dir)? {
             let stream = self.verify(&directory, true)?;
@@ -106,7 +110,7 @@ impl Verify {
     }
 
     fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {
-        let log = open_to_read(&self.engine, dir)?;
+        let log = open_without_waiting(&self.engine, dir)?;
         let threads = self
             .threads
             .or_else(|| thread::available_parallelism().ok())

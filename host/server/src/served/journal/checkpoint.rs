@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Entries, Journal, workers::HANG};
+use super::{CARRIED_FILE, Entries, Journal, workers::HANG};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError,
     home::disk::{Disk, failed},
@@ -166,6 +166,7 @@ impl Journal {
         let done = self
             .carry_forward(&behind)
             .and(synced)
+            .and_then(|()| self.list_carried(&behind))
             .and_then(|()| self.remove_parts(ended));
         self.progress.begin(0);
         done.and_then(|()| self.remove_if_empty())?;
@@ -246,6 +247,25 @@ impl Journal {
             }
         }
         Ok(())
+    }
+
+    /// Replaces [`CARRIED_FILE`]. It need not be durable, because it is replaced again before any later part is removed.
+    fn list_carried(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
+        let file = self.path.join(CARRIED_FILE);
+        let members = logs.iter().filter_map(|it| it.member.as_ref());
+        let names: Vec<_> = members.map(|it| it.name()).collect();
+        let listed = if !names.is_empty() {
+            let (new, content) = (file.with_extension("json.new"), serde_json::json!(names));
+            let written = self
+                .disk
+                .write_unsynced(&new, content.to_string().as_bytes());
+            written.and_then(|()| self.disk.rename(&new, &file))
+        } else if self.disk.identity(&file).is_some() {
+            self.disk.remove_file(&file)
+        } else {
+            Ok(())
+        };
+        listed.map_err(|error| failed("write to", &file, &error))
     }
 
     /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.

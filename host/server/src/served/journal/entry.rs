@@ -1,7 +1,11 @@
 //! The records of the journal. Their key is a letter for the kind, the log's id in 16 hexadecimal digits, and the log's
 //! name. docs/journal.md describes them.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use proglog::{Frames, NewRecord, Record};
 
@@ -111,6 +115,15 @@ impl<'a> Entry<'a> {
             name,
             record,
         })
+    }
+
+    /// Applies the entry to the names of the logs that have entries before it.
+    pub(super) fn update_names(&self, names: &mut BTreeSet<String>) {
+        if self.kind == VOID {
+            names.remove(self.name);
+        } else if !names.contains(self.name) {
+            names.insert(self.name.to_owned());
+        }
     }
 
     /// Applies the entry to the logs that the entries before it have given.

@@ -1,0 +1,83 @@
+//! `proglog checkpoint`
+
+use std::{path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use proglog_host::journal::{Checkpointed, checkpoint};
+
+use super::serve::{log_format::log_to_stderr, set_file_limit};
+use crate::cli::{
+    failure::{Done, Failure, exit},
+    open::{engine::EngineArgs, require_directory, require_files},
+    options::SizeArgs,
+    output::{print_json, print_report},
+    text::count,
+};
+
+/// Write the records in a stopped server's journal to their streams
+///
+/// While many streams are busy, a server keeps their newest records in a journal, and writes them to the streams'
+/// directories later. If the server is killed, the journal remains, and other commands refuse to use those directories.
+/// This command empties and removes the journal, as the next start of the server would. It expires and removes nothing
+/// else. If it is interrupted, run it again. If the server is running, the command waits for its next checkpoint.
+///
+/// The sizes determine only where new segments begin. Give the server's sizes if that matters for retention.
+///
+/// The exit code is 1 if records were damaged or were set aside; standard error has the details. The journal is removed
+/// all the same.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog checkpoint ./log
+  proglog checkpoint ./log && proglog verify ./log")]
+pub(crate) struct Checkpoint {
+    /// The server's directory
+    #[arg(value_hint = clap::ValueHint::DirPath)]
+    dir: PathBuf,
+    /// Print the summary as JSON
+    ///
+    /// The format is {"had_journal":true,"by_server":false,"streams":42,"damage_found":0}. If a running server made the
+    /// checkpoint, `by_server` is true and the numbers are 0.
+    #[arg(long)]
+    pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    sizes: SizeArgs,
+}
+
+impl Checkpoint {
+    pub(crate) fn run(&self) -> Done {
+        require_files(&self.engine, &self.dir)?;
+        require_directory(&self.dir).map_err(|failure| failure.needing_log(&self.dir))?;
+        log_to_stderr(Default::default(), Default::default());
+        set_file_limit(None);
+        let done = checkpoint(&self.dir, self.engine.kind(), self.sizes.options());
+        let done = done.map_err(Failure::of_options)?;
+        match self.json {
+            true => print_json(&done)?,
+            false => print_report(&format!("{}\n", describe(done)))?,
+        }
+        Ok(match done.damage_found {
+            0 => ExitCode::SUCCESS,
+            _ => ExitCode::from(exit::DAMAGED),
+        })
+    }
+}
+
+fn describe(done: Checkpointed) -> String {
+    if !done.had_journal {
+        return "there is no journal; the streams have all their records".to_owned();
+    }
+    if done.by_server {
+        return "the running server has written its journal's records to their streams".to_owned();
+    }
+    let written = format!(
+        "wrote {} and removed the journal",
+        count(done.streams, "stream")
+    );
+    match done.damage_found {
+        0 => written,
+        found => format!("{written}; found damage in {}", count(found, "place")),
+    }
+}

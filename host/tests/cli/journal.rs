@@ -1,0 +1,491 @@
+//! Other programs beside a server's journal, and a journal or a stream that is damaged.
+
+use std::{
+    ffi::OsStr,
+    fs,
+    io::Write,
+    ops::ControlFlow,
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+};
+
+use proglog::{Log, Options};
+use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
+use rustix::process::{Pid, Signal, WaitOptions, waitpid};
+use serde_json::json;
+
+use crate::{
+    crowd::{Crowd, assert_stored, eventually, stored},
+    program::{Running, failed, flip_a_bit, json_lines, on_both_engines, proglog},
+    served::Site,
+};
+
+on_both_engines!(
+    readers_wait_for_a_running_server,
+    commands_name_the_checkpoint_after_a_kill,
+    a_checkpoint_expires_nothing,
+    a_stream_in_a_renamed_directory_keeps_its_records,
+    copies_of_a_busy_server_have_what_was_acknowledged,
+    a_redacted_message_is_in_no_file,
+    records_of_a_foreign_writer_are_kept_beside_those_of_the_journal,
+    a_damaged_record_of_the_journal_becomes_a_gap,
+    a_stream_that_cannot_be_written_stays_in_the_journal,
+    a_stream_that_hangs_stops_no_checkpoint,
+);
+
+/// A server that was frozen while only its journal had some records.
+struct Frozen {
+    site: Site,
+    /// A stream with the message `first` in its files, and `second` and `third` in the journal.
+    old: String,
+    /// A stream without a directory, and with the message `fresh`.
+    new: String,
+}
+
+const ALL: [&str; 3] = ["first", "second", "third"];
+
+impl Frozen {
+    /// Also creates the stream `quiet`, which has nothing in the journal.
+    fn new(engine: &str) -> Self {
+        let site = Site::new(engine, &[]);
+        site.create("quiet", &[], r#""alone""#);
+        let mut attempt = 0;
+        let (old, new) = eventually("records that only the journal has", || {
+            attempt += 1;
+            let [old, new] = ["old", "new"].map(|it| format!("{it}{attempt}"));
+            site.create(&old, &[], r#""first""#);
+            assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+            make_busy(&site, attempt);
+            assert_eq!(site.append(&old, r#""second""#), 204);
+            assert_eq!(site.append(&old, r#""third""#), 204);
+            site.create(&new, &[], r#""fresh""#);
+            let journal_bytes = site.metric("journal_bytes");
+            let server = &site.served().0;
+            server.signal(Signal::STOP);
+            let pid = Pid::from_raw(server.id().try_into().unwrap());
+            waitpid(pid, WaitOptions::UNTRACED).unwrap();
+            let is_ready = journal_bytes > 0
+                && !site.file(&new, "").exists()
+                && stored(&site.dir, &old) == ["first"];
+            if !is_ready {
+                server.signal(Signal::CONT);
+            }
+            is_ready.then_some((old, new))
+        });
+        Self { site, old, new }
+    }
+
+    fn killed(engine: &str) -> Self {
+        let mut frozen = Self::new(engine);
+        frozen.site.end(Signal::KILL);
+        frozen
+    }
+}
+
+/// Creates enough streams at once that the server uses its journal for the next second.
+fn make_busy(site: &Site, attempt: usize) {
+    thread::scope(|scope| {
+        for stream in 0..10 {
+            scope.spawn(move || site.create(&format!("busy{attempt}-{stream}"), &[], "0"));
+        }
+    });
+}
+
+/// Returns the files below a directory that contain this text. Skips files that are removed meanwhile.
+fn files_with(path: &Path, text: &str) -> Vec<PathBuf> {
+    if let Ok(entries) = fs::read_dir(path) {
+        let paths = entries.flatten().map(|it| it.path());
+        return paths.flat_map(|it| files_with(&it, text)).collect();
+    }
+    let content = fs::read(path).unwrap_or_default();
+    let has_text = String::from_utf8_lossy(&content).contains(text);
+    has_text.then(|| path.to_owned()).into_iter().collect()
+}
+
+/// Checks that neither the program nor the library may append to these streams.
+fn assert_writers_are_refused(engine: &str, site: &Site, streams: &[&str]) {
+    for stream in streams.iter().map(|it| site.file(it, "")) {
+        let (code, error) = failed(proglog(engine, "append", &[&stream]), b"foreign\n");
+        assert!(
+            code == 5 && error.contains("proglog checkpoint"),
+            "{code}: {error}"
+        );
+        let opened = Log::open(&stream, Options::new()).map(drop);
+        assert!(
+            matches!(opened, Err(proglog::Error::Journaled { .. })),
+            "{opened:?}"
+        );
+    }
+}
+
+fn mirror(from: &Path, to: &Path) -> Mirror {
+    let [from, to] = [from, to].map(|it| Home::directory(EngineKind::Native, it));
+    Mirror::new(from, to, Options::new())
+}
+
+fn readers_wait_for_a_running_server(engine: &str) {
+    let Frozen { site, old, new } = Frozen::new(engine);
+    let (old_dir, new_dir) = (site.file(&old, ""), site.file(&new, ""));
+    // These need no checkpoint.
+    assert_eq!(
+        site.run("tail", &[&site.file("quiet", "")]),
+        (0, "\"alone\"\n".to_owned())
+    );
+    assert_eq!(site.run("info", &[&site.dir]).0, 0);
+
+    let [copy, single, upgraded] = ["copy", "single", "upgraded"].map(|it| site.beside(it));
+    let commands: [(&str, &[&dyn AsRef<OsStr>], &str); 11] = [
+        ("read", &[&old_dir, &"2"], "third"),
+        ("tail", &[&old_dir], "third"),
+        ("tail", &[&new_dir], "fresh"),
+        ("info", &[&old_dir], "0..=2"),
+        ("dump", &[&old_dir], "third"),
+        ("export", &[&old_dir], "\"offset\":2"),
+        ("verify", &[&old_dir], "3 records"),
+        ("upgrade", &[&old_dir, &upgraded], "3 records"),
+        ("snapshot", &[&old_dir, &single], "0..=2"),
+        ("snapshot", &[&site.dir, &copy], "streams"),
+        ("checkpoint", &[&site.dir], "the running server"),
+    ];
+    let start = |verb, args| Running::start(proglog(engine, verb, args));
+    let mut readers = commands.map(|(verb, args, expected)| (start(verb, args), expected));
+    let mut follower = Running::start(proglog(engine, "tail", &[&new_dir, &"--follow"]));
+    for reader in readers
+        .iter_mut()
+        .map(|it| &mut it.0)
+        .chain([&mut follower])
+    {
+        let note = reader.error_line();
+        assert!(note.contains("waiting up to 120 seconds"), "{note}");
+    }
+    site.served().0.signal(Signal::CONT);
+    for (reader, expected) in readers {
+        let (code, printed, error) = reader.end();
+        assert!(
+            code == Some(0) && printed.contains(expected),
+            "{expected}: {printed} {error}"
+        );
+    }
+    assert_eq!(stored(&copy, &old), ALL);
+    assert_eq!(stored(&copy, &new), ["fresh"]);
+    assert!(!copy.join("streams/.journal").exists());
+
+    assert_eq!(follower.line(), "\"fresh\"\n");
+    make_busy(&site, 0);
+    assert_eq!(site.append(&new, r#""later""#), 204);
+    assert_eq!(follower.line(), "\"later\"\n");
+}
+
+fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
+    let Frozen { mut site, old, new } = Frozen::new(engine);
+    assert_writers_are_refused(engine, &site, &["absent"]);
+    site.end(Signal::KILL);
+    let (old_dir, new_dir, copy) = (
+        site.file(&old, ""),
+        site.file(&new, ""),
+        site.beside("copy"),
+    );
+    let server = site.dir.canonicalize().unwrap();
+    let commands: [(&str, &[&dyn AsRef<OsStr>]); 16] = [
+        ("read", &[&old_dir, &"0"]),
+        ("tail", &[&old_dir]),
+        ("tail", &[&new_dir, &"--follow"]),
+        ("info", &[&new_dir]),
+        ("dump", &[&old_dir]),
+        ("export", &[&old_dir]),
+        ("verify", &[&old_dir]),
+        ("verify", &[&server]),
+        ("repair", &[&old_dir]),
+        ("repair", &[&server]),
+        ("repair", &[&server, &"--to", &copy]),
+        ("upgrade", &[&old_dir, &copy]),
+        ("snapshot", &[&old_dir, &copy]),
+        ("snapshot", &[&server, &copy]),
+        ("redact", &[&old_dir, &"0"]),
+        ("compact", &[&old_dir]),
+    ];
+    let advice = format!("`proglog checkpoint {}`", server.display());
+    let contents = || {
+        let files = files_with(&site.dir.join("streams"), "").into_iter();
+        files
+            .map(|it| (fs::read(&it).unwrap(), it))
+            .collect::<Vec<_>>()
+    };
+    let before = contents();
+    for (verb, args) in commands {
+        let (code, printed) = site.run(verb, args);
+        assert!(
+            code == 5 && printed.contains(&advice),
+            "{verb}: {code} {printed}"
+        );
+    }
+    for (result, kind) in [
+        (
+            snapshot_streams(&server, &copy).map(drop),
+            ErrorKind::Locked,
+        ),
+        (
+            metadata::stream_directories(&server).map(drop),
+            ErrorKind::Locked,
+        ),
+        (
+            metadata::verify(&new_dir, true).map(drop),
+            ErrorKind::Locked,
+        ),
+        (metadata::copy(&new_dir, &copy), ErrorKind::Locked),
+        (
+            mirror(&server, &copy).catch_up(&mut |_| ControlFlow::Continue(())),
+            ErrorKind::Unavailable,
+        ),
+        (
+            mirror(&old_dir, &copy).catch_up(&mut |_| ControlFlow::Continue(())),
+            ErrorKind::Unavailable,
+        ),
+    ] {
+        let error = result.unwrap_err();
+        assert!(
+            error.kind() == kind && error.to_string().contains(&advice),
+            "{error}"
+        );
+    }
+    assert!(!copy.exists() && contents() == before);
+    assert_eq!(site.run("tail", &[&site.file("quiet", "")]).0, 0);
+    assert_writers_are_refused(engine, &site, &[&old, &new]);
+    assert_eq!(site.run("checkpoint", &[&old_dir]).0, 2);
+
+    let checkpoint = || {
+        let (code, printed) = site.run("checkpoint", &[&server, &"--json"]);
+        assert_eq!(code, 0, "{printed}");
+        json_lines(printed.as_bytes()).remove(0)
+    };
+    let done = checkpoint();
+    assert!(
+        done["had_journal"] == true && done["streams"].as_u64() >= Some(2),
+        "{done}"
+    );
+    assert_eq!(
+        checkpoint(),
+        json!({"had_journal": false, "by_server": false, "streams": 0, "damage_found": 0})
+    );
+    assert_eq!(stored(&server, &old), ALL);
+    assert_eq!(stored(&server, &new), ["fresh"]);
+    assert_eq!(site.run("verify", &[&server]).0, 0);
+    assert_eq!(
+        failed(proglog(engine, "append", &[&new_dir]), b"\"foreign\"\n").0,
+        0
+    );
+    site.start();
+    assert_eq!(site.read(&new), r#"["fresh","foreign"]"#);
+}
+
+fn a_checkpoint_expires_nothing(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    let mut attempt = 0;
+    let name = eventually("a stream that only the journal has", || {
+        attempt += 1;
+        make_busy(&site, attempt);
+        let name = format!("expired{attempt}");
+        site.create(&name, &[("stream-ttl", "0")], r#""kept""#);
+        site.end(Signal::KILL);
+        if files_with(&site.file(".journal", ""), &name).is_empty() || site.file(&name, "").exists()
+        {
+            site.start();
+            return None;
+        }
+        Some(name)
+    });
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    assert_eq!(stored(&site.dir, &name), ["kept"]);
+}
+
+fn a_stream_in_a_renamed_directory_keeps_its_records(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "1");
+    site.end(Signal::TERM);
+    fs::rename(site.file("a", ""), site.file("restored", "")).unwrap();
+    site.start();
+    make_busy(&site, 0);
+    assert_eq!(site.append("a", "2"), 204);
+    site.kill_and_start();
+    assert_eq!(site.read("a"), "[1,2]");
+}
+
+fn copies_of_a_busy_server_have_what_was_acknowledged(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    Crowd::during(&mut site, 8, 60, |site, crowd| {
+        let mirrored = site.beside("mirrored");
+        let mut mirror = mirror(&site.dir, &mirrored);
+        for round in 0..2 {
+            eventually("the journal", || {
+                (site.metric("journal_bytes") > 0).then_some(())
+            });
+            let (acknowledged, copy) = (crowd.acknowledged(), site.beside(&round.to_string()));
+            thread::scope(|scope| {
+                scope.spawn(|| mirror.catch_up(&mut |_| ControlFlow::Continue(())).unwrap());
+                scope.spawn(|| assert_eq!(site.run("verify", &[&site.dir]).0, 0));
+                let (code, printed) = site.run("snapshot", &[&site.dir, &copy]);
+                assert_eq!(code, 0, "{printed}");
+            });
+            for copy in [&copy, &mirrored] {
+                assert_stored(copy, &acknowledged);
+                assert!(!copy.join("streams/.journal").exists());
+            }
+        }
+    });
+}
+
+fn a_redacted_message_is_in_no_file(engine: &str) {
+    let (mut site, mut attempt) = (Site::new(engine, &[]), 0);
+    Crowd::during(&mut site, 8, 20, |site, crowd| {
+        eventually("a message in the journal", || {
+            attempt += 1;
+            site.create(&attempt.to_string(), &[], r#"["public","private"]"#);
+            let was_journaled = !files_with(&site.file(".journal", ""), "private").is_empty();
+            let answer = site.ok(&format!("DELETE /v1/records/{attempt}?offset=1"), "");
+            assert_eq!(answer["copies_left"], false);
+            assert_eq!(files_with(&site.dir, "private").pop(), None);
+            was_journaled.then_some(())
+        });
+        crowd.move_on(site, Site::kill_and_start);
+    });
+    assert_eq!(site.read(&attempt.to_string()), r#"["public"]"#);
+    site.end(Signal::TERM);
+    assert_eq!(files_with(&site.dir, "private").pop(), None);
+}
+
+/// Damages the directory of a killed server with `damage`. Then empties the journal, once with the command and once
+/// with a server, and passes `check` what they have logged.
+fn after_damage(engine: &str, damage: impl Fn(&Frozen), check: impl Fn(&Frozen, &str)) {
+    for by_server in [false, true] {
+        let mut frozen = Frozen::killed(engine);
+        damage(&frozen);
+        let site = &mut frozen.site;
+        let logged = if by_server {
+            site.start();
+            assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+            assert!(site.metric("damage_found_total") > 0);
+            site.end(Signal::TERM)
+        } else {
+            let (code, printed) = site.run("checkpoint", &[&site.dir]);
+            assert_eq!(code, 1, "{printed}");
+            printed
+        };
+        assert!(!site.file(".journal", "").exists());
+        assert_eq!(stored(&site.dir, &frozen.new), ["fresh"]);
+        check(&frozen, &logged);
+    }
+}
+
+fn records_of_a_foreign_writer_are_kept_beside_those_of_the_journal(engine: &str) {
+    // An older program does not know the journal.
+    let append = |Frozen { site, old, .. }: &Frozen| {
+        let (journal, hidden) = (site.file(".journal", ""), site.beside("hidden"));
+        fs::rename(&journal, &hidden).unwrap();
+        let append = proglog(engine, "append", &[&site.file(old, "")]);
+        assert_eq!(failed(append, b"\"foreign\"\n").0, 0);
+        fs::rename(&hidden, &journal).unwrap();
+    };
+    after_damage(engine, append, |Frozen { site, old, .. }, logged| {
+        assert_eq!(stored(&site.dir, old), ["first", "foreign", "third"]);
+        let aside = "1.store.damaged-journal";
+        assert_eq!(
+            files_with(&site.file(old, ""), "second"),
+            [site.file(old, aside)]
+        );
+        assert!(logged.contains(aside), "{logged}");
+    });
+}
+
+fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
+    let flip = |Frozen { site, .. }: &Frozen| {
+        flip_a_bit(
+            &files_with(&site.file(".journal", ""), "second")[0],
+            b"second",
+        );
+    };
+    after_damage(engine, flip, |Frozen { site, old, .. }, logged| {
+        assert_eq!(stored(&site.dir, old), ["first", "third"]);
+        assert_eq!(site.run("read", &[&site.file(old, ""), &"1"]).0, 3);
+        assert!(logged.contains("from offset 1 to 1"), "{logged}");
+    });
+}
+
+/// Puts a directory in the place of a stream's store, and returns a function that puts the store back.
+fn break_store(site: &Site, stream: &str) -> impl FnOnce() + use<> {
+    let (store, kept) = (site.file(stream, "0.store"), site.beside("store"));
+    fs::rename(&store, &kept).unwrap();
+    fs::create_dir(&store).unwrap();
+    move || {
+        fs::remove_dir(&store).unwrap();
+        fs::rename(&kept, &store).unwrap();
+    }
+}
+
+/// Lets a frozen server continue, and checks that only the stream `old` stays in its journal.
+fn assert_only_one_stream_is_carried(Frozen { site, old, new }: &Frozen) {
+    site.served().0.signal(Signal::CONT);
+    assert_eq!(site.append(new, r#""later""#), 204);
+    let copy = site.beside("copy");
+    let refusal = format!("cannot write the stream {old:?}");
+    let commands: [(&str, &[&dyn AsRef<OsStr>]); 4] = [
+        ("tail", &[&site.file(old, "")]),
+        ("verify", &[&site.dir]),
+        ("checkpoint", &[&site.dir]),
+        ("snapshot", &[&site.dir, &copy]),
+    ];
+    let runs = commands.map(|(verb, args)| Running::start(proglog(site.engine(), verb, args)));
+    for (code, _, error) in runs.map(Running::end) {
+        assert!(
+            code == Some(4) && error.contains(&refusal),
+            "{code:?}: {error}"
+        );
+    }
+    assert_eq!(stored(&copy, new), ["fresh", "later"]);
+    assert!(!copy.join("streams").join(old).exists());
+    assert_eq!(site.run("tail", &[&site.file(new, "")]).0, 0);
+    assert!(site.metric("checkpoints_total") > 0 && site.metric("journal_bytes") > 0);
+}
+
+fn a_stream_that_cannot_be_written_stays_in_the_journal(engine: &str) {
+    let frozen = Frozen::new(engine);
+    let mend = break_store(&frozen.site, &frozen.old);
+    assert_only_one_stream_is_carried(&frozen);
+    let Frozen { mut site, old, .. } = frozen;
+    assert!(site.append(&old, r#""refused""#) >= 500);
+    let advice = format!("`proglog checkpoint {}`", site.dir.display());
+    let logged = site.end(Signal::TERM);
+    assert!(logged.contains(&advice), "{logged}");
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 4);
+    mend();
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    assert_eq!(stored(&site.dir, &old), ALL);
+}
+
+fn a_stream_that_hangs_stops_no_checkpoint(engine: &str) {
+    let frozen = Frozen::new(engine);
+    let Frozen { site, old, .. } = &frozen;
+    // After the failed write, the server opens the stream again. It then waits for a pipe that nobody writes to.
+    let mend = break_store(site, old);
+    let (config, kept) = (site.file(old, "stream.json"), site.beside("config"));
+    fs::rename(&config, &kept).unwrap();
+    assert!(
+        Command::new("mkfifo")
+            .arg(&config)
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert_only_one_stream_is_carried(&frozen);
+
+    mend();
+    let mut pipe = fs::File::options().write(true).open(&config).unwrap();
+    fs::rename(&kept, &config).unwrap();
+    pipe.write_all(&fs::read(&config).unwrap()).unwrap();
+    drop(pipe);
+    eventually("a checkpoint", || {
+        (site.run("checkpoint", &[&site.dir]).0 == 0).then_some(())
+    });
+    assert_eq!(stored(&site.dir, old), ALL);
+    assert_eq!(site.append(old, r#""fourth""#), 204);
+}
