@@ -68,6 +68,8 @@ pub struct Streams {
     retained: Mutex<Instant>,
     /// The disk space that is set aside for removals on a full disk.
     spare_bytes: AtomicU64,
+    /// Whether [`Streams::store_precautions`] has run.
+    has_precautions: AtomicBool,
 }
 
 impl Streams {
@@ -141,6 +143,7 @@ impl Streams {
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
             spare_bytes: AtomicU64::new(0),
+            has_precautions: AtomicBool::new(false),
         }
     }
 

@@ -122,8 +122,12 @@ struct Parts {
     dirty: Vec<Arc<ServedLog>>,
     /// How many checkpoints have begun.
     round: u64,
-    /// When the first and the last entry since the last checkpoint began were appended.
-    appended: Option<(Instant, Instant)>,
+    /// How many of the `dirty` logs are new.
+    created: usize,
+    /// When the first entry since the last checkpoint began was appended.
+    appended: Option<Instant>,
+    /// When the journal was last opened or appended to.
+    used: Option<Instant>,
 }
 
 struct Active {
@@ -259,7 +263,7 @@ impl Journal {
         if self.opening() == 0 {
             // Start the thread first: it also removes what a failed attempt has left.
             self.start_checkpoints()?;
-            parts.appended = Some((Instant::now(), Instant::now()));
+            parts.used = Some(Instant::now());
             self.claim(parts).inspect_err(|_| self.crowd.pause())?;
             parts.last_number += 1;
             self.opening.store(parts.last_number, SeqCst);
@@ -309,8 +313,8 @@ impl Journal {
 
     /// Appends entries durably. After an error they may or may not be replayed.
     fn append(&self, parts: &mut Parts, entries: &Entries) -> Result<()> {
-        let now = Instant::now();
-        parts.appended = Some((parts.appended.map_or(now, |(first, _)| first), now));
+        parts.used = Some(Instant::now());
+        parts.appended = parts.appended.or(parts.used);
         let appended = self.activate(parts).and_then(|active| {
             active.bytes += entries.bytes();
             let records = entries.records();
@@ -374,11 +378,12 @@ impl Journal {
         disk.sync_directory(&self.path)
     }
 
-    /// Removes the journal's directory if it has no parts.
+    /// Removes the journal's directory if it has no parts, and was not used lately.
     fn remove_if_empty(&self) -> Result<()> {
         let parts = &mut *lock(&self.parts);
         let is_empty = parts.active.is_none() && parts.ended.is_empty() && parts.dirty.is_empty();
-        let Some((held, _)) = parts.claim.as_mut().filter(|_| is_empty) else {
+        let is_needed = !is_empty || self.lingers(parts);
+        let Some((held, _)) = parts.claim.as_mut().filter(|_| !is_needed) else {
             return Ok(());
         };
         self.opening.store(0, SeqCst);

@@ -73,16 +73,15 @@ impl ServedLog {
         Some((self.member.as_ref()?, home, home.backend.path()?))
     }
 
-    /// Prepares a log that has no files yet for [`ServedLog::create`]. Returns `false` if it has a directory.
-    pub(crate) fn describe_new(&self, description: Arc<[u8]>) -> Outcome<bool> {
+    /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
+    pub(super) fn describe_new(&self, description: Arc<[u8]>) {
         let writer = &mut *lock(&self.writer);
+        writer.policy.load_empty();
+        let mut journaling = Journaling::new(Offset(0), 0, Files::Missing, 0);
+        journaling.is_described = false;
+        writer.journaling = Some(journaling);
         self.view
             .send_modify(|view| view.tail.description = Some(description));
-        self.load(writer, 0)?;
-        Ok(writer
-            .journaling
-            .as_ref()
-            .is_some_and(|it| it.files == Files::Missing))
     }
 
     /// Prepares the log for appends through the journal. Returns `false` if the next append must go to its own files.
@@ -145,9 +144,7 @@ impl ServedLog {
     /// Finds the end of a closed log, and builds the policy's state and the readers' view from its files and its tail.
     /// Returns `false` if that needs the log to be opened for writing.
     pub(super) fn load(&self, writer: &mut Writer, opening: u64) -> Outcome<bool> {
-        let known = writer
-            .journaling
-            .take_if(|it| it.opening != opening && it.files != Files::Missing);
+        (writer.journaling).take_if(|it| it.opening != opening && it.files != Files::Missing);
         let Some((member, _, path)) = self.journaled().filter(|_| writer.journaling.is_none())
         else {
             return Ok(writer.journaling.is_some());
@@ -192,10 +189,7 @@ impl ServedLog {
             .filter_map(|it| it.latest_ms())
             .last()
             .unwrap_or(stored_ms);
-        let is_unchanged = known
-            .is_some_and(|it| (it.files, it.next, it.latest_ms) == (files, next, latest_ms))
-            && lowest == self.view.borrow().bounds.lowest;
-        if !is_unchanged && !writer.policy.load(&*engine, &tail)? {
+        if !writer.policy.load(&*engine, &tail)? {
             return Ok(false);
         }
         let mut journaling = Journaling::new(next, latest_ms, files, opening);
@@ -267,10 +261,6 @@ impl ServedLog {
         entries: &mut Entries,
     ) -> Option<Outcome<Appended>> {
         let (member, journaling) = (self.member.as_ref()?, writer.journaling.as_mut()?);
-        if !std::mem::replace(&mut journaling.is_described, true) {
-            (self.view.borrow().tail.description.iter())
-                .for_each(|it| entries.description(member, it));
-        }
         if !writer.policy.has_room_for(request) {
             return None;
         }
@@ -291,6 +281,10 @@ impl ServedLog {
                 journaling.latest_ms,
             );
             let (offsets, frames) = encoded.map_err(Error::from)?;
+            if !std::mem::replace(&mut journaling.is_described, true) {
+                (self.view.borrow().tail.description.iter())
+                    .for_each(|it| entries.description(member, it));
+            }
             if !frames.is_empty() {
                 entries.frames(member, frames.as_bytes());
                 let piece = Piece {

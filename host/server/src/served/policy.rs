@@ -102,6 +102,9 @@ pub(crate) trait Policy: Send {
         Ok(false)
     }
 
+    /// Like [`Policy::load`], for a new log without records or files.
+    fn load_empty(&mut self) {}
+
     /// Returns the options of the log.
     fn options(&self) -> Options {
         Options::new()

@@ -40,10 +40,11 @@ impl ServedLog {
             && writer.failure.is_none()
             && !writer.is_deleted
             && view.tail.is_empty()
-            && view.is_current
+            // A settled log must remember its end, to notice if its files become shorter.
+            && (view.is_current || !writer.is_settled)
             && self.readers.are_stored();
         is_plain.then(|| Resting {
-            bounds: Some(Box::new(view.bounds.clone())),
+            bounds: view.is_current.then(|| Box::new(view.bounds.clone())),
             used: Instant::now() - self.idle(),
             is_settled: writer.is_settled,
         })

@@ -74,7 +74,7 @@ pub(crate) struct Job {
     pub(super) route: Route,
     answer: oneshot::Sender<Outcome<Appended>>,
     arrived: Instant,
-    _memory: Share,
+    _memory: Option<Share>,
 }
 
 /// Where a request becomes durable.
@@ -271,31 +271,35 @@ impl ServedLog {
         memory: Share,
         may_block: bool,
     ) -> impl Future<Output = Outcome<Appended>> + use<> {
-        let route = match self.member.as_ref().is_some_and(|it| it.wants(&request)) {
+        let route = match self.wants_journal(&request) {
             true => Route::Journal(0),
             false => Route::Direct,
         };
-        self.send(request, memory, route, may_block)
+        self.send(request, Some(memory), route, may_block)
     }
 
-    /// Makes a log that [`ServedLog::describe_new`] has prepared durable in the journal, with its first records.
-    pub(crate) async fn create(self: &Arc<Self>, request: Append, memory: Share) -> Outcome<()> {
-        self.send(request, memory, Route::Creation, true)
+    /// Creates the log in the journal, with its description and its first records. Fails with `Busy`, and writes
+    /// nothing, if the journal has no room or the log's directory exists.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        description: Arc<[u8]>,
+        request: Append,
+    ) -> Outcome<()> {
+        self.describe_new(description);
+        self.send(request, None, Route::Creation, true)
             .await
             .map(drop)
     }
 
-    /// Counts a new log as busy, and returns whether it should be created in the journal.
+    /// Counts the log as busy, and returns whether this request should go to the journal.
     pub(crate) fn wants_journal(&self, request: &Append) -> bool {
-        self.member
-            .as_ref()
-            .is_some_and(|it| it.wants(request) && it.journal.can_create())
+        self.member.as_ref().is_some_and(|it| it.wants(request))
     }
 
     fn send(
         self: &Arc<Self>,
         request: Append,
-        memory: Share,
+        memory: Option<Share>,
         route: Route,
         may_block: bool,
     ) -> impl Future<Output = Outcome<Appended>> + use<> {

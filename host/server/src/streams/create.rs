@@ -3,7 +3,7 @@
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     iter,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -29,6 +29,8 @@ use crate::{
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
+/// A creation with more bytes is not even copied to try the journal.
+const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// A request to create a stream.
 pub(crate) struct Create {
@@ -51,12 +53,6 @@ pub(crate) struct ForkFrom {
 /// A stream, its bounds, and whether it is new.
 type Created = (Arc<Stream>, Bounds, bool);
 
-enum Creation {
-    Done(Created),
-    /// The stream exists once the journal has this request.
-    Journaled(Arc<Stream>, Append),
-}
-
 impl Streams {
     /// Creates a stream, or finds an existing stream with the same name and settings. Returns the stream, its bounds,
     /// and whether it is new. Blocking work takes one of `threads`.
@@ -69,56 +65,86 @@ impl Streams {
     ) -> Outcome<Created> {
         // A task continues if the client leaves. A stream that is in the journal must also be registered.
         let created = tokio::spawn(async move {
+            let _memory = memory;
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&name);
             let _name = self.creating[usize::from(hash.to_le_bytes()[0])]
                 .lock()
                 .await;
+            if let Some(created) = self.create_in_journal(&name, &create).await? {
+                return Ok(created);
+            }
             let this = Arc::clone(&self);
-            let begun = blocking::run(&threads, move || this.begin_creation(&name, create));
-            let (stream, request) = match begun.await? {
-                Creation::Done(created) => return Ok(created),
-                Creation::Journaled(stream, request) => (stream, request),
-            };
-            let log = stream.log();
-            log.create(request, memory).await?;
-            log.touch();
-            let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
-            self.named()
-                .insert(stream.config.name.clone(), Arc::clone(&stream));
-            Ok((stream, bounds, true))
+            blocking::run(&threads, move || this.create_with_files(&name, create)).await
         });
         created.await.unwrap_or(Err(ServerError::Bug))
     }
 
-    fn begin_creation(&self, name: &str, create: Create) -> Outcome<Creation> {
-        let home = home_of(&self.settings.home, name)
-            .map_err(|error| ServerError::invalid(error.to_string()))?;
-        if let Some(error) = &self.journal_error {
-            return Err(error.clone().into());
+    /// Creates a plain stream without touching its files, while many streams are busy. Otherwise returns `None`.
+    async fn create_in_journal(&self, name: &str, create: &Create) -> Outcome<Option<Created>> {
+        let is_small = create.messages.iter().map(Vec::len).sum::<usize>() <= COPIED_BYTES_MAX;
+        if create.fork.is_some()
+            || !is_small
+            || self.settings.journal.is_none()
+            || self.named().contains_key(name)
+        {
+            return Ok(None);
         }
-        let (stream, is_new, request) = self.change(|| {
+        let home = self.home_for(name)?;
+        let content_type = create.content_type.as_deref().unwrap_or(ANY_BYTES);
+        let mut config = Config::new(
+            name,
+            content_type,
+            create.expiry.clone(),
+            create.retention.clone(),
+        );
+        config
+            .lives
+            .begin(self.settings.clock.next_life(0), Offset(0));
+        let request = first_request(create.messages.clone(), create.is_closed);
+        let stream = Stream::new(config, home, &self.settings, Origin::NewInJournal);
+        let log = stream.log();
+        if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
+            return Ok(None);
+        }
+        match log
+            .create(stream.config.content(&stream.file.home)?, request)
+            .await
+        {
+            Err(ServerError::Busy) => return Ok(None),
+            created => created?,
+        }
+        log.touch();
+        let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
+        self.named().insert(name.to_owned(), Arc::clone(&stream));
+        Ok(Some((stream, bounds, true)))
+    }
+
+    fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
+        let home = self.home_for(name)?;
+        let (stream, is_new) = self.change(|| {
             if let Some(stream) = self.existing(name, &home)? {
                 let is_same = is_like(&stream.config, &create)
                     && create.is_closed == stream.log().current_bounds()?.closed_at.is_some();
                 return if is_same {
-                    Ok((stream, false, None))
+                    Ok((stream, false))
                 } else {
                     Err(ServerError::Exists)
                 };
             }
-            let (stream, request) = self.build(name, home, create)?;
-            if request.is_none() {
-                self.named().insert(name.to_owned(), Arc::clone(&stream));
-            }
-            Ok((stream, true, request))
+            let stream = self.build(name, home, create)?;
+            self.named().insert(name.to_owned(), Arc::clone(&stream));
+            Ok((stream, true))
         })?;
-        if let Some(request) = request {
-            return Ok(Creation::Journaled(stream, request));
-        }
         // Opening the log must not use up a new stream's time to live.
         let _in_use = is_new.then(|| stream.log().in_use());
         let bounds = stream.log().current_bounds()?;
-        Ok(Creation::Done((stream, bounds, is_new)))
+        Ok((stream, bounds, is_new))
+    }
+
+    /// Returns the home of a new stream, or the reason why no stream of this name can be created.
+    fn home_for(&self, name: &str) -> Outcome<Home> {
+        self.journal_error.clone().map_or(Ok(()), Err)?;
+        home_of(self.home(), name).map_err(|error| ServerError::invalid(error.to_string()))
     }
 
     /// Returns the stream with this name. An expired or deleted stream is removed instead, and the result is `None`.
@@ -145,14 +171,8 @@ impl Streams {
         }
     }
 
-    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete. While many
-    /// streams are busy, writes nothing and also returns the request that creates the stream in the journal.
-    fn build(
-        &self,
-        name: &str,
-        home: Home,
-        create: Create,
-    ) -> Outcome<(Arc<Stream>, Option<Append>)> {
+    /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
+    fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
         let source = create
             .fork
             .as_ref()
@@ -185,18 +205,10 @@ impl Streams {
             self.settings.clock.next_life(config.lives.latest()),
             config.own_start(),
         );
-        let closing = Effect {
-            closes: create.is_closed,
-            ..Effect::default()
-        };
         let requests = [
-            Effect::default().into_records(inherited_part),
-            closing.into_records(create.messages),
+            first_request(inherited_part, false),
+            first_request(create.messages, create.is_closed),
         ];
-        let requests = requests.map(|records| Append {
-            records,
-            ..Append::default()
-        });
         if self.settings.is_disk_full() {
             return Err(ServerError::DiskFull);
         }
@@ -207,20 +219,6 @@ impl Streams {
             .filter(|&max| requests[1].bytes() > max)
         {
             return Err(ServerError::StreamFull { bytes_max });
-        }
-        if source.is_none() {
-            let stream = Stream::new(
-                config.clone(),
-                home.clone(),
-                &self.settings,
-                Origin::NewInJournal,
-            );
-            let log = stream.log();
-            if log.wants_journal(&requests[1]) && log.describe_new(config.content(&home)?)? {
-                self.store_precautions();
-                let [_, request] = requests;
-                return Ok((stream, Some(request)));
-            }
         }
         // The journal may have an earlier attempt that failed.
         self.void_entries(name)?;
@@ -244,7 +242,7 @@ impl Streams {
             lock(&self.removed).push((Instant::now(), unfinished));
         }
         built?;
-        Ok((Stream::new(config, home, &self.settings, Origin::New), None))
+        Ok(Stream::new(config, home, &self.settings, Origin::New))
     }
 
     fn fill(
@@ -299,6 +297,18 @@ impl Streams {
             copy_portion(engine, &*copy, end)?;
         }
         Ok(copy.close()?)
+    }
+}
+
+/// Returns the request that appends a new stream's messages.
+fn first_request(messages: Vec<Vec<u8>>, closes: bool) -> Append {
+    let effect = Effect {
+        closes,
+        ..Effect::default()
+    };
+    Append {
+        records: effect.into_records(messages),
+        ..Append::default()
     }
 }
 

@@ -251,6 +251,10 @@ impl Policy for StreamPolicy {
         Ok(!self.checkpoint.is_stale)
     }
 
+    fn load_empty(&mut self) {
+        self.refresh_config();
+    }
+
     fn options(&self) -> Options {
         self.settings.options_of(&self.config)
     }

@@ -163,6 +163,7 @@ impl Streams {
     /// Stores the trusted time for the next start, and reserves disk space in the spare file. Ignores errors, because
     /// the server works without either.
     pub(super) fn store_precautions(&self) {
+        self.has_precautions.store(true, SeqCst);
         let _ = self.settings.clock.store(self.home());
         let wanted = self.spare_bytes_wanted();
         if self.spare_bytes.load(SeqCst) < wanted

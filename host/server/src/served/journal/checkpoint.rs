@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{CARRIED_FILE, Entries, Journal, workers::HANG};
+use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError,
     home::disk::{Disk, failed},
@@ -24,14 +24,18 @@ use crate::{
 };
 
 /// How often the background thread checks whether a checkpoint is due.
-const POLL_EVERY: Duration = Duration::from_millis(50);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// A checkpoint begins after this time without an append to the journal.
-const QUIET: Duration = Duration::from_millis(300);
+const QUIET: Duration = Duration::from_millis(50);
 /// Otherwise it begins a second after the first entry, later by this much for each log, so that it takes a small share
 /// of the time.
 const DELAY_PER_LOG: Duration = Duration::from_micros(300);
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
+/// It also begins when this many logs wait for their directories, because waiting saves no work for those.
+const CREATED_MAX: usize = 1024;
+/// The empty directory is kept for this long after its last use, and so is what is known about the closed logs.
+const LINGER: Duration = Duration::from_secs(30);
 /// The pause after a checkpoint that has failed, or has left a log behind.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
@@ -52,7 +56,7 @@ impl Progress {
         self.steps.fetch_add(steps as u64, SeqCst);
     }
 
-    pub(super) fn is_stuck(&self) -> bool {
+    fn is_stuck(&self) -> bool {
         self.is_stuck.load(SeqCst)
     }
 
@@ -103,15 +107,22 @@ impl Journal {
             self.has_thread.store(false, SeqCst);
             return None;
         }
-        let Some((first, last)) = parts.appended else {
-            return Some(true);
+        let Some((first, last)) = parts.appended.zip(parts.used) else {
+            return Some(!parts.ended.is_empty() || !self.lingers(&parts));
         };
         let logs = u32::try_from(parts.dirty.len()).unwrap_or(u32::MAX);
         Some(
             last.elapsed() > QUIET
+                || parts.created >= CREATED_MAX.max(parts.dirty.len() / 2)
                 || first.elapsed() > (DELAY_MIN + DELAY_PER_LOG * logs).min(DELAY_MAX)
                 || parts.active_bytes() + parts.ended_bytes() > self.limits.bytes_max / 5 * 3,
         )
+    }
+
+    pub(super) fn lingers(&self, parts: &Parts) -> bool {
+        !self.is_simulated
+            && !self.crowd.is_dispersed()
+            && parts.used.is_some_and(|it| it.elapsed() < LINGER)
     }
 
     /// Waits until the journal may grow. While a checkpoint runs, the remaining room is given out in step with its
@@ -156,7 +167,7 @@ impl Journal {
         }
         self.server.backend.check_in_charge()?;
         let (engine, mut logs) = (parts.end_active(), mem::take(&mut parts.dirty));
-        (parts.round, parts.appended) = (parts.round + 1, None);
+        (parts.round, parts.created, parts.appended) = (parts.round + 1, 0, None);
         let ended = parts.ended.len();
         self.progress.begin(logs.len());
         drop((parts, engine));

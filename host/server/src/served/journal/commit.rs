@@ -18,7 +18,7 @@ use crate::{
 
 impl Member {
     /// Counts the log as busy, and returns whether this request should go to the journal.
-    pub(crate) fn wants(&self, request: &Append) -> bool {
+    pub(in crate::served) fn wants(&self, request: &Append) -> bool {
         let journal = &self.journal;
         // Only the engine knows the producers that records name, and so only it can recognize their retries.
         let is_plain =
@@ -47,7 +47,7 @@ impl Worker for Journal {
         for ((log, mut job), answer) in jobs.into_iter().zip(answers) {
             match answer {
                 Some(answer) => job.finish(answer, now),
-                None if job.route == Route::Creation => job.finish(Err(ServerError::Stopping), now),
+                None if job.route == Route::Creation => job.finish(Err(ServerError::Busy), now),
                 None => {
                     job.route = job.route.after_refusal(has_room);
                     submit(&log, job, false);
@@ -70,10 +70,11 @@ impl Journal {
         let (opening, is_open) = (self.opening(), !self.crowd.is_dispersed());
         for jobs in jobs.chunk_by(|(a, _), (b, _)| Arc::ptr_eq(a, b)) {
             let ((log, first), end) = (&jobs[0], answers.len() + jobs.len());
-            // A creation cannot go another way, and has checked for space itself.
             let is_creation = first.route == Route::Creation;
+            let exists = |(_, _, path)| self.disk.identity(path).is_some();
             if is_open
-                && (has_room || is_creation)
+                && has_room
+                && !(is_creation && log.journaled().is_none_or(exists))
                 && let Ok(mut writer) = log.writer.try_lock()
                 && writer.can_stage(opening)
             {
@@ -81,7 +82,9 @@ impl Journal {
                     .iter()
                     .map(|(_, job)| log.stage(&mut writer, &job.request, &mut entries));
                 answers.extend(staged.take_while(Option::is_some));
-                writers.push((log, writer, is_creation));
+                let is_accepted =
+                    matches!(answers.last(), Some(Some(Ok(_)))) && answers.len() == end;
+                writers.push((log, writer, is_creation.then_some(is_accepted)));
             }
             answers.resize_with(end, || None);
         }
@@ -89,10 +92,13 @@ impl Journal {
             true => Ok(()),
             false => self.append(&mut parts, &entries),
         };
-        for (log, mut writer, is_creation) in writers {
+        for (log, mut writer, is_created) in writers {
             // Nobody will know a log whose creation has failed, so it must get no files.
-            if log.finish_staging(&mut writer, &appended) && (appended.is_ok() || !is_creation) {
+            if log.finish_staging(&mut writer, &appended)
+                && is_created.is_none_or(|it| it && appended.is_ok())
+            {
                 parts.list(log);
+                parts.created += usize::from(is_created.is_some());
             }
         }
         if !entries.is_empty() {
@@ -116,10 +122,5 @@ impl Journal {
             .backend
             .free_bytes()
             .is_some_and(|free| free < needed)
-    }
-
-    /// Returns whether a log can be created in the journal now.
-    pub(crate) fn can_create(&self) -> bool {
-        !self.is_disk_full() && !self.progress.is_stuck()
     }
 }
