@@ -4,6 +4,12 @@ mod cli;
 
 use std::process::ExitCode;
 
+/// A request allocates on one thread and frees on another, which costs the system's allocator a tenth of the server's
+/// time.
+#[cfg(target_os = "linux")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     cli::run()
 }

@@ -16,7 +16,7 @@ mod tidy;
 
 use std::{
     array,
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     hash::{BuildHasher, RandomState},
     path::Path,
     sync::{
@@ -44,11 +44,18 @@ use crate::{
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
 pub(crate) const FILES: [&str; 2] = [checkpoint::FILE, READERS_FILE];
 
+type Named = HashMap<String, Arc<Stream>, NameHasher>;
+#[cfg(not(test))]
+type NameHasher = RandomState;
+/// The simulator needs the same order in each run.
+#[cfg(test)]
+type NameHasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
+
 /// The streams of a server. Each is a log with a name, in a directory of its own below `streams/` in the server's
 /// directory.
 pub struct Streams {
     settings: Arc<Settings>,
-    named: Mutex<BTreeMap<String, Arc<Stream>>>,
+    named: Mutex<Named>,
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
     hasher: RandomState,
@@ -284,6 +291,7 @@ impl Streams {
     pub(crate) fn list(&self) -> Vec<Arc<Stream>> {
         let mut streams = self.all();
         streams.retain(|stream| !stream.is_leaving() && !stream.is_expired());
+        streams.sort_unstable_by(|a, b| a.config.name.cmp(&b.config.name));
         streams
     }
 
@@ -438,7 +446,7 @@ impl Streams {
         self.named().values().cloned().collect()
     }
 
-    fn named(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Stream>>> {
+    fn named(&self) -> MutexGuard<'_, Named> {
         lock(&self.named)
     }
 

@@ -95,6 +95,8 @@ pub(crate) struct Journal {
     is_simulated: bool,
     queue: Queue<(Arc<ServedLog>, Job)>,
     crowd: Crowd,
+    /// How many members were made.
+    members: AtomicU64,
     /// Held during a checkpoint. Take it before any log's `writer`.
     checkpointing: Mutex<()>,
     progress: Progress,
@@ -139,6 +141,8 @@ struct Active {
 /// A log's membership in the journal.
 pub(crate) struct Member {
     pub(super) journal: Arc<Journal>,
+    /// Orders the logs in a commit.
+    number: u64,
     /// Names the log in its entries.
     key: Box<str>,
     /// One more than the last [`Parts::round`] in which the log was added to [`Parts::dirty`].
@@ -172,6 +176,7 @@ impl Journal {
             is_simulated: blocking::is_simulated(),
             queue: Queue::default(),
             crowd: Crowd::new(limits.few_logs),
+            members: AtomicU64::new(0),
             checkpointing: Mutex::default(),
             progress: Progress::default(),
             parts: Mutex::default(),
@@ -184,6 +189,7 @@ impl Journal {
     pub(crate) fn member(self: &Arc<Self>, id: u64, name: &str) -> Member {
         Member {
             journal: Arc::clone(self),
+            number: self.members.fetch_add(1, SeqCst),
             key: entry::key(id, name),
             listed_in: AtomicU64::new(0),
             counted_in: AtomicU64::new(0),

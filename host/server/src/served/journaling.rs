@@ -331,7 +331,7 @@ impl ServedLog {
             (view.bounds.next, view.is_current, view.opening) =
                 (journaling.next, true, journaling.opening);
             writer.policy.describe(&mut view.bounds);
-            has_changed
+            has_changed && self.is_watched()
         });
     }
 

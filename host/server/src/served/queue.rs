@@ -19,8 +19,8 @@ const SHORT: Duration = Duration::from_millis(1);
 
 /// How long to wait for follow-up requests from clients that were just answered.
 const GATHER: Duration = Duration::from_micros(120);
-/// Wait for more jobs only after a batch of at least this size. After a smaller batch, the wait costs as much time as
-/// the shared sync saves.
+/// Wait for more than one job only after a batch of at least this size. After a smaller batch, the wait costs as much
+/// time as the shared sync saves.
 const GATHERED_MIN: usize = 8;
 
 /// Carries out the jobs of a queue.
@@ -32,21 +32,25 @@ pub(crate) trait Worker: Send + Sync + 'static {
     fn carry_out(&self, jobs: Vec<Self::Job>);
 }
 
-/// Queues a job. If no thread is working and `may_block` is set, runs the job on the calling thread, because switching
-/// to another thread and back takes longer than a sync on a fast disk.
+/// Queues a job. If it is alone and `may_block` is set, runs it on the calling thread, because switching to another
+/// thread and back takes longer than a sync on a fast disk.
 pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
-    if !worker.queue().add(job) {
+    let Some(last) = worker.queue().add(job) else {
         return;
-    }
+    };
     let runtime = Handle::current();
     let once = || worker.queue().work_once(|jobs| worker.carry_out(jobs));
-    let is_done = if !may_block || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
-        false
-    } else if let Some(_permit) = worker.queue().blocking_permit(&runtime) {
-        once()
-    } else {
-        block_in_place(once)
-    };
+    let is_done =
+        if !may_block || last.jobs > 1 || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
+            false
+        } else if last.took < SHORT
+            && runtime.metrics().num_workers() > 1
+            && let Some(_permit) = BlockingPermit::take()
+        {
+            once()
+        } else {
+            block_in_place(once)
+        };
     if !is_done {
         spawn_worker(worker);
     }
@@ -75,12 +79,16 @@ struct Jobs<J> {
     waiting: Vec<J>,
     /// Whether a thread is working.
     is_working: bool,
-    /// Whether the last batch had a single job and took less time than [`SHORT`].
-    was_short: bool,
-    /// The size of the last batch if more jobs arrived while it ran, otherwise 0.
-    done: usize,
+    last: Batch,
     /// The number of waiting jobs at which [`Queue::gather`] stops waiting for more.
     enough: Option<usize>,
+}
+
+/// The size and the duration of a batch.
+#[derive(Clone, Copy)]
+struct Batch {
+    jobs: usize,
+    took: Duration,
 }
 
 impl<J> Default for Jobs<J> {
@@ -88,8 +96,10 @@ impl<J> Default for Jobs<J> {
         Self {
             waiting: Vec::new(),
             is_working: false,
-            was_short: false,
-            done: 0,
+            last: Batch {
+                jobs: 0,
+                took: SHORT,
+            },
             enough: None,
         }
     }
@@ -105,37 +115,34 @@ impl<J> Default for Queue<J> {
 }
 
 impl<J> Queue<J> {
-    /// Adds a job. Returns whether the caller must start a worker.
-    fn add(&self, job: J) -> bool {
+    /// Adds a job. If the caller must start a worker, returns the last batch.
+    fn add(&self, job: J) -> Option<Batch> {
         let mut jobs = self.lock();
         jobs.waiting.push(job);
         if jobs.enough == Some(jobs.waiting.len()) {
             self.are_enough.notify_one();
         }
-        !mem::replace(&mut jobs.is_working, true)
-    }
-
-    /// Returns a permit if this runtime thread may run the jobs without first moving its tasks to another thread.
-    fn blocking_permit(&self, runtime: &Handle) -> Option<BlockingPermit> {
-        let may = self.lock().was_short && runtime.metrics().num_workers() > 1;
-        may.then(BlockingPermit::take)?
+        (!mem::replace(&mut jobs.is_working, true)).then_some(jobs.last)
     }
 
     /// Waits briefly for more jobs. Clients that were just answered often send another request at once, and those
     /// requests can then share the next sync.
     fn gather(&self) {
         let mut jobs = self.lock();
-        if jobs.done < GATHERED_MIN {
-            return;
-        }
-        let enough = jobs.waiting.len() + jobs.done;
+        let all = jobs.waiting.len() + jobs.last.jobs;
+        let enough = match jobs.last {
+            Batch { jobs, .. } if jobs < GATHERED_MIN => 1,
+            // On a fast disk two groups of clients do better than one: each is served while the other waits for a sync.
+            Batch { took, .. } if took < 4 * GATHER => all / 2,
+            _ => all,
+        };
         jobs.enough = Some(enough);
         let are_few = |jobs: &mut Jobs<J>| jobs.waiting.len() < enough;
         let gathered = self.are_enough.wait_timeout_while(jobs, GATHER, are_few);
         gathered.unwrap_or_else(PoisonError::into_inner).0.enough = None;
     }
 
-    /// Carries out the waiting jobs. Returns whether the queue is empty afterwards; if not, the caller must continue.
+    /// Carries out the waiting jobs. Returns whether the work has ended; if not, the caller must continue.
     fn work_once(&self, carry_out: impl FnOnce(Vec<J>)) -> bool {
         /// Resets the queue on a panic, so that another thread can become the worker. Waiting jobs are dropped.
         struct Working<'a, J>(&'a Queue<J>);
@@ -149,12 +156,16 @@ impl<J> Queue<J> {
         let _working = Working(self);
         let waiting = mem::take(&mut self.lock().waiting);
         let (began, count) = (Instant::now(), waiting.len());
-        carry_out(waiting);
-        let ended = Instant::now();
+        if count > 0 {
+            carry_out(waiting);
+        }
+        let took = began.elapsed();
         let mut jobs = self.lock();
-        jobs.was_short = count == 1 && ended - began < SHORT;
-        jobs.is_working = !jobs.waiting.is_empty();
-        jobs.done = if jobs.is_working { count } else { 0 };
+        if count > 0 {
+            jobs.last = Batch { jobs: count, took };
+        }
+        // After a shared batch more jobs are likely, and keeping the thread is cheaper than starting it again.
+        jobs.is_working = !jobs.waiting.is_empty() || count > 1 && !blocking::is_simulated();
         !jobs.is_working
     }
 

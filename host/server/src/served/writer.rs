@@ -544,9 +544,15 @@ impl ServedLog {
             writer.policy.describe(&mut view.bounds);
             view.is_current = true;
             view.open.get_or_insert_with(|| Arc::clone(open));
-            has_changed
+            has_changed && self.is_watched()
         });
         Ok(())
+    }
+
+    /// Returns whether a change of the view must wake anybody. Call this while changing the view: a reader that
+    /// subscribes later sees the change by itself.
+    pub(super) fn is_watched(&self) -> bool {
+        self.view.receiver_count() > 0
     }
 
     /// Invalidates the readers' view. Running reads restart, and the next read takes the writer's lock and recovers the

@@ -41,7 +41,7 @@ impl Worker for Journal {
     fn carry_out(&self, mut jobs: Vec<Self::Job>) {
         let has_room = self.wait_for_room() && !self.is_disk_full();
         // The sort is stable, so each log's requests stay in order.
-        jobs.sort_by(|(a, _), (b, _)| a.label.cmp(&b.label));
+        jobs.sort_by_cached_key(|(log, _)| log.member.as_ref().map(|it| it.number));
         let answers = self.commit(&jobs, has_room);
         let now = Instant::now();
         for ((log, mut job), answer) in jobs.into_iter().zip(answers) {
