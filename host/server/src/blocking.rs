@@ -1,6 +1,11 @@
 //! Runs blocking work on separate threads, so that it does not delay other requests.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    iter,
+    sync::{Arc, Mutex},
+    thread,
+    time::Duration,
+};
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -9,7 +14,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{Outcome, ServerError};
+use crate::{Outcome, ServerError, lock};
 
 /// How long a request waits for a thread, for memory or for file descriptors before it is refused.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -40,4 +45,30 @@ pub(crate) async fn run<T: Send + 'static>(
         work()
     });
     done.await.unwrap_or(Err(ServerError::Bug))
+}
+
+/// Calls `work` for each item, on up to `threads` threads including this one. Returns the results in any order.
+pub(crate) fn map<T: Send, U: Send>(
+    items: Vec<T>,
+    threads: usize,
+    work: impl Fn(T) -> U + Sync,
+) -> Vec<U> {
+    let threads = if is_simulated() {
+        1
+    } else {
+        threads.min(items.len())
+    };
+    let (items, results) = (Mutex::new(items.into_iter()), Mutex::new(Vec::new()));
+    let run = || {
+        let done: Vec<_> = iter::from_fn(|| lock(&items).next()).map(&work).collect();
+        lock(&results).extend(done);
+    };
+    thread::scope(|scope| {
+        for _ in 1..threads {
+            // Ignore errors: the other threads do the work.
+            let _ = thread::Builder::new().spawn_scoped(scope, run);
+        }
+        run();
+    });
+    std::mem::take(&mut *lock(&results))
 }

@@ -162,6 +162,17 @@ impl ServedLog {
         Self::with(label, writer, Some(home), member, resting)
     }
 
+    /// Returns a log that cannot be opened, so that the journal carries its tail forward.
+    pub(crate) fn held_back(home: Home, member: Member) -> Arc<Self> {
+        let (label, policy) = (home.to_string(), Box::new(NoPolicy));
+        let log = Self::new(label, policy, home, Some(member), Resting::new(false));
+        lock(&log.writer).fail(&Error::new(
+            ErrorKind::Io,
+            "it could not be read at the start",
+        ));
+        log
+    }
+
     fn with(
         label: String,
         writer: Writer,

@@ -20,7 +20,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
@@ -37,12 +37,15 @@ pub(crate) use self::{
 };
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, lock,
+    EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
     served::{Journal, JournalLimits, READERS_FILE},
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
 pub(crate) const FILES: [&str; 2] = [checkpoint::FILE, READERS_FILE];
+
+/// How many threads read the streams' configurations at the start.
+const READ_AT_ONCE: usize = 4;
 
 type Named = HashMap<String, Arc<Stream>, NameHasher>;
 #[cfg(not(test))]
@@ -66,6 +69,8 @@ pub struct Streams {
     creating: Box<[tokio::sync::Mutex<()>; 256]>,
     /// Why the journal could not be read. No stream is served then, because each may lack records.
     journal_error: Option<Error>,
+    /// The streams that have records in the journal, but could not be read at the start. They wait for the next one.
+    held_back: BTreeMap<String, Error>,
     /// The homes of removed streams whose files still exist, each with its removal time. For streams removed before
     /// this run, that time is the server's start time.
     removed: Mutex<Vec<(Instant, Home)>>,
@@ -116,7 +121,7 @@ impl Streams {
     /// of the server's directory. Returns the number of streams written.
     pub(crate) fn empty_journal(server: Home, options: Options) -> Result<u64> {
         server.backend.take_over()?;
-        let streams = Self::unloaded(server, options, Default::default(), Default::default());
+        let mut streams = Self::unloaded(server, options, Default::default(), Default::default());
         let replayed = streams.replay()?;
         streams.close_logs().map(|()| replayed.len() as u64)
     }
@@ -145,6 +150,7 @@ impl Streams {
             changing: Mutex::default(),
             creating: Box::new(array::from_fn(|_| Default::default())),
             journal_error: None,
+            held_back: BTreeMap::new(),
             removed: Mutex::default(),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
@@ -178,21 +184,30 @@ impl Streams {
                 return (streams, Some(error));
             }
         };
-        for home in homes {
+        let outage = OnceLock::new();
+        // On NATS each stream takes requests, and the first outage ends the start.
+        let threads = streams
+            .settings
+            .journal
+            .as_ref()
+            .map_or(1, |_| READ_AT_ONCE);
+        let failures = blocking::map(homes, threads, |home| {
             let place = home.as_ref().unwrap_or(streams.home()).to_string();
-            if replayed.contains(&place) {
-                continue;
+            if outage.get().is_some() || replayed.contains(&place) {
+                return None;
             }
-            match home.and_then(|home| streams.adopt(&home)) {
-                Ok(_) => {}
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    return (streams, Some(error));
-                }
-                Err(error) => {
-                    streams.unreadable.push(error.to_string());
-                    lock(&streams.damaged).insert(place, error);
-                }
+            match home.and_then(|home| streams.adopt(&home)).err()? {
+                error if error.kind() == ErrorKind::Unavailable => outage.set(error).ok().and(None),
+                error => Some((place, error)),
             }
+        });
+        let mut failures: BTreeMap<_, _> = failures.into_iter().flatten().collect();
+        streams
+            .unreadable
+            .extend(failures.values().map(Error::to_string));
+        lock(&streams.damaged).append(&mut failures);
+        if let Some(outage) = outage.into_inner() {
+            return (streams, Some(outage));
         }
         if !streams.settings.clock.is_stored() {
             streams.settings.clock.resume_from(streams.last_append_ms());

@@ -46,7 +46,7 @@ impl Drop for JournalOwner {
 #[cfg(not(target_os = "wasi"))]
 pub(super) fn is_foreign_beside(log: &Path) -> bool {
     let streams = log.join("..");
-    let has_journal = || streams.join(JournalOwner::DIRECTORY).is_dir();
+    let has_journal = || is_in_use(&streams.join(JournalOwner::DIRECTORY));
     // A stream that is only in the journal has no `stream.json` yet.
     let is_stream = || {
         log.join("stream.json").exists()
@@ -59,6 +59,16 @@ pub(super) fn is_foreign_beside(log: &Path) -> bool {
         && !streams.canonicalize().is_ok_and(|it| owned().contains(&it))
         // The owner may have removed the journal meanwhile.
         && has_journal()
+}
+
+/// Returns whether a journal has anything in it, or a running server holds its lock.
+#[cfg(not(target_os = "wasi"))]
+fn is_in_use(journal: &Path) -> bool {
+    use std::fs::{File, read_dir};
+    let is_locked = || {
+        File::open(journal).is_ok_and(|it| it.try_lock_shared().is_err() || it.unlock().is_err())
+    };
+    journal.is_dir() && (!read_dir(journal).is_ok_and(|mut it| it.next().is_none()) || is_locked())
 }
 
 fn owned() -> MutexGuard<'static, Vec<PathBuf>> {

@@ -15,7 +15,7 @@ mod observer;
 mod workers;
 
 use std::{
-    collections::BTreeMap,
+    collections::HashMap,
     io::{
         self,
         ErrorKind::{NotADirectory, NotFound},
@@ -200,8 +200,8 @@ impl Journal {
 
     /// Reads the parts that an earlier server has left, and returns the tail of each log, by name. Pass each served log
     /// with such a tail to [`Journal::resume`].
-    pub(crate) fn replay(&self) -> Result<BTreeMap<String, Replayed>> {
-        let mut logs = BTreeMap::new();
+    pub(crate) fn replay(&self) -> Result<HashMap<String, Replayed>> {
+        let mut logs = HashMap::new();
         let names = match self.disk.subdirectories(&self.path) {
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(logs),
             names => names.map_err(|error| failed("read", &self.path, &error))?,
@@ -241,7 +241,7 @@ impl Journal {
     pub(crate) fn resume(&self, logs: Vec<(Arc<ServedLog>, Tail)>) -> Result<()> {
         let parts = &mut *lock(&self.parts);
         for (log, tail) in logs {
-            log.view.send_modify(|view| view.tail = tail);
+            log.change_tail(|it| *it = tail);
             parts.list(&log);
         }
         match self.opening() {

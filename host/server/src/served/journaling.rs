@@ -73,6 +73,16 @@ impl ServedLog {
         Some((self.member.as_ref()?, home, home.backend.path()?))
     }
 
+    /// Changes the tail without waking readers.
+    pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T) -> T {
+        let mut result = T::default();
+        self.view.send_if_modified(|view| {
+            result = change(&mut view.tail);
+            false
+        });
+        result
+    }
+
     /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
     pub(super) fn describe_new(&self, description: Arc<[u8]>) {
         let writer = &mut *lock(&self.writer);
@@ -80,8 +90,7 @@ impl ServedLog {
         let mut journaling = Journaling::new(Offset(0), 0, Files::Missing, 0);
         journaling.is_described = false;
         writer.journaling = Some(journaling);
-        self.view
-            .send_modify(|view| view.tail.description = Some(description));
+        self.change_tail(|tail| tail.description = Some(description));
     }
 
     /// Prepares the log for appends through the journal. Returns `false` if the next append must go to its own files.
@@ -132,10 +141,7 @@ impl ServedLog {
         if let Some(journaling) = writer.journaling.as_mut().filter(|_| !writer.is_settled) {
             self.readers.move_back_to(journaling.next)?;
             let description = writer.policy.begin_life_in_memory(journaling.next)?;
-            self.view.send_if_modified(|view| {
-                view.tail.description = Some(description);
-                false
-            });
+            self.change_tail(|tail| tail.description = Some(description));
             (journaling.is_described, writer.is_settled) = (false, true);
         }
         Ok(writer.is_settled)
@@ -210,16 +216,20 @@ impl ServedLog {
     /// Returns whether readers should use the view and [`ServedLog::beside_tail`], instead of opening the log for
     /// writing. Builds the view if necessary.
     pub(super) fn load_to_read(&self) -> bool {
-        let opening = self.member.as_ref().map_or(0, |it| it.journal.opening());
-        let view = self.view.borrow();
+        let (Some(member), view) = (&self.member, self.view.borrow()) else {
+            return false;
+        };
         if view.is_current && !view.tail.is_empty() {
             return true;
-        } else if opening == 0 || view.open.is_some() {
+        } else if view.open.is_some() {
             return false;
-        } else if view.is_current && view.opening == opening {
-            return true;
         }
+        let checked_in = view.is_current.then_some(view.opening);
         drop(view);
+        let opening = member.opening_to_read();
+        if opening == 0 || checked_in == Some(opening) {
+            return opening != 0;
+        }
         let writer = &mut *lock(&self.writer);
         // Ignore errors: opening the log reports them, or overcomes them.
         writer.open.is_none() && self.load(writer, opening).unwrap_or(false)
@@ -291,10 +301,7 @@ impl ServedLog {
                     offsets: offsets.clone(),
                     frames: frames.as_bytes().into(),
                 };
-                self.view.send_if_modified(|view| {
-                    view.tail.insert(piece);
-                    false
-                });
+                self.change_tail(|tail| tail.insert(piece));
                 let times = frames.flatten().filter_map(|it| it.latest_ms());
                 (journaling.next, journaling.latest_ms) =
                     (offsets.end, times.last().unwrap_or(journaling.latest_ms));
@@ -504,10 +511,7 @@ impl ServedLog {
             self.drop_engine(writer);
             return Err(error.into());
         }
-        self.view.send_if_modified(|view| {
-            view.tail = Tail::default();
-            false
-        });
+        self.change_tail(std::mem::take);
         Ok(())
     }
 

@@ -143,7 +143,8 @@ impl Streams {
 
     /// Returns the home of a new stream, or the reason why no stream of this name can be created.
     fn home_for(&self, name: &str) -> Outcome<Home> {
-        self.journal_error.clone().map_or(Ok(()), Err)?;
+        let error = self.journal_error.as_ref().or(self.held_back.get(name));
+        error.cloned().map_or(Ok(()), Err)?;
         home_of(self.home(), name).map_err(|error| ServerError::invalid(error.to_string()))
     }
 

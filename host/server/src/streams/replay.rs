@@ -1,38 +1,67 @@
 //! Gives the streams the records and configurations that an earlier server has left in the journal.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, sync::Arc};
 
 use proglog::Offset;
 
-use super::{Config, Stream, Streams, home_of, stream::Origin};
-use crate::{ErrorKind, Home, Result, served::Replayed};
+use super::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin};
+use crate::{
+    Error, ErrorKind, Home, Result, blocking, lock,
+    served::{Replayed, ServedLog},
+};
 
 impl Streams {
     /// Registers the streams that have entries in the journal, each with its tail. Their files are written by the next
     /// checkpoint. Returns the display names of their homes.
-    pub(super) fn replay(&self) -> Result<HashSet<String>> {
+    pub(super) fn replay(&mut self) -> Result<HashSet<String>> {
         let (mut homes, mut tails) = (HashSet::new(), Vec::new());
-        let Some(journal) = &self.settings.journal else {
+        let Some(journal) = self.settings.journal.clone() else {
             return Ok(homes);
         };
-        for (name, replayed) in journal.replay()? {
+        let mut logs = Vec::from_iter(journal.replay()?);
+        logs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let restored = blocking::map(logs, READ_AT_ONCE, |(name, mut replayed)| {
             let home = home_of(self.home(), &name)?;
-            let Some((config, origin)) = self.config_of(&home, &replayed)? else {
-                continue;
+            Ok::<_, Error>((self.restore(&home, &mut replayed), name, home, replayed))
+        });
+        for restored in restored {
+            let (stream, name, home, Replayed { id, tail }) = restored?;
+            let log = match stream {
+                Ok(None) => continue,
+                Ok(Some(stream)) => self.named().entry(name).or_insert(stream).log(),
+                Err(error) => {
+                    let message = format!(
+                        "{error}; the journal keeps the stream's newest records until the next start"
+                    );
+                    let error = Error::new(ErrorKind::Io, message);
+                    self.unreadable.push(error.to_string());
+                    lock(&self.damaged).insert(home.to_string(), error.clone());
+                    let member = journal.member(id, &name);
+                    self.held_back.insert(name, error);
+                    ServedLog::held_back(home.clone(), member)
+                }
             };
-            let mut tail = replayed.tail;
-            // A checkpoint may have written the file without syncing it, so it is written again in any case.
-            tail.description = (origin == Origin::Journal)
-                .then(|| config.content(&home))
-                .transpose()?;
-            self.settings.clock.note_life(config.lives.latest());
             homes.insert(home.to_string());
-            let stream = Stream::new(config, home, &self.settings, origin);
-            tails.push((stream.log(), tail));
-            self.named().insert(name, stream);
+            tails.push((log, tail));
         }
         journal.resume(tails)?;
         Ok(homes)
+    }
+
+    /// Returns the stream that a replayed tail belongs to, and sets the tail's description to what its file must get.
+    fn restore(&self, home: &Home, replayed: &mut Replayed) -> Result<Option<Arc<Stream>>> {
+        let Some((config, origin)) = self.config_of(home, replayed)? else {
+            return Ok(None);
+        };
+        // A checkpoint may have written the file without syncing it, so it is written again in any case.
+        replayed.tail.description = (origin == Origin::Journal)
+            .then(|| config.content(home))
+            .transpose()?;
+        self.settings.clock.note_life(config.lives.latest());
+        let stream = Stream::new(config, home.clone(), &self.settings, origin);
+        // Wake it on this thread, in parallel with the others.
+        stream.log();
+        Ok(Some(stream))
     }
 
     /// Returns the newest configuration of a stream that has entries in the journal. If it has none, stores the

@@ -3,8 +3,7 @@
 use std::{
     collections::HashSet,
     iter, mem,
-    sync::{Arc, Mutex, atomic::Ordering::SeqCst},
-    thread,
+    sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
 };
 
@@ -81,28 +80,8 @@ impl Streams {
         self.settings.is_closed.store(true, SeqCst);
         let streams: Vec<_> = mem::take(&mut *self.named()).into_values().collect();
         let streams: Vec<_> = streams.iter().filter_map(|it| it.awake_log()).collect();
-        let threads = if blocking::is_simulated() {
-            1
-        } else {
-            streams.len().min(CLOSED_AT_ONCE)
-        };
-        let (left, outcomes) = (Mutex::new(streams), Mutex::new(Vec::new()));
-        let close_all = || {
-            for log in iter::from_fn(|| lock(&left).pop()) {
-                let closed = log.close();
-                lock(&outcomes).push(closed);
-            }
-        };
-        thread::scope(|scope| {
-            for _ in 1..threads {
-                // Ignore errors: the other threads do the work.
-                let _ = thread::Builder::new().spawn_scoped(scope, close_all);
-            }
-            close_all();
-        });
-        iter::once(emptied)
-            .chain(lock(&outcomes).drain(..))
-            .collect()
+        let closed = blocking::map(streams, CLOSED_AT_ONCE, |log| log.close());
+        iter::once(emptied).chain(closed).collect()
     }
 
     /// Removes expired streams, and finishes the deletions and redactions that a failure or a crash has interrupted.

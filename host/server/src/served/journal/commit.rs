@@ -17,6 +17,15 @@ use crate::{
 };
 
 impl Member {
+    /// Counts a closed log that is about to be read as busy, and opens the journal if many logs are. While it is open,
+    /// closed logs are read without opening them for writing. Returns the number of the opening, or 0.
+    pub(in crate::served) fn opening_to_read(&self) -> u64 {
+        match self.journal.opening() {
+            0 if self.journal.crowd.join(&self.counted_in) => self.journal.open().unwrap_or(0),
+            opening => opening,
+        }
+    }
+
     /// Counts the log as busy, and returns whether this request should go to the journal.
     pub(in crate::served) fn wants(&self, request: &Append) -> bool {
         let journal = &self.journal;

@@ -2,7 +2,7 @@
 //! name. docs/journal.md describes them.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeSet, HashMap},
     ops::Range,
     sync::Arc,
 };
@@ -127,7 +127,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Applies the entry to the logs that the entries before it have given.
-    pub(crate) fn replay(&self, logs: &mut BTreeMap<String, Replayed>) {
+    pub(crate) fn replay(&self, logs: &mut HashMap<String, Replayed>) {
         if self.kind == VOID {
             logs.remove(self.name);
             return;

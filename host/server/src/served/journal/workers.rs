@@ -17,7 +17,7 @@ use crate::{lock, served::ServedLog};
 pub(super) const HANG: Duration = Duration::from_secs(2);
 /// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time.
 const TICK: Duration = Duration::from_millis(10);
-const FAST_STEPS: usize = 50;
+const FAST_STEPS: usize = 150;
 /// The most threads, unless they all hang.
 const THREADS_MAX: usize = 8;
 
