@@ -263,7 +263,7 @@ impl Journal {
     }
 
     fn open_with(&self, parts: &mut Parts) -> Result<u64> {
-        if self.is_closed.load(SeqCst) {
+        if self.is_closed.load(SeqCst) || self.opening() == 0 && self.crowd.is_dispersed() {
             return Err(proglog::Error::Closed.into());
         }
         if self.opening() == 0 {
