@@ -12,7 +12,7 @@
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`] | compare the two |
-//! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`] | choose what happens |
+//! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`], [`journal`] | choose what happens |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
 
@@ -23,6 +23,7 @@ mod damage;
 mod disk;
 mod faults;
 mod generate;
+mod journal;
 mod log;
 mod model;
 mod plan;
@@ -60,6 +61,12 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Self {
+        let mut run = Self::without_journal(seed);
+        run.plan.draw_journal(&mut Rng::with_seed(!seed));
+        run
+    }
+
+    fn without_journal(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let plan = Plan::new(&mut random);
         let step = |_| Step {
@@ -116,11 +123,12 @@ impl Run {
         let Plan {
             format,
             segment_bytes,
+            journal,
             ..
         } = self.plan;
         format!(
-            "PROGLOG_SIMULATOR_SEED={seed}: {rule}\nwith streams of {format:?} in segments of {segment_bytes} bytes:\n  \
-             {trace}\n{detail}"
+            "PROGLOG_SIMULATOR_SEED={seed}: {rule}\nwith streams of {format:?} in segments of {segment_bytes} bytes,\n\
+             and {journal:?}:\n  {trace}\n{detail}"
         )
     }
 }
@@ -145,7 +153,7 @@ fn the_server_follows_its_model() {
 #[test]
 fn rare_faults_stay_mended() {
     let _counting = tracing::subscriber::set_default(WarningCounter);
-    for run in [1_013_132, 1_028_000, 1_095_395].map(Run::new) {
+    for run in [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal) {
         if let (Err(violation), _) = run.execute(false) {
             panic!("{}", run.report(violation));
         }

@@ -298,6 +298,11 @@ impl Streams {
         &self.settings.home
     }
 
+    #[cfg(test)]
+    pub(crate) fn journal(&self) -> Option<Arc<Journal>> {
+        self.settings.journal.clone()
+    }
+
     pub(crate) fn wall_ms(&self) -> u64 {
         self.settings.clock.wall_ms()
     }

@@ -56,6 +56,8 @@ const CARRIED_FILE: &str = "carried.json";
 pub(crate) struct JournalLimits {
     /// Up to this many busy logs sync their own files.
     pub(crate) few_logs: u32,
+    /// Logs count as busy together if they get appends within the same window of this length.
+    pub(crate) window_ms: u32,
     /// A larger append goes to its own log, because writing it twice would cost more than a sync.
     pub(crate) append_bytes_max: u64,
     /// The size of all parts together. It also limits the tails in memory, and the time of a restart.
@@ -70,6 +72,7 @@ impl Default for JournalLimits {
     fn default() -> Self {
         Self {
             few_logs: 4,
+            window_ms: 100,
             append_bytes_max: 64 << 10,
             bytes_max: BUDGET.journal_bytes_max,
             logs_per_sync: 4096,
@@ -175,7 +178,7 @@ impl Journal {
             disk_reserve_bytes,
             is_simulated: blocking::is_simulated(),
             queue: Queue::default(),
-            crowd: Crowd::new(limits.few_logs),
+            crowd: Crowd::new(limits.few_logs, limits.window_ms),
             members: AtomicU64::new(0),
             checkpointing: Mutex::default(),
             progress: Progress::default(),

@@ -1,9 +1,12 @@
 //! Flips bits in the server's files, and searches them for records.
 
-use std::{ops::Range, path::PathBuf};
+use std::{
+    ops::Range,
+    path::{Path, PathBuf},
+};
 
 use fastrand::Rng;
-use proglog::{Access, Backend, BackendFile, FaultBackend, Frame, Frames};
+use proglog::{Access, Backend, BackendFile, FaultBackend, Frame, Frames, Record};
 
 use super::{
     audit::Depth,
@@ -33,15 +36,12 @@ impl Simulation {
         self.look_at(name, Depth::Bounds)?;
         self.shut_down(None)?;
         let files = self.disk.volume().files(&directory(name)).unwrap();
-        // Disks decay slowly, so the operating system has written the indexes by now.
-        for index in (files.list().unwrap().iter()).filter(|it| it.ends_with(".index")) {
-            files.open(index, Access::Write).unwrap().sync().unwrap();
-        }
+        sync_indexes(&files);
         let file = pick(random, &METADATA_FILES);
         // A second flip could undo the first.
         let is_sound = file != "readers.json" || !log.has_damaged_readers;
         if let Some(content) = files.get(file).filter(|_| is_sound && !one_in(random, 3)) {
-            self.flip(random, &files, name, file, 0..content.len());
+            self.flip(random, &directory(name), file, 0..content.len());
             self.doubt_file(name, file);
         } else if random.bool() {
             self.damage_record(random, &files, name);
@@ -65,7 +65,7 @@ impl Simulation {
         let end = self.model().live(name).map_or(0, |log| log.slots.len());
         let offset = end.saturating_sub(random.usize(1..8));
         if let Some((store, bytes)) = find_frame(files, offset).filter(|_| offset < end) {
-            self.flip(random, files, name, &store, bytes);
+            self.flip(random, &directory(name), &store, bytes);
             self.update(name, |log| {
                 log.slots[offset].condition = Condition::Damaged;
                 log.slots[offset].is_forgettable = true;
@@ -73,11 +73,10 @@ impl Simulation {
         }
     }
 
-    fn flip(
+    pub(super) fn flip(
         &mut self,
         random: &mut Rng,
-        files: &FaultBackend,
-        name: Name,
+        directory: &Path,
         file: &str,
         bytes: Range<usize>,
     ) {
@@ -88,8 +87,9 @@ impl Simulation {
         );
         self.note(format_args!(
             "bit {bit} of byte {at} in {:?} is flipped",
-            directory(name).join(file)
+            directory.join(file)
         ));
+        let files = self.disk.volume().files(directory).unwrap();
         let (byte, file) = (
             files.get(file).unwrap()[at],
             files.open(file, Access::Write).unwrap(),
@@ -146,29 +146,39 @@ impl Simulation {
     }
 }
 
-fn directory(name: Name) -> PathBuf {
+pub(super) fn directory(name: Name) -> PathBuf {
     match name {
         ROOT => DIRECTORY.into(),
         name => format!("{DIRECTORY}/streams/{}", letter(name)).into(),
     }
 }
 
+/// Disks decay slowly, so the operating system has written the indexes before any damage.
+pub(super) fn sync_indexes(files: &FaultBackend) {
+    for index in (files.list().unwrap().iter()).filter(|it| it.ends_with(".index")) {
+        files.open(index, Access::Write).unwrap().sync().unwrap();
+    }
+}
+
 /// Returns the store that has a record, and the record's bytes in it.
 fn find_frame(files: &FaultBackend, offset: usize) -> Option<(String, Range<usize>)> {
-    let stores = files
-        .list()
-        .unwrap()
-        .into_iter()
-        .filter(|name| name.ends_with(".store"));
-    stores.into_iter().find_map(|store| {
-        let (mut frames, mut position) = (Frames::new(files.get(&store)?), 0);
-        loop {
-            let frame = frames.next_frame()?.ok()?;
+    let mut records = stored_records(files).into_iter();
+    let (store, bytes, _) = records.find(|it| it.2.offset().0 == offset as u64)?;
+    Some((store, bytes))
+}
+
+/// Returns the records of each store up to its first damage, each with its store and its bytes there.
+pub(super) fn stored_records(files: &FaultBackend) -> Vec<(String, Range<usize>, Record)> {
+    let mut records = Vec::new();
+    for store in (files.list().unwrap().iter()).filter(|name| name.ends_with(".store")) {
+        let (mut frames, mut position) = (Frames::new(files.get(store).unwrap()), 0);
+        while let Some(Ok(frame)) = frames.next_frame() {
             let bytes = position..position + frame.bytes().len();
-            if matches!(&frame, Frame::Record(record) if record.offset().0 == offset as u64) {
-                return Some((store, bytes));
-            }
             position = bytes.end;
+            if let Frame::Record(record) = frame {
+                records.push((store.clone(), bytes, record));
+            }
         }
-    })
+    }
+    records
 }

@@ -10,7 +10,10 @@ use std::{
 use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, LogEnd, Options};
 use proglog_engine::{native::NativeLog, outage::OutageReporter, reopening::Opener};
 
-use super::volume::{RESERVE, RESERVE_SCALE, Volume};
+use super::{
+    plan::Plan,
+    volume::{RESERVE, RESERVE_SCALE, Volume},
+};
 use crate::{
     Engine, Error, ErrorKind, Mode, Result,
     home::disk::{Disk, Guard, Identity, SyncAll},
@@ -24,8 +27,8 @@ const PROBE_BYTES: u64 = 64 << 10;
 pub(super) struct SimulatedDisk(Arc<Mutex<Volume>>);
 
 impl SimulatedDisk {
-    pub(super) fn new() -> Self {
-        Self(Arc::new(Mutex::new(Volume::new())))
+    pub(super) fn new(plan: &Plan) -> Self {
+        Self(Arc::new(Mutex::new(Volume::new(plan.has_shared_sync))))
     }
 
     pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
@@ -47,6 +50,16 @@ impl SimulatedDisk {
     fn parent<'a>(&self, path: &'a Path) -> io::Result<(LogDirectory, &'a str)> {
         let name = path.file_name().unwrap().to_str().unwrap();
         Ok((self.directory(path.parent().unwrap())?, name))
+    }
+
+    /// Opens a file for a change that the next sync of the whole file system makes durable.
+    fn open_unsynced(&self, path: &Path, access: Access) -> io::Result<File> {
+        let (directory, name) = self.parent(path)?;
+        let file = directory.open(name, access)?;
+        if let Some(unsynced) = &mut self.volume().unsynced {
+            unsynced.push((file.directory, file.file.clone()));
+        }
+        Ok(file)
     }
 
     fn open_core(&self, path: &Path, mode: Mode, options: Options) -> Result<Log<LogDirectory>> {
@@ -201,8 +214,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()> {
-        let (directory, name) = self.parent(file)?;
-        let file = directory.open(name, Access::Create)?;
+        let file = self.open_unsynced(file, Access::Create)?;
         if !file.is_empty()? {
             file.set_len(0)?;
         }
@@ -210,8 +222,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()> {
-        let (directory, name) = self.parent(file)?;
-        let file = directory.open(name, Access::Write)?;
+        let file = self.open_unsynced(file, Access::Write)?;
         match file.len()? == position {
             true => file.write_at(content, position),
             false => Err(io::Error::other("the file has another length")),
@@ -219,8 +230,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()> {
-        let (directory, name) = self.parent(file)?;
-        directory.open(name, Access::Write)?.set_len(bytes)
+        self.open_unsynced(file, Access::Write)?.set_len(bytes)
     }
 
     fn sync(&self, path: &Path) -> io::Result<()> {
@@ -231,8 +241,10 @@ impl Disk for SimulatedDisk {
         directory.open(name, Access::Write)?.sync()
     }
 
-    fn file_system(&self, _: &Path) -> Option<SyncAll> {
-        None
+    fn file_system(&self, path: &Path) -> Option<SyncAll> {
+        self.volume().unsynced.as_ref()?;
+        let (disk, path) = (self.clone(), path.to_owned());
+        Some(Box::new(move || disk.volume().sync_all(&path)))
     }
 
     fn is_mounted_apart(&self, _: &Path) -> bool {
@@ -274,10 +286,7 @@ impl Opener for LogOpener {
     }
 
     fn probe(&self) -> Result<()> {
-        let probed = self
-            .disk
-            .volume()
-            .change(&FaultBackend::new(), PROBE_BYTES, || Ok(()));
+        let probed = self.disk.volume().change(0, PROBE_BYTES, || Ok(()));
         probed.map_err(failed)
     }
 
@@ -326,7 +335,7 @@ impl Backend for LogDirectory {
         let (mut volume, files) = (self.volume()?, self.files.clone());
         let file = match files.open(name, Access::Read) {
             Err(_) if access == Access::Create => {
-                volume.change(&files, 1, || files.open(name, access))?
+                volume.change(self.number, 1, || files.open(name, access))?
             }
             opened => opened?,
         };
@@ -335,7 +344,7 @@ impl Backend for LogDirectory {
         let disk = self.disk.clone();
         Ok(File {
             disk,
-            files,
+            directory: self.number,
             file,
             link,
         })
@@ -343,14 +352,14 @@ impl Backend for LogDirectory {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut volume = self.volume()?;
-        volume.change(&self.files, 0, || self.files.remove(name))?;
+        volume.change(self.number, 0, || self.files.remove(name))?;
         volume.directories[self.number].links.remove(name);
         Ok(())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut volume = self.volume()?;
-        volume.change(&self.files, 0, || self.files.rename(from, to))?;
+        volume.change(self.number, 0, || self.files.rename(from, to))?;
         let links = &mut volume.directories[self.number].links;
         let link = links.remove(from).unwrap_or_default();
         links.insert(to.to_owned(), link);
@@ -373,7 +382,7 @@ impl Backend for LogDirectory {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        (self.disk.volume()).change(&self.files, 0, || self.files.sync_directory())
+        (self.disk.volume()).change(self.number, 0, || self.files.sync_directory())
     }
 
     fn release(&self) {
@@ -383,7 +392,7 @@ impl Backend for LogDirectory {
 
 struct File {
     disk: SimulatedDisk,
-    files: FaultBackend,
+    directory: usize,
     file: FaultFile,
     link: Weak<()>,
 }
@@ -392,7 +401,9 @@ impl File {
     /// Makes a change after which the file has at least this length.
     fn change(&self, bytes: u64, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let growth_bytes = bytes.saturating_sub(self.file.len()?);
-        self.disk.volume().change(&self.files, growth_bytes, change)
+        self.disk
+            .volume()
+            .change(self.directory, growth_bytes, change)
     }
 }
 

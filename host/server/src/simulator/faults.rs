@@ -9,6 +9,7 @@ use proglog_engine::reopening::PAUSE;
 use super::{
     audit::{Depth, Safe},
     client::{Answer, Call},
+    journal::JOURNAL,
     log::{Log, Marks},
     model::NAMES,
     plan::{Action, one_in, pick},
@@ -62,6 +63,15 @@ impl Fault {
             outage,
         }
     }
+
+    /// Returns a fault that strikes anywhere within this many operations.
+    pub(super) fn within(random: &mut Rng, operations: u64) -> Self {
+        let after = random.u64(..operations);
+        Self {
+            after,
+            ..Self::new(random)
+        }
+    }
 }
 
 impl Simulation {
@@ -112,7 +122,7 @@ impl Simulation {
     }
 
     /// Sends a few requests while it is still open what a fault has done. Returns those that fail.
-    fn send_meanwhile(&mut self, random: &mut Rng, name: Name) -> Checked<Vec<Request>> {
+    pub(super) fn send_meanwhile(&mut self, random: &mut Rng, name: Name) -> Checked<Vec<Request>> {
         let mut failed = Vec::new();
         for _ in 0..random.usize(..3) {
             self.disk.volume().waited += PAUSE * random.u32(..2);
@@ -127,7 +137,7 @@ impl Simulation {
 
     /// Repairs the disk under the running server. The outcome of a failed request stays open until a later one is
     /// acknowledged, so this sends one to each log that is in doubt.
-    fn carry_on(&mut self, random: &mut Rng, failed: Vec<Request>) -> Checked {
+    pub(super) fn carry_on(&mut self, random: &mut Rng, failed: Vec<Request>) -> Checked {
         self.note("the disk works again; tidy");
         self.disk.volume().heal();
         self.time.undisturbed_ms = self.time.now_ms;
@@ -234,7 +244,7 @@ impl Simulation {
     pub(super) fn start(&mut self) -> Checked {
         self.time.restart();
         self.started_at = self.number;
-        let started = Server::start(&self.disk, self.plan.segment_bytes);
+        let started = Server::start(&self.disk, &self.plan);
         self.server = Some(started.or_else(|error| violation("the server does not start", error))?);
         Ok(())
     }
@@ -270,18 +280,19 @@ impl Simulation {
         self.needs_tidy = self.is_failing() || again.is_some();
         strike(self, outage);
         if let Some(fault) = again {
-            self.inject(Some(Fault {
-                kind: DiskFault::Crash,
-                ..fault
-            }));
-            if let Ok(server) = Server::start(&self.disk, self.plan.segment_bytes) {
+            // A start writes little, unless it replays a journal.
+            let kind = self.plan.journal.map_or(DiskFault::Crash, |_| fault.kind);
+            self.inject(Some(Fault { kind, ..fault }));
+            if let Ok(server) = Server::start(&self.disk, &self.plan) {
                 server.tidy();
                 for name in 0..NAMES {
                     server.finish(server.begin(&Call::new("GET", path("info", name))));
                 }
                 self.server = Some(server);
             }
+            let has_lost = self.is_failing() && !self.disk.volume().is_crashed;
             strike(self, fault.outage);
+            has_lost_unsynced |= has_lost;
         }
         self.start_and_settle(if has_lost_unsynced {
             |log| log.synced
@@ -301,6 +312,9 @@ impl Simulation {
         self.note("stop");
         match self.server().stop() {
             Ok(()) if !self.is_failing() => {
+                if self.disk.identity(JOURNAL.as_ref()).is_some() {
+                    return violation("a stop leaves the journal", "");
+                }
                 // The records of an earlier process are synced only if this one has opened their log.
                 let started_at = self.started_at;
                 let confirm = |log: &mut Log| {

@@ -3,6 +3,7 @@
 use fastrand::Rng;
 
 use super::{model::NAMES, request::Format};
+use crate::served::JournalLimits;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Action {
@@ -34,6 +35,12 @@ pub(super) enum Action {
     Restore,
     Import,
     Audit,
+    /// Appends to several streams at the same time.
+    Crowd,
+    Checkpoint,
+    /// One stream's directory fails for a while.
+    BreakDirectory,
+    DamageJournal,
 }
 
 /// How often each action is taken in a run that has it.
@@ -67,6 +74,16 @@ const WEIGHTS: [(Action, usize); 26] = [
 ];
 /// Every run has the first actions.
 const ALWAYS: usize = 3;
+/// The further actions of a run that uses the journal. It has the first [`ALWAYS`] of these, too.
+const JOURNAL_WEIGHTS: [(Action, usize); 7] = [
+    (Action::Checkpoint, 6),
+    (Action::Crowd, 6),
+    (Action::CutPower, 1),
+    (Action::CutPower, 2),
+    (Action::Kill, 2),
+    (Action::BreakDirectory, 1),
+    (Action::DamageJournal, 1),
+];
 
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -80,17 +97,16 @@ pub(super) struct Plan {
     pub(super) unsynced_percent: u8,
     pub(super) has_expiry: bool,
     pub(super) has_retention: bool,
+    /// `None` if the journal is never used.
+    pub(super) journal: Option<JournalLimits>,
+    /// Whether one call can sync the whole file system.
+    pub(super) has_shared_sync: bool,
     actions: Vec<Action>,
 }
 
 impl Plan {
     pub(super) fn new(random: &mut Rng) -> Self {
-        let mut actions = Vec::new();
-        for (at, (action, weight)) in WEIGHTS.into_iter().enumerate() {
-            if at < ALWAYS || random.bool() {
-                actions.extend(vec![action; weight]);
-            }
-        }
+        let actions = draw_actions(random, &WEIGHTS);
         Self {
             format: pick(random, &[Format::Json, Format::Text]),
             segment_bytes: pick(random, &[100, 200, 400, 20_000]),
@@ -99,13 +115,47 @@ impl Plan {
             unsynced_percent: pick(random, &[0, 20, 70]),
             has_expiry: random.u8(..3) == 0,
             has_retention: random.u8(..3) == 0,
+            journal: None,
+            has_shared_sync: false,
             actions,
         }
+    }
+
+    /// Lets most plans use the journal.
+    pub(super) fn draw_journal(&mut self, random: &mut Rng) {
+        if one_in(random, 5) {
+            return;
+        }
+        self.journal = Some(JournalLimits {
+            few_logs: pick(random, &[0, 0, 0, 0, 1, 2]).min((self.streams - 1).try_into().unwrap()),
+            // A step takes a millisecond.
+            window_ms: pick(random, &[1, 1, 3]),
+            append_bytes_max: pick(random, &[120, 10_000, 10_000]),
+            bytes_max: pick(random, &[600, 3000, 100_000, 100_000]),
+            logs_per_sync: pick(random, &[1, 2, 100]),
+            synced_singly_max: pick(random, &[0, 0, 1]),
+        });
+        self.has_shared_sync = !one_in(random, 3);
+        // A checkpoint leaves full segments to the engine.
+        if random.bool() {
+            self.segment_bytes = 20_000;
+        }
+        self.actions.extend(draw_actions(random, &JOURNAL_WEIGHTS));
     }
 
     pub(super) fn action(&self, random: &mut Rng) -> Action {
         pick(random, &self.actions)
     }
+}
+
+fn draw_actions(random: &mut Rng, weights: &[(Action, usize)]) -> Vec<Action> {
+    let mut actions = Vec::new();
+    for (at, &(action, weight)) in weights.iter().enumerate() {
+        if at < ALWAYS || random.bool() {
+            actions.extend(vec![action; weight]);
+        }
+    }
+    actions
 }
 
 pub(super) fn pick<T: Copy>(random: &mut Rng, choices: &[T]) -> T {

@@ -16,10 +16,12 @@ use super::{
     client::{Answer, Call},
     clock::wall_ms,
     disk::SimulatedDisk,
+    plan::Plan,
 };
 use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams,
     http::{Guards, HttpOptions, app_with_streams},
+    served::{Journal, JournalLimits},
 };
 
 pub(super) const DIRECTORY: &str = "/server";
@@ -41,15 +43,24 @@ pub(super) fn home(disk: &SimulatedDisk, path: &str) -> Home {
 }
 
 impl Server {
-    pub(super) fn start(disk: &SimulatedDisk, segment_bytes: u64) -> Result<Self> {
+    pub(super) fn start(disk: &SimulatedDisk, plan: &Plan) -> Result<Self> {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         let entered = runtime.enter();
-        let options = Options::new().segment_bytes_max(segment_bytes);
+        let options = Options::new().segment_bytes_max(plan.segment_bytes);
         let options = options.clock(Clock::custom(wall_ms));
         let home = home(disk, DIRECTORY);
         let root = Arc::new(home.open(Mode::Write, options.clone())?);
-        let streams = Arc::new(Streams::open_in(home, options, StreamLimits::default())?);
+        let journal = plan.journal.unwrap_or(JournalLimits {
+            few_logs: u32::MAX,
+            ..JournalLimits::default()
+        });
+        let streams = Arc::new(Streams::open_with(
+            home,
+            options,
+            StreamLimits::default(),
+            journal,
+        )?);
         let (http, guards) = (HttpOptions::for_records(1 << 20), Guards::default());
         let router = app_with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
         drop(entered);
@@ -70,6 +81,10 @@ impl Server {
 
     pub(super) fn tidy(&self) {
         self.runtime.block_on(async { self.streams.tidy() });
+    }
+
+    pub(super) fn journal(&self) -> Arc<Journal> {
+        self.streams.journal().unwrap()
     }
 
     /// Starts a request. It makes progress whenever the server runs.

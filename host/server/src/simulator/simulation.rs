@@ -62,8 +62,8 @@ pub(super) struct Simulation {
 impl Simulation {
     pub(super) fn new(plan: Plan, traces: bool) -> Self {
         Self {
+            disk: SimulatedDisk::new(&plan),
             plan,
-            disk: SimulatedDisk::new(),
             server: None,
             time: Time::new(),
             models: vec![Model::new()],

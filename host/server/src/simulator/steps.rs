@@ -75,6 +75,9 @@ impl Simulation {
             Action::Restore => self.restore()?,
             Action::Import => self.import(name, self.stream(random, false))?,
             Action::Audit => self.settle(None, |_, _| Depth::Records)?,
+            Action::Checkpoint => self.checkpoint(random)?,
+            Action::BreakDirectory => self.break_directory(random)?,
+            Action::DamageJournal => self.damage_journal(random)?,
             _ => self.change(random, action, name, fault)?,
         }
         self.advance(1);
@@ -86,7 +89,8 @@ impl Simulation {
         self.serve_readers(true)?;
         self.settle(None, |_, _| Depth::Records)?;
         self.crash(Outage::PowerCut(seed >> 32), None)?;
-        self.settle(None, |_, _| Depth::Records)
+        self.settle(None, |_, _| Depth::Records)?;
+        self.check_nothing_is_set_aside()
     }
 
     fn change(
@@ -110,6 +114,12 @@ impl Simulation {
                 let waits = self.readers.len() < READERS_MAX && random.bool();
                 self.begin_read(random, name, waits, true);
                 self.server().run(random.usize(..3));
+            }
+        }
+        if action == Action::Crowd {
+            for _ in 0..2 {
+                let name = self.stream(random, true);
+                requests.push(self.request(random, action, name));
             }
         }
         self.inject(fault);
@@ -232,6 +242,8 @@ impl Simulation {
         {
             return Ok(());
         }
+        // A real snapshot waits for the checkpoint that the server's thread runs.
+        self.empty_journal()?;
         self.note("snapshot");
         if self.snapshot.is_some() {
             self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();

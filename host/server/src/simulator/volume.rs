@@ -4,14 +4,14 @@
 //! number, so its name is durable only once the parent is synced.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
-    path::{Component, Path},
+    path::{Component, Path, PathBuf},
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use proglog::{Access, Backend, BackendFile, Fault, FaultBackend};
+use proglog::{Access, Backend, BackendFile, Fault, FaultBackend, FaultFile};
 use proglog_engine::reopening::PAUSE;
 
 /// The server's reserve is never read. To save time, each byte of it stands for this many.
@@ -49,11 +49,19 @@ pub(super) struct Volume {
     pub(super) has_failed: bool,
     /// How long clients have waited for a failed log to be opened again. Only the engines' clock counts this.
     pub(super) waited: Duration,
+    /// Every change in this directory fails.
+    pub(super) broken: Option<PathBuf>,
+    /// The files that wait for a sync of the whole file system, each with its directory. `None` if there is no such
+    /// sync.
+    pub(super) unsynced: Option<Vec<(usize, FaultFile)>>,
 }
 
 impl Volume {
-    pub(super) fn new() -> Self {
-        let mut volume = Self::default();
+    pub(super) fn new(has_shared_sync: bool) -> Self {
+        let mut volume = Self {
+            unsynced: has_shared_sync.then(Vec::new),
+            ..Self::default()
+        };
         volume.add_directory();
         volume
     }
@@ -74,13 +82,14 @@ impl Volume {
     }
 
     pub(super) fn heal(&mut self) {
-        (self.planned, self.capacity_bytes) = (None, None);
+        (self.planned, self.capacity_bytes, self.broken) = (None, None, None);
         (self.is_crashed, self.has_failed) = (false, false);
         self.waited += PAUSE;
     }
 
     /// Loses a part of everything that is not synced.
     pub(super) fn cut_power(&mut self, seed: u64) {
+        self.unsynced.iter_mut().for_each(Vec::clear);
         for (directory, seed) in self.directories.iter_mut().zip(seed..) {
             if directory.files.operations() > 0 {
                 directory.files = directory.files.power_cut(seed);
@@ -88,14 +97,36 @@ impl Volume {
         }
     }
 
-    /// Makes a change to `files` that needs this many more bytes, unless a fault strikes.
+    /// Syncs the files in [`Volume::unsynced`], and the names that lead to them. A failure loses one file's writes, and
+    /// is reported only once. A real sync also covers all other files, but the server must not rely on that.
+    pub(super) fn sync_all(&mut self, parent: &Path) -> io::Result<()> {
+        let unsynced = self.unsynced.clone().unwrap_or_default();
+        let (mut synced, mut directories) = (Ok(()), BTreeSet::from([self.find(parent)?]));
+        for (directory, file) in unsynced {
+            // An engine that has the file open would be told of the failure too, which this disk cannot do.
+            if self.directories[directory].writer.strong_count() == 0 {
+                synced = synced.and(self.change(directory, 0, || file.sync()));
+            }
+            directories.insert(directory);
+        }
+        for directory in directories {
+            let files = self.directories[directory].files.clone();
+            synced = synced.and(self.change(directory, 0, || files.sync_directory()));
+        }
+        if !self.is_crashed {
+            self.unsynced.iter_mut().for_each(Vec::clear);
+        }
+        synced
+    }
+
+    /// Makes a change in a directory that needs this many more bytes, unless a fault strikes.
     pub(super) fn change<T>(
         &mut self,
-        files: &FaultBackend,
+        directory: usize,
         growth_bytes: u64,
         change: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
-        let number = self.operations;
+        let (number, files) = (self.operations, self.directories[directory].files.clone());
         self.operations += 1;
         match self.planned.take_if(|(at, _)| *at == number) {
             Some((_, DiskFault::Once(fault))) => {
@@ -111,6 +142,10 @@ impl Volume {
         if growth_bytes > 0 && self.free_bytes().is_some_and(|free| free < growth_bytes) {
             self.has_failed = true;
             return Err(io::ErrorKind::StorageFull.into());
+        }
+        if (self.broken.as_ref()).is_some_and(|it| self.find(it).ok() == Some(directory)) {
+            self.has_failed = true;
+            files.fail(files.operations(), Fault::Error);
         }
         let changed = change();
         files.heal();
@@ -169,13 +204,13 @@ impl Volume {
                 return Ok(child);
             }
             let (files, child) = (self.directories[parent].files.clone(), self.add_directory());
-            let entry = self.change(&files, 1, || {
+            let entry = self.change(parent, 1, || {
                 files.open(&format!("{name}/"), Access::Create)
             })?;
             entry.write_at(&child.to_be_bytes(), 0)?;
             entry.sync()?;
             if syncs {
-                self.change(&files, 0, || files.sync_directory())?;
+                self.change(parent, 0, || files.sync_directory())?;
             }
             Ok(child)
         })

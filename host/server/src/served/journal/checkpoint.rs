@@ -136,7 +136,8 @@ impl Journal {
         let mut seen = None;
         while !has_room() {
             if self.is_simulated {
-                return self.checkpoint().is_ok() && has_room();
+                let is_running = self.checkpointing.try_lock().is_err();
+                return !is_running && self.checkpoint().is_ok() && has_room();
             }
             let steps = self.progress.steps.load(SeqCst);
             seen.take_if(|(before, _)| *before != steps);
@@ -155,11 +156,12 @@ impl Journal {
     /// Removes from the journal all entries that it has now, except those of logs that cannot be written. Those are
     /// carried forward.
     pub(crate) fn checkpoint(&self) -> Result<()> {
-        self.run_checkpoint().map(drop)
+        self.run_checkpoint(&mut || ()).map(drop)
     }
 
-    /// Returns whether every log was written.
-    fn run_checkpoint(&self) -> Result<bool> {
+    /// Returns whether every log was written. Calls `between` wherever requests can come between two steps, so that the
+    /// simulator can send some.
+    pub(crate) fn run_checkpoint(&self, between: &mut dyn FnMut()) -> Result<bool> {
         let _alone = lock(&self.checkpointing);
         let mut parts = lock(&self.parts);
         if parts.claim.is_none() {
@@ -173,19 +175,25 @@ impl Journal {
         drop((parts, engine));
         // Neighbours in this order were often created together, and so lie close to each other on the disk.
         logs.sort_by_key(|log| log.created);
-        let (behind, synced) = self.store_tails(&logs);
-        let done = self
-            .carry_forward(&behind)
-            .and(synced)
+        let (behind, synced) = self.store_tails(&logs, between);
+        between();
+        let carried = self.carry_forward(&behind).and(synced);
+        between();
+        let done = carried
             .and_then(|()| self.list_carried(&behind))
             .and_then(|()| self.remove_parts(ended));
         self.progress.begin(0);
+        between();
         done.and_then(|()| self.remove_if_empty())?;
         Ok(behind.is_empty())
     }
 
     /// Returns the logs whose tails were not stored, and whether the index entries of the others are durable.
-    fn store_tails(&self, logs: &[Arc<ServedLog>]) -> (Vec<Arc<ServedLog>>, Result<()>) {
+    fn store_tails(
+        &self,
+        logs: &[Arc<ServedLog>],
+        between: &mut dyn FnMut(),
+    ) -> (Vec<Arc<ServedLog>>, Result<()>) {
         let (mut behind, mut first_error, mut synced) = (Vec::new(), None, Ok(()));
         let mut leave_behind = |log: &Arc<ServedLog>, error: Option<ServerError>| {
             behind.push(Arc::clone(log));
@@ -204,6 +212,7 @@ impl Journal {
         };
         let syncs_singly = file_system.is_none();
         for logs in logs.chunks(self.limits.logs_per_sync) {
+            between();
             let disk = Arc::clone(&self.disk);
             let results = self.for_each(logs, move |log| {
                 log.write_tail(&|paths| sync_each(&*disk, paths, syncs_singly))
@@ -220,7 +229,9 @@ impl Journal {
             if written.is_empty() {
                 continue;
             }
+            between();
             let (disk, stores_synced) = (Arc::clone(&self.disk), sync_all());
+            between();
             let results = self.for_each(&written, move |log| {
                 log.confirm_tail(&stores_synced, &|paths| {
                     sync_each(&*disk, paths, syncs_singly)
@@ -312,7 +323,7 @@ fn run(journal: &Weak<Journal>) {
         };
         match journal
             .is_due()
-            .map(|is_due| is_due.then(|| journal.run_checkpoint()))
+            .map(|is_due| is_due.then(|| journal.run_checkpoint(&mut || ())))
         {
             None => return,
             Some(None | Some(Ok(true))) => {}

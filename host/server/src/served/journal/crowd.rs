@@ -4,14 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use tokio::time::Instant;
 
-/// Logs count as busy together if they get appends within the same window of this length.
-const WINDOW_MS: u128 = 100;
 /// For this many windows, the journal is used after a crowded one, and is avoided after a failure.
 const WINDOWS_HELD: u64 = 10;
 
 /// Counts the busy logs. Races between threads only shift the moment at which the journal is first used.
 pub(super) struct Crowd {
     few_logs: u32,
+    window_ms: u128,
     began: Instant,
     /// The current window, and the number of logs that were busy in it.
     window: AtomicU64,
@@ -21,9 +20,10 @@ pub(super) struct Crowd {
 }
 
 impl Crowd {
-    pub(super) fn new(few_logs: u32) -> Self {
+    pub(super) fn new(few_logs: u32, window_ms: u32) -> Self {
         Self {
             few_logs,
+            window_ms: window_ms.into(),
             began: Instant::now(),
             window: AtomicU64::new(0),
             logs: AtomicU64::new(0),
@@ -63,6 +63,6 @@ impl Crowd {
 
     /// Returns the number of the current window, from 1 on.
     fn now(&self) -> u64 {
-        1 + u64::try_from(self.began.elapsed().as_millis() / WINDOW_MS).unwrap_or(0)
+        1 + u64::try_from(self.began.elapsed().as_millis() / self.window_ms).unwrap_or(0)
     }
 }

@@ -1,0 +1,191 @@
+//! The steps that concern the journal: checkpoints with requests and faults in their middle, a stream that no
+//! checkpoint can write, and damage.
+
+use std::{path::PathBuf, slice};
+
+use fastrand::Rng;
+use proglog::{Frames, Record};
+
+use super::{
+    audit::Depth,
+    client::Answer,
+    damage::{directory, stored_records, sync_indexes},
+    faults::{Fault, Outage},
+    log::{Condition, Marks},
+    model::NAMES,
+    plan::{Action, one_in, pick},
+    request::{Change, Name, Request, letter},
+    simulation::{Checked, Simulation, add_new, violation},
+    warnings::warnings,
+};
+use crate::{Result, home::disk::Disk};
+
+pub(super) const JOURNAL: &str = "/server/streams/.journal";
+/// More requests within one checkpoint would leave too many states open.
+const REQUESTS_BETWEEN_MAX: usize = 3;
+
+impl Simulation {
+    /// Runs a checkpoint. As beside a real one, requests may come between any two of its steps.
+    pub(super) fn checkpoint(&mut self, random: &mut Rng) -> Checked {
+        let operations = pick(random, &[8, 25, 60]);
+        let has_fault = self.plan.fault_percent > 0 && random.bool();
+        let fault = has_fault.then(|| Fault::within(random, operations));
+        let (is_busy, mut sent, mut checked) = (random.bool(), Vec::new(), Ok(()));
+        self.inject(fault);
+        let done = self.run_checkpoint(|this| {
+            this.note("    a step of the checkpoint ends");
+            let may_send = is_busy && checked.is_ok() && !this.disk.volume().is_crashed;
+            if may_send && sent.len() < REQUESTS_BETWEEN_MAX && one_in(random, 3) {
+                checked = this.send_between(random).map(|it| sent.push(it));
+            }
+        });
+        checked?;
+        if !self.is_failing() && !matches!(done, Ok(true)) {
+            return violation("a checkpoint fails", format_args!("{done:?}"));
+        }
+        let answered: Vec<_> = sent.iter().map(|it| (&it.0, &it.1)).collect();
+        if !self.recover(random, fault, &answered)? {
+            let requests: Vec<_> = sent.into_iter().map(|it| it.0).collect();
+            self.settle_after(&requests)?;
+        }
+        Ok(())
+    }
+
+    /// Runs a checkpoint on a disk without faults.
+    pub(super) fn empty_journal(&mut self) -> Checked {
+        match self.run_checkpoint(|_| ()) {
+            Ok(true) => Ok(()),
+            done => violation("a checkpoint fails", format_args!("{done:?}")),
+        }
+    }
+
+    fn run_checkpoint(&mut self, mut between: impl FnMut(&mut Self)) -> Result<bool> {
+        self.note("a checkpoint begins");
+        let (journal, runtime) = (self.server().journal(), self.server().runtime());
+        let _entered = runtime.enter();
+        let done = journal.run_checkpoint(&mut || between(self));
+        self.note(format_args!("the checkpoint ends with {done:?}"));
+        done
+    }
+
+    fn send_between(&mut self, random: &mut Rng) -> Checked<(Request, Answer)> {
+        let name = self.stream(random, true);
+        let action = match self.plan.action(random) {
+            // A redaction would wait for the end of the checkpoint.
+            Action::Redact => Action::Append,
+            action => action,
+        };
+        if matches!(action, Action::Read | Action::Follow) && !self.is_failing() {
+            self.begin_read(random, name, false, true);
+        }
+        let request = self.request(random, action, name);
+        let answer = self.send(slice::from_ref(&request))?.remove(0);
+        Ok((request, answer))
+    }
+
+    /// Lets every change in one stream's directory fail. The other streams must go on, and the journal must not grow.
+    pub(super) fn break_directory(&mut self, random: &mut Rng) -> Checked {
+        let broken = self.stream(random, true);
+        if self.model().live(broken).is_none() {
+            return Ok(());
+        }
+        self.append_synced(broken)?;
+        self.note(format_args!("{:?} fails from now on", directory(broken)));
+        self.disk.volume().broken = Some(directory(broken));
+        let mut failed = Vec::new();
+        for round in 0..random.usize(1..=3) {
+            // The first sync of the whole file system may report the broken stream's failure.
+            let done = self.run_checkpoint(|_| ());
+            if round > 0 && (done.is_err() || self.parts().len() > 1) {
+                return violation("one stream keeps old parts in the journal", "");
+            }
+            let name = self.stream(random, true);
+            let request = self.request(random, Action::Append, name);
+            if matches!(request.change, Change::Append(_))
+                && self.send(slice::from_ref(&request))?[0].status >= 500
+            {
+                if name != broken && self.model().live(name).is_some() {
+                    return violation("one stream's directory stops another stream", "");
+                }
+                failed.push(request);
+            }
+        }
+        self.may_lose = true;
+        (self.readers.iter_mut()).for_each(|it| it.has_met_fault = true);
+        failed.extend(self.send_meanwhile(random, broken)?);
+        let power_cut = Outage::PowerCut(random.u64(..1 << 32));
+        match pick(random, &[None, Some(Outage::Kill), Some(power_cut)]) {
+            Some(outage) => self.crash(outage, None),
+            None => self.carry_on(random, failed),
+        }
+    }
+
+    /// Flips one bit of a record of the journal. That may cost the messages of one request, and must be reported.
+    pub(super) fn damage_journal(&mut self, random: &mut Rng) -> Checked {
+        // Damage to a record that the index does not confirm yet looks like a torn write. A replay confirms all.
+        self.crash(Outage::Kill, None)?;
+        let mut records = Vec::new();
+        for part in self.parts() {
+            let files = self.disk.volume().files(&part).unwrap();
+            sync_indexes(&files);
+            records.extend((stored_records(&files).into_iter()).map(|it| (part.clone(), it)));
+        }
+        if records.is_empty() {
+            return Ok(());
+        }
+        let (part, (store, bytes, entry)) = records.swap_remove(random.usize(..records.len()));
+        self.note("kill");
+        self.end_process();
+        self.flip(random, &part, &store, bytes);
+        (1..NAMES).for_each(|name| self.doubt_entry(name, &entry));
+        let warned = warnings();
+        self.start()?;
+        if warnings() == warned {
+            return violation("damage to the journal is not reported", "");
+        }
+        // Streams that rely on the journal must not meet a second damage.
+        self.server().tidy();
+        self.settle(Some(|log| log.written), |_, _| Depth::Records)
+    }
+
+    /// Adds the model in which a stream has lost the records of an entry: they are a gap, or the stream ends before.
+    fn doubt_entry(&mut self, name: Name, entry: &Record) {
+        let key = entry.key().unwrap();
+        if key[0] != b'F' || !key.ends_with(letter(name).to_string().as_bytes()) {
+            return;
+        }
+        let mut model = self.model().clone();
+        let Some(log) = &mut model.logs[name] else {
+            return;
+        };
+        let lost: Vec<_> = Frames::new(entry.value_bytes()).flatten().collect();
+        let first = usize::try_from(lost[0].offset().0).unwrap();
+        let Some(slots) = (log.slots.get_mut(first..first + lost.len()))
+            .filter(|it| self.plan.format.value(&it[0]).as_bytes() == lost[0].value())
+        else {
+            return;
+        };
+        for slot in slots {
+            (slot.condition, slot.marks) = (Condition::Removed, Marks::default());
+        }
+        if first + lost.len() == log.slots.len() {
+            log.cut(first);
+        }
+        add_new(&mut self.models, [model]);
+    }
+
+    /// Only a change from outside can make the journal disagree with a stream's files.
+    pub(super) fn check_nothing_is_set_aside(&self) -> Checked {
+        let files = self.disk.volume().files_below(0);
+        match files.iter().find(|it| it.1.contains("damaged-journal")) {
+            Some((_, file)) => violation("the journal disagrees with a stream's files", file),
+            None => Ok(()),
+        }
+    }
+
+    fn parts(&self) -> Vec<PathBuf> {
+        let mut parts = (self.disk.subdirectories(JOURNAL.as_ref())).unwrap_or_default();
+        parts.retain(|it| it.extension().is_none());
+        parts
+    }
+}
