@@ -50,6 +50,8 @@ pub(crate) trait Disk: Send + Sync {
     fn subdirectories(&self, path: &Path) -> io::Result<Vec<PathBuf>>;
     /// Returns `None` if nothing is at this path.
     fn identity(&self, path: &Path) -> Option<Identity>;
+    /// Unlike [`Disk::identity`], tells a failing disk from a missing file.
+    fn exists(&self, path: &Path) -> io::Result<bool>;
     fn free_bytes(&self, path: &Path) -> Option<u64>;
 
     /// Returns the end of a closed log, as [`LogEnd::find`] does, or `None` if another writer has the log open.
@@ -150,6 +152,10 @@ impl Disk for FileSystem {
         // A constant is enough outside Unix, where a directory that is in use cannot be renamed.
         #[cfg(not(unix))]
         path.exists().then_some((0, 0))
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        path.try_exists()
     }
 
     fn free_bytes(&self, _path: &Path) -> Option<u64> {

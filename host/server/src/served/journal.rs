@@ -220,7 +220,8 @@ impl Journal {
         for number in numbers {
             let (path, mut bytes) = (self.part_path(number), 0);
             // A part without its first store was being created or removed.
-            if self.disk.identity(&path.join("0.store")).is_some() {
+            let has_store = self.disk.exists(&path.join("0.store"));
+            if has_store.map_err(|error| failed("read", &path, &error))? {
                 // Open it for writing: that makes its last records durable, before anybody can read them.
                 let engine = self.open_part(&path)?;
                 let damage = sound_records(&*engine, Offset(0)..Offset(u64::MAX), |record| {
@@ -377,11 +378,11 @@ impl Journal {
     fn remove_part(&self, number: u64) -> io::Result<()> {
         let (disk, path) = (&*self.disk, self.part_path(number));
         let removed = self.path.join(format!("{number}{REMOVED}"));
-        if disk.identity(&path).is_some() {
+        if disk.exists(&path)? {
             disk.rename(&path, &removed)?;
         }
         disk.sync_directory(&self.path)?;
-        if disk.identity(&removed).is_some() {
+        if disk.exists(&removed)? {
             disk.remove_directory(&removed)?;
         }
         disk.sync_directory(&self.path)

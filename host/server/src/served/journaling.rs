@@ -161,31 +161,31 @@ impl ServedLog {
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
         let (disk, mut tail) = (&*member.journal.disk, self.view.borrow().tail.clone());
         writer.policy.check_in_place()?;
-        let (files, engine): (_, Box<dyn Engine>) =
-            if tail.description.is_some() && disk.identity(path).is_none() {
-                (Files::Missing, Box::new(empty_log()?))
-            } else {
-                let Some((end, unconfirmed)) = disk.log_end(path, tail.bytes())? else {
-                    return Ok(false);
-                };
-                let stored = tail.take_below(end.next_offset());
-                if !unconfirmed.is_empty() {
-                    if tail.start() != Some(end.next_offset())
-                        || !tail.joined().starts_with(&unconfirmed)
-                    {
-                        return Ok(false);
-                    }
-                    // An interrupted checkpoint wrote these bytes, and they may never reach the disk. Write them anew.
-                    let store = path.join(end.store_name());
-                    disk.truncate(&store, end.store_bytes())
-                        .map_err(|error| failed("truncate", &store, &error))?;
-                }
-                let engine = disk.inspect_log(path)?;
-                if !stored.differing(&*engine)?.is_empty() {
-                    return Ok(false);
-                }
-                (Files::Closed(end), engine)
+        let exists = || disk.exists(path).map_err(|it| failed("read", path, &it));
+        let (files, engine): (_, Box<dyn Engine>) = if tail.description.is_some() && !exists()? {
+            (Files::Missing, Box::new(empty_log()?))
+        } else {
+            let Some((end, unconfirmed)) = disk.log_end(path, tail.bytes())? else {
+                return Ok(false);
             };
+            let stored = tail.take_below(end.next_offset());
+            if !unconfirmed.is_empty() {
+                if tail.start() != Some(end.next_offset())
+                    || !tail.joined().starts_with(&unconfirmed)
+                {
+                    return Ok(false);
+                }
+                // An interrupted checkpoint wrote these bytes, and they may never reach the disk. Write them anew.
+                let store = path.join(end.store_name());
+                disk.truncate(&store, end.store_bytes())
+                    .map_err(|error| failed("truncate", &store, &error))?;
+            }
+            let engine = disk.inspect_log(path)?;
+            if !stored.differing(&*engine)?.is_empty() {
+                return Ok(false);
+            }
+            (Files::Closed(end), engine)
+        };
         let (lowest, start) = (engine.lowest_offset()?, engine.next_offset()?);
         let (Some(next), Some(stored_ms)) = (tail.end_from(start), latest_ms(&*engine)?) else {
             return Ok(false);

@@ -189,6 +189,11 @@ impl Disk for SimulatedDisk {
         }
     }
 
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        self.volume().look()?;
+        Ok(self.identity(path).is_some())
+    }
+
     fn free_bytes(&self, _: &Path) -> Option<u64> {
         self.volume().free_bytes()
     }

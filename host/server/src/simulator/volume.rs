@@ -152,6 +152,19 @@ impl Volume {
         changed
     }
 
+    /// Counts an operation that changes nothing, but may fail.
+    pub(super) fn look(&mut self) -> io::Result<()> {
+        let fails = matches!(self.planned, Some((at, DiskFault::Once(_))) if at == self.operations);
+        let looked = || {
+            if fails {
+                Err(io::Error::other("injected fault"))
+            } else {
+                Ok(())
+            }
+        };
+        self.change(0, 0, looked)
+    }
+
     pub(super) fn free_bytes(&self) -> Option<u64> {
         Some(self.capacity_bytes?.saturating_sub(self.used_bytes()))
     }
