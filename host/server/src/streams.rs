@@ -74,6 +74,9 @@ pub struct Streams {
     /// The homes of removed streams whose files still exist, each with its removal time. For streams removed before
     /// this run, that time is the server's start time.
     removed: Mutex<Vec<(Instant, Home)>>,
+    /// Whether a failed removal may have left a name free that a power cut would give back to the removed stream. Changed
+    /// under `changing`.
+    is_name_in_doubt: AtomicBool,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
     /// When retention by age was last enforced.
@@ -152,6 +155,7 @@ impl Streams {
             journal_error: None,
             held_back: BTreeMap::new(),
             removed: Mutex::default(),
+            is_name_in_doubt: AtomicBool::new(false),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
@@ -438,7 +442,10 @@ impl Streams {
     }
 
     fn discard(&self, home: &Home, id: u64) -> Result<()> {
-        let remains = home.backend.discard(id)?;
+        let remains = home.backend.discard(id);
+        // A successful call has synced all names.
+        self.is_name_in_doubt.store(remains.is_err(), SeqCst);
+        let remains = remains?;
         lock(&self.removed).extend(remains.map(|it| (Instant::now(), Home::of(it))));
         Ok(())
     }

@@ -86,6 +86,9 @@ impl Streams {
             || !is_small
             || self.settings.journal.is_none()
             || self.named().contains_key(name)
+            // The directory of a damaged stream may be in the middle of its removal.
+            || self.damaged_count() > 0 && self.damage_of(name).is_some()
+            || self.is_name_in_doubt.load(SeqCst)
         {
             return Ok(None);
         }
@@ -243,6 +246,7 @@ impl Streams {
             lock(&self.removed).push((Instant::now(), unfinished));
         }
         built?;
+        self.is_name_in_doubt.store(false, SeqCst);
         Ok(Stream::new(config, home, &self.settings, Origin::New))
     }
 

@@ -80,7 +80,7 @@ impl Journal {
         for jobs in jobs.chunk_by(|(a, _), (b, _)| Arc::ptr_eq(a, b)) {
             let ((log, first), end) = (&jobs[0], answers.len() + jobs.len());
             let is_creation = first.route == Route::Creation;
-            let exists = |(_, _, path)| self.disk.identity(path).is_some();
+            let exists = |(_, _, path)| self.disk.exists(path).unwrap_or(true);
             if is_open
                 && has_room
                 && !(is_creation && log.journaled().is_none_or(exists))
