@@ -355,8 +355,17 @@ impl ServedLog {
         }
         match written {
             Ok(true) => Ok(true),
-            _ => self.ready(writer).map(|_| false),
+            _ => self.store_or_fail(writer).map(|()| false),
         }
+    }
+
+    /// Stores the tail through the engine. A log that cannot be written must not fill the journal with more appends.
+    fn store_or_fail(&self, writer: &mut Writer) -> Outcome<()> {
+        let stored = self.ready(writer).map(drop);
+        if let Err(ServerError::Log(error)) = &stored {
+            writer.fail(error);
+        }
+        stored
     }
 
     fn try_to_write(&self, writer: &mut Writer, sync: SyncPaths<'_>) -> Outcome<bool> {
@@ -446,7 +455,7 @@ impl ServedLog {
         if is_stored {
             Ok(())
         } else {
-            self.ready(writer).map(drop)
+            self.store_or_fail(writer)
         }
     }
 

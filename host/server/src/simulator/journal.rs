@@ -101,9 +101,15 @@ impl Simulation {
             }
             let name = self.stream(random, true);
             let request = self.request(random, Action::Append, name);
-            if matches!(request.change, Change::Append(_))
-                && self.send(slice::from_ref(&request))?[0].status >= 500
-            {
+            if !matches!(request.change, Change::Append(_)) {
+                continue;
+            }
+            let answer = self.send(slice::from_ref(&request))?.remove(0);
+            let is_behind = name == broken && round > 0 && matches!(done, Ok(false));
+            if is_behind && answer.is_success() {
+                return violation("a stream that no checkpoint can write takes appends", "");
+            }
+            if answer.status >= 500 {
                 if name != broken && self.model().live(name).is_some() {
                     return violation("one stream's directory stops another stream", "");
                 }
