@@ -13,10 +13,12 @@
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`] | compare the two |
 //! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`], [`journal`] | choose what happens |
+//! | [`cases`] | sequences that the random runs do not reach |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
 
 mod audit;
+mod cases;
 mod client;
 mod clock;
 mod damage;

@@ -25,6 +25,7 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
 use proglog::{Clock, Durability, JournalOwner, Offset, Options, Sequencer};
@@ -43,8 +44,6 @@ use crate::{
     metrics::METRICS,
 };
 
-/// The size of a part's segments. Recovery copies the last one.
-const SEGMENT_BYTES: u64 = 16 << 20;
 /// Ends the name of a part whose files are being removed.
 const REMOVED: &str = ".removed";
 /// Lists the logs that the last checkpoint has carried forward, for readers outside the server. Missing if there are
@@ -62,10 +61,14 @@ pub(crate) struct JournalLimits {
     pub(crate) append_bytes_max: u64,
     /// The size of all parts together. It also limits the tails in memory, and the time of a restart.
     pub(crate) bytes_max: u64,
+    /// The size of a part's segments. Recovery copies the last one.
+    pub(crate) segment_bytes: u64,
     /// How many logs share one sync in a checkpoint.
     pub(crate) logs_per_sync: usize,
     /// Up to this many logs are synced file by file. Syncing the file system also waits for other programs' data.
     pub(crate) synced_singly_max: usize,
+    /// The empty directory is kept for this long after its last use, and so is what is known about the closed logs.
+    pub(crate) linger: Duration,
 }
 
 impl Default for JournalLimits {
@@ -75,8 +78,10 @@ impl Default for JournalLimits {
             window_ms: 100,
             append_bytes_max: 64 << 10,
             bytes_max: BUDGET.journal_bytes_max,
+            segment_bytes: 16 << 20,
             logs_per_sync: 4096,
             synced_singly_max: 16,
+            linger: Duration::from_secs(30),
         }
     }
 }
@@ -363,7 +368,7 @@ impl Journal {
 
     fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
         let options = Options::new()
-            .segment_bytes_max(SEGMENT_BYTES)
+            .segment_bytes_max(self.limits.segment_bytes)
             .clock(Clock::NONE);
         let report = |what: &str| tracing::warn!("the journal: {what}");
         self.disk

@@ -205,6 +205,13 @@ impl Audit<'_> {
         require(head.status == 200, || {
             format!("HEAD is answered with {}, not 200", head.status)
         })?;
+        let has = |name, value| head.number(name).map(|it| it as u64) == value;
+        let settings = log.settings;
+        let has_settings = has("stream-ttl", settings.ttl_seconds)
+            && has("stream-retain-bytes", settings.retain_bytes)
+            && has("stream-retain-seconds", settings.retain_seconds)
+            && head.header("stream-expires-at").is_some() == settings.lifetime_seconds.is_some();
+        require(has_settings, || "the stream has other settings")?;
         let is_closed = head.header("stream-closed").is_some();
         if !is_closed && log.is_closed() {
             log.forget(|marks| marks.closes, |marks| marks.closes = false);

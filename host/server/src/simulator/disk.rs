@@ -439,7 +439,7 @@ impl BackendFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.change(0, || self.file.sync())
+        self.disk.volume().sync(self.directory, &self.file)
     }
 
     fn is_removed(&self) -> io::Result<bool> {

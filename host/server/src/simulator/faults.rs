@@ -21,6 +21,8 @@ use super::{
 use crate::home::disk::Disk;
 
 const MOVED: &str = "/moved";
+/// Each request after a fault multiplies the possible states. With more than this, none is sent.
+const MODELS_MEANWHILE_MAX: usize = 60;
 
 /// A fault that strikes in the middle of a step.
 #[derive(Clone, Copy, Debug)]
@@ -64,12 +66,17 @@ impl Fault {
         }
     }
 
-    /// Returns a fault that strikes anywhere within this many operations.
-    pub(super) fn within(random: &mut Rng, operations: u64) -> Self {
-        let after = random.u64(..operations);
+    /// Returns a fault for a checkpoint, which takes more operations than a request, and depends on its syncs.
+    pub(super) fn of_checkpoint(random: &mut Rng) -> Self {
+        let (fault, operations) = (Self::new(random), pick(random, &[8, 25, 60]));
+        let (after, kind) = match one_in(random, 3) {
+            true => (random.u64(..operations / 4), DiskFault::FailedSync),
+            false => (random.u64(..operations), fault.kind),
+        };
         Self {
             after,
-            ..Self::new(random)
+            kind,
+            ..fault
         }
     }
 }
@@ -125,6 +132,9 @@ impl Simulation {
     pub(super) fn send_meanwhile(&mut self, random: &mut Rng, name: Name) -> Checked<Vec<Request>> {
         let mut failed = Vec::new();
         for _ in 0..random.usize(..3) {
+            if self.models.len() > MODELS_MEANWHILE_MAX {
+                break;
+            }
             self.disk.volume().waited += PAUSE * random.u32(..2);
             let action = self.plan.action(random);
             let request = self.request(random, action, name);

@@ -16,6 +16,9 @@ use super::{
     simulation::Simulation,
 };
 
+/// With more possible states than this, requests go to no further stream.
+const MODELS_MAX: usize = 8;
+
 impl Simulation {
     pub(super) fn next_number(&mut self) -> u32 {
         self.number += 1;
@@ -28,6 +31,17 @@ impl Simulation {
         let mut names = (first..first + streams).map(|at| at % streams + 1);
         let found = names.find(|&name| self.model().live(name).is_some() == exists);
         found.filter(|_| !one_in(random, 12)).unwrap_or(first + 1)
+    }
+
+    /// Returns a stream for a request beside those to `name`. After a fault the possible losses of all logs multiply, so
+    /// another stream must have nothing to lose.
+    pub(super) fn stream_beside(&self, random: &mut Rng, name: Name) -> Name {
+        let other = self.stream(random, true);
+        let mut logs = self.models.iter().flat_map(|it| &it.logs[other]);
+        match logs.all(|log| log.synced == log.slots.len()) && self.models.len() <= MODELS_MAX {
+            true => other,
+            false => name,
+        }
     }
 
     pub(super) fn name(&self, random: &mut Rng) -> Name {

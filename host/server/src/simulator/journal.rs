@@ -26,17 +26,21 @@ const REQUESTS_BETWEEN_MAX: usize = 3;
 
 impl Simulation {
     /// Runs a checkpoint. As beside a real one, requests may come between any two of its steps.
-    pub(super) fn checkpoint(&mut self, random: &mut Rng) -> Checked {
-        let operations = pick(random, &[8, 25, 60]);
+    pub(super) fn checkpoint(&mut self, random: &mut Rng, name: Name) -> Checked {
+        // Most logs of a busy server are closed, and a checkpoint writes those in its own way.
+        if random.bool() {
+            self.close_logs();
+            self.change(random, Action::Crowd, name, None)?;
+        }
         let has_fault = self.plan.fault_percent > 0 && random.bool();
-        let fault = has_fault.then(|| Fault::within(random, operations));
+        let fault = has_fault.then(|| Fault::of_checkpoint(random));
         let (is_busy, mut sent, mut checked) = (random.bool(), Vec::new(), Ok(()));
         self.inject(fault);
         let done = self.run_checkpoint(|this| {
             this.note("    a step of the checkpoint ends");
             let may_send = is_busy && checked.is_ok() && !this.disk.volume().is_crashed;
             if may_send && sent.len() < REQUESTS_BETWEEN_MAX && one_in(random, 3) {
-                checked = this.send_between(random).map(|it| sent.push(it));
+                checked = this.send_between(random, name).map(|it| sent.push(it));
             }
         });
         checked?;
@@ -59,6 +63,11 @@ impl Simulation {
         }
     }
 
+    pub(super) fn close_logs(&mut self) {
+        self.note("the server runs short of descriptors, and closes its logs");
+        self.server().close_logs();
+    }
+
     fn run_checkpoint(&mut self, mut between: impl FnMut(&mut Self)) -> Result<bool> {
         self.note("a checkpoint begins");
         let (journal, runtime) = (self.server().journal(), self.server().runtime());
@@ -68,13 +77,16 @@ impl Simulation {
         done
     }
 
-    fn send_between(&mut self, random: &mut Rng) -> Checked<(Request, Answer)> {
-        let name = self.stream(random, true);
+    fn send_between(&mut self, random: &mut Rng, name: Name) -> Checked<(Request, Answer)> {
+        let name = self.stream_beside(random, name);
         let action = match self.plan.action(random) {
             // A redaction would wait for the end of the checkpoint.
             Action::Redact => Action::Append,
             action => action,
         };
+        if action == Action::CloseLogs {
+            self.close_logs();
+        }
         if matches!(action, Action::Read | Action::Follow) && !self.is_failing() {
             self.begin_read(random, name, false, true);
         }
@@ -99,7 +111,7 @@ impl Simulation {
             if round > 0 && (done.is_err() || self.parts().len() > 1) {
                 return violation("one stream keeps old parts in the journal", "");
             }
-            let name = self.stream(random, true);
+            let name = self.stream_beside(random, broken);
             let request = self.request(random, Action::Append, name);
             if !matches!(request.change, Change::Append(_)) {
                 continue;

@@ -1,5 +1,7 @@
 //! The plan of one run. Each plan omits about half of the features, so that the others meet more often.
 
+use std::time::Duration;
+
 use fastrand::Rng;
 
 use super::{model::NAMES, request::Format};
@@ -38,6 +40,7 @@ pub(super) enum Action {
     /// Appends to several streams at the same time.
     Crowd,
     Checkpoint,
+    CloseLogs,
     /// One stream's directory fails for a while.
     BreakDirectory,
     DamageJournal,
@@ -75,12 +78,13 @@ const WEIGHTS: [(Action, usize); 26] = [
 /// Every run has the first actions.
 const ALWAYS: usize = 3;
 /// The further actions of a run that uses the journal. It has the first [`ALWAYS`] of these, too.
-const JOURNAL_WEIGHTS: [(Action, usize); 7] = [
+const JOURNAL_WEIGHTS: [(Action, usize); 8] = [
     (Action::Checkpoint, 6),
     (Action::Crowd, 6),
     (Action::CutPower, 1),
     (Action::CutPower, 2),
     (Action::Kill, 2),
+    (Action::CloseLogs, 4),
     (Action::BreakDirectory, 1),
     (Action::DamageJournal, 1),
 ];
@@ -132,8 +136,10 @@ impl Plan {
             window_ms: pick(random, &[1, 1, 3]),
             append_bytes_max: pick(random, &[120, 10_000, 10_000]),
             bytes_max: pick(random, &[600, 3000, 100_000, 100_000]),
+            segment_bytes: pick(random, &[400, 20_000]),
             logs_per_sync: pick(random, &[1, 2, 100]),
             synced_singly_max: pick(random, &[0, 0, 1]),
+            linger: Duration::from_secs(pick(random, &[0, 30])),
         });
         self.has_shared_sync = !one_in(random, 3);
         // A checkpoint leaves full segments to the engine.

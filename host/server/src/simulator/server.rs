@@ -25,6 +25,7 @@ use crate::{
 };
 
 pub(super) const DIRECTORY: &str = "/server";
+pub(super) const RECORD_BYTES_MAX: u64 = 10_000;
 /// The status of a request that has panicked, or was not answered within a minute.
 const NO_ANSWER: u16 = 999;
 /// More turns than a read takes.
@@ -48,7 +49,9 @@ impl Server {
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         let entered = runtime.enter();
         let options = Options::new().segment_bytes_max(plan.segment_bytes);
-        let options = options.clock(Clock::custom(wall_ms));
+        let options = options
+            .record_bytes_max(RECORD_BYTES_MAX)
+            .clock(Clock::custom(wall_ms));
         let home = home(disk, DIRECTORY);
         let root = Arc::new(home.open(Mode::Write, options.clone())?);
         let journal = plan.journal.unwrap_or(JournalLimits {
@@ -61,7 +64,10 @@ impl Server {
             StreamLimits::default(),
             journal,
         )?);
-        let (http, guards) = (HttpOptions::for_records(1 << 20), Guards::default());
+        let (http, guards) = (
+            HttpOptions::for_records(RECORD_BYTES_MAX),
+            Guards::default(),
+        );
         let router = app_with_streams(Arc::clone(&root), http, Arc::clone(&streams), guards);
         drop(entered);
         Ok(Self {
@@ -81,6 +87,12 @@ impl Server {
 
     pub(super) fn tidy(&self) {
         self.runtime.block_on(async { self.streams.tidy() });
+    }
+
+    pub(super) fn close_logs(&self) {
+        let _entered = self.runtime.enter();
+        let streams = self.streams.list();
+        (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }
 
     pub(super) fn journal(&self) -> Arc<Journal> {

@@ -75,7 +75,8 @@ impl Simulation {
             Action::Restore => self.restore()?,
             Action::Import => self.import(name, self.stream(random, false))?,
             Action::Audit => self.settle(None, |_, _| Depth::Records)?,
-            Action::Checkpoint => self.checkpoint(random)?,
+            Action::CloseLogs => self.close_logs(),
+            Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
             Action::DamageJournal => self.damage_journal(random)?,
             _ => self.change(random, action, name, fault)?,
@@ -93,7 +94,7 @@ impl Simulation {
         self.check_nothing_is_set_aside()
     }
 
-    fn change(
+    pub(super) fn change(
         &mut self,
         random: &mut Rng,
         action: Action,
@@ -118,7 +119,7 @@ impl Simulation {
         }
         if action == Action::Crowd {
             for _ in 0..2 {
-                let name = self.stream(random, true);
+                let name = self.stream_beside(random, name);
                 requests.push(self.request(random, action, name));
             }
         }

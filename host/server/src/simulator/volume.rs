@@ -22,6 +22,8 @@ pub(super) const RESERVE: &str = "streams.spare";
 pub(super) enum DiskFault {
     /// One operation fails. A sync that fails loses the bytes that it should have written.
     Once(Fault),
+    /// Like `Once`, but only the syncs of files count as operations.
+    FailedSync,
     /// Only this many bytes are free, and those that are freed later.
     Full { free_bytes: u64 },
     /// The process ends: no operation has an effect any more.
@@ -43,6 +45,8 @@ pub(super) struct Volume {
     /// Counts the changes to all files and directories.
     pub(super) operations: u64,
     planned: Option<(u64, DiskFault)>,
+    /// How many syncs of files succeed before one fails.
+    sound_syncs: Option<u64>,
     capacity_bytes: Option<u64>,
     pub(super) is_crashed: bool,
     /// Whether an operation has failed since [`Volume::heal`].
@@ -68,12 +72,15 @@ impl Volume {
 
     /// Lets a fault strike after this many more operations.
     pub(super) fn plan(&mut self, operations: u64, fault: DiskFault) {
-        self.planned = Some((self.operations + operations, fault));
+        match fault {
+            DiskFault::FailedSync => self.sound_syncs = Some(operations),
+            _ => self.planned = Some((self.operations + operations, fault)),
+        }
     }
 
     pub(super) fn strike(&mut self, fault: DiskFault) {
         match fault {
-            DiskFault::Once(_) => self.plan(0, fault),
+            DiskFault::Once(_) | DiskFault::FailedSync => self.plan(0, fault),
             DiskFault::Crash => (self.is_crashed, self.has_failed) = (true, true),
             DiskFault::Full { free_bytes } => {
                 self.capacity_bytes = Some(self.used_bytes() + free_bytes);
@@ -83,7 +90,7 @@ impl Volume {
 
     pub(super) fn heal(&mut self) {
         (self.planned, self.capacity_bytes, self.broken) = (None, None, None);
-        (self.is_crashed, self.has_failed) = (false, false);
+        (self.is_crashed, self.has_failed, self.sound_syncs) = (false, false, None);
         self.waited += PAUSE;
     }
 
@@ -97,6 +104,14 @@ impl Volume {
         }
     }
 
+    pub(super) fn sync(&mut self, directory: usize, file: &FaultFile) -> io::Result<()> {
+        if self.sound_syncs == Some(0) {
+            self.plan(0, DiskFault::Once(Fault::Error));
+        }
+        self.sound_syncs = self.sound_syncs.and_then(|it| it.checked_sub(1));
+        self.change(directory, 0, || file.sync())
+    }
+
     /// Syncs the files in [`Volume::unsynced`], and the names that lead to them. A failure loses one file's writes, and
     /// is reported only once. A real sync also covers all other files, but the server must not rely on that.
     pub(super) fn sync_all(&mut self, parent: &Path) -> io::Result<()> {
@@ -105,7 +120,7 @@ impl Volume {
         for (directory, file) in unsynced {
             // An engine that has the file open would be told of the failure too, which this disk cannot do.
             if self.directories[directory].writer.strong_count() == 0 {
-                synced = synced.and(self.change(directory, 0, || file.sync()));
+                synced = synced.and(self.sync(directory, &file));
             }
             directories.insert(directory);
         }

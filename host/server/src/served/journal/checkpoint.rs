@@ -34,8 +34,6 @@ const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
 /// It also begins when this many logs wait for their directories, because waiting saves no work for those.
 const CREATED_MAX: usize = 1024;
-/// The empty directory is kept for this long after its last use, and so is what is known about the closed logs.
-const LINGER: Duration = Duration::from_secs(30);
 /// The pause after a checkpoint that has failed, or has left a log behind.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 
@@ -120,9 +118,10 @@ impl Journal {
     }
 
     pub(super) fn lingers(&self, parts: &Parts) -> bool {
-        !self.is_simulated
-            && !self.crowd.is_dispersed()
-            && parts.used.is_some_and(|it| it.elapsed() < LINGER)
+        !self.crowd.is_dispersed()
+            && parts
+                .used
+                .is_some_and(|it| it.elapsed() < self.limits.linger)
     }
 
     /// Waits until the journal may grow. While a checkpoint runs, the remaining room is given out in step with its

@@ -1,0 +1,101 @@
+//! Sequences with the journal that the random runs do not reach, or too rarely.
+
+use fastrand::Rng;
+use proglog::Fault;
+
+use super::{
+    client::Call, journal::JOURNAL, plan::Plan, server::RECORD_BYTES_MAX, simulation::Simulation,
+    volume::DiskFault,
+};
+use crate::{home::disk::Disk, served::JournalLimits};
+
+const STREAM: &str = "/server/streams/a";
+
+impl Simulation {
+    /// Starts a server that uses the journal for everything.
+    fn journaling() -> Self {
+        let mut plan = Plan::new(&mut Rng::with_seed(0));
+        plan.journal = Some(JournalLimits {
+            few_logs: 0,
+            ..JournalLimits::default()
+        });
+        let mut simulation = Self::new(plan, false);
+        simulation.start_journal();
+        simulation
+    }
+
+    /// Starts the server, and opens its journal through other streams.
+    fn start_journal(&mut self) {
+        self.start().unwrap();
+        for _ in 0..2 {
+            let other = format!("/v1/stream/other-{}", self.next_number());
+            assert_eq!(self.ask(&Call::new("PUT", other)).status, 201);
+        }
+        assert!(self.disk.identity(JOURNAL.as_ref()).is_some());
+    }
+
+    /// Sends a request to the stream `a`, and returns the status and the body of its answer.
+    fn call(&self, method: &'static str, body: &str) -> (u16, String) {
+        let call = Call::new(method, "/v1/stream/a".to_owned()).body(body.to_owned());
+        let answer = self.ask(&call.header("content-type", Some("text/plain")));
+        (answer.status, answer.body)
+    }
+
+    fn restart_after_power_cut(&mut self, seed: u64) {
+        self.end_process();
+        self.disk.volume().cut_power(seed);
+        self.start().unwrap();
+    }
+}
+
+#[test]
+fn a_refused_creation_leaves_no_stream() {
+    for checkpoints in [false, true] {
+        let mut simulation = Simulation::journaling();
+        let bytes = usize::try_from(RECORD_BYTES_MAX).unwrap();
+        assert_eq!(simulation.call("PUT", &"x".repeat(bytes + 1)).0, 413);
+        if checkpoints {
+            simulation.empty_journal().unwrap();
+        }
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("GET", "").0, 404);
+    }
+}
+
+#[test]
+fn a_stream_in_a_renamed_directory_keeps_its_messages() {
+    let mut simulation = Simulation::journaling();
+    assert_eq!(simulation.call("PUT", "one ").0, 201);
+    simulation.shut_down(None).unwrap();
+    let renamed = "/server/streams/a-restored".as_ref();
+    simulation.disk.rename(STREAM.as_ref(), renamed).unwrap();
+    simulation.start().unwrap();
+    assert_eq!(simulation.call("POST", "two").0, 204);
+    simulation.restart_after_power_cut(0);
+    assert_eq!(simulation.call("GET", ""), (200, "one two".to_owned()));
+}
+
+#[test]
+fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
+    for seed in 0..8 {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "old").0, 201);
+        simulation.shut_down(None).unwrap();
+        let config = format!("{STREAM}/stream.json");
+        simulation.disk.write(config.as_ref(), b"damaged").unwrap();
+        simulation.start_journal();
+        // Count the operations of the void entry, so that the fault strikes the sync after the rename.
+        let before = simulation.disk.volume().operations;
+        simulation.server().runtime().block_on(async {
+            simulation.server().journal().void("c").unwrap();
+        });
+        let operations = simulation.disk.volume().operations - before;
+        let fault = DiskFault::Once(Fault::Error);
+        simulation.disk.volume().plan(operations + 1, fault);
+        assert_eq!(simulation.call("DELETE", "").0, 500);
+        assert_eq!(simulation.disk.identity(STREAM.as_ref()), None);
+        assert_eq!(simulation.call("PUT", "new").0, 201);
+        simulation.restart_after_power_cut(seed);
+        assert_eq!(simulation.call("GET", ""), (200, "new".to_owned()));
+    }
+}
