@@ -1,6 +1,6 @@
-//! A log on a disk that fails loses no acknowledged record. The tests use ext4 and XFS, on a disk that is full or on
-//! which single reads, writes and flushes fail. After a failed write, Linux treats its cached pages as if they had been
-//! written. So the tests drop the page cache before they check the log.
+//! A log on a disk that fails loses no acknowledged record, and neither does a server with many busy streams. The tests
+//! use ext4 and XFS, on a disk that is full or on which single reads, writes and flushes fail. After a failed write, Linux
+//! treats its cached pages as if they had been written. So the tests drop the page cache before they check the log.
 //!
 //! `PROGLOG_FAILING_DISK_ROUNDS` is the number of faults for each file system and engine. A million is enough for all
 //! of them. `PROGLOG_FAILING_DISK_SEED` chooses other faults. Each failure prints a `PROGLOG_FAILING_DISK_CASE`, with
@@ -22,6 +22,8 @@ mod search;
 mod sectors;
 #[cfg(target_os = "linux")]
 mod served;
+#[cfg(target_os = "linux")]
+mod streams;
 
 #[cfg(not(target_os = "linux"))]
 fn main() {}
@@ -52,7 +54,8 @@ fn run() -> std::process::ExitCode {
                 let name = format!("{name}::{kind:?}_{engine}").to_lowercase();
                 trials.push(Trial::test(name, move || Ok(run(kind, native)?)));
             };
-            add("nothing_acknowledged_is_lost", search::search);
+            add("nothing_acknowledged_is_lost", search::of_log);
+            add("busy_streams_lose_nothing", search::of_server);
             add("a_bad_sector_is_read_around", sectors::read_around);
         }
     }

@@ -1,4 +1,4 @@
-//! Tries every fault in every step of a log's life, or a sample of them.
+//! Tries every fault in every step of the life of a log or a server, or a sample of them.
 
 use std::{collections::HashMap, env, time::Instant};
 
@@ -10,10 +10,12 @@ use crate::{
     disk::{Counts, Fault, Operation},
     life::Life,
     machine::{FileSystem, Machine},
+    streams::ServerLife,
 };
 
-/// The number of faults to try for each pair of file system and engine.
-const ROUNDS: usize = 25;
+/// The number of faults to try for each pair of file system and engine, with a log and with a server.
+const LOG_ROUNDS: usize = 25;
+const SERVER_ROUNDS: usize = 3;
 
 /// A fault, and the step in which it happens.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -23,21 +25,42 @@ struct Case {
     seed: u64,
 }
 
-/// Tries one fault after the other. Returns the error of the first one that made the log lose something.
-pub(crate) fn search(kind: FileSystem, native: bool) -> Result<(), String> {
+pub(crate) fn of_log(kind: FileSystem, native: bool) -> Result<(), String> {
+    search(
+        (kind, native, LOG_ROUNDS),
+        |machine| Life::new(machine, native, 0).count(),
+        |machine, case| Life::new(machine, native, case.seed).live_with(case.fault, case.step),
+    )
+}
+
+pub(crate) fn of_server(kind: FileSystem, native: bool) -> Result<(), String> {
+    search(
+        (kind, native, SERVER_ROUNDS),
+        |machine| ServerLife::new(machine, native, 0).count(),
+        |machine, case| {
+            ServerLife::new(machine, native, case.seed).live_with(case.fault, case.step)
+        },
+    )
+}
+
+/// Tries one fault after the other. Returns the error of the first one that has lost something.
+fn search(
+    (kind, native, rounds): (FileSystem, bool, usize),
+    count: impl Fn(&mut Machine) -> Result<Vec<Counts>, String>,
+    live: impl Fn(&mut Machine, &Case) -> Result<bool, String>,
+) -> Result<(), String> {
     let began = Instant::now();
     let mut machine = Machine::new(kind)?;
     let mut cases = match env::var("PROGLOG_FAILING_DISK_CASE") {
         Ok(case) => vec![serde_json::from_str(&case).unwrap()],
-        Err(_) => cases(&Life::new(&mut machine, native, 0).count()?),
+        Err(_) => cases(&count(&mut machine)?),
     };
     let all = cases.len();
-    cases.truncate(seeds::variable("FAILING_DISK", "ROUNDS").unwrap_or(ROUNDS));
+    cases.truncate(seeds::variable("FAILING_DISK", "ROUNDS").unwrap_or(rounds));
     let engine = if native { "native" } else { "wasm" };
     let (mut failures, mut reached) = (Vec::new(), 0);
     for case in &cases {
-        let life = Life::new(&mut machine, native, case.seed);
-        match life.live_with(case.fault, case.step) {
+        match live(&mut machine, case) {
             Ok(has_failed) => reached += usize::from(has_failed),
             Err(e) => {
                 let case = serde_json::to_string(case).unwrap();

@@ -1,0 +1,276 @@
+//! Runs a server with many busy streams through a series of steps, on a machine whose disk may fail in one of them.
+
+use std::{
+    io::{BufRead, BufReader, copy, sink},
+    thread,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use proglog_tests::program::{Running, proglog};
+use rustix::process::{Pid, Signal, kill_process};
+use ureq::{Agent, http::Request};
+
+use crate::{
+    disk::{Counts, Fault},
+    machine::Machine,
+};
+
+/// So many that a checkpoint syncs the whole file system.
+const STREAMS: usize = 32;
+const CLIENTS: usize = 8;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Start,
+    /// Appends a message to each stream, and creates the stream if necessary.
+    Append,
+    /// Redacts a message of another stream, which empties the journal.
+    Checkpoint,
+    CheckpointBesideAppends,
+    Kill,
+    CutPower,
+    Stop,
+}
+
+const STEPS: [Step; 16] = [
+    Step::Start,
+    Step::Append,
+    Step::Append,
+    Step::Checkpoint,
+    Step::Append,
+    Step::CheckpointBesideAppends,
+    Step::Append,
+    Step::Kill,
+    Step::Start,
+    Step::Append,
+    Step::Checkpoint,
+    Step::Append,
+    Step::CutPower,
+    Step::Start,
+    Step::Append,
+    Step::Stop,
+];
+
+/// A server, its machine, and what its streams have to hold.
+pub(crate) struct ServerLife<'a> {
+    machine: &'a mut Machine,
+    server: Option<Server>,
+    native: bool,
+    streams: Vec<Stream>,
+    rng: Rng,
+    /// Whether the fault has begun. No request may fail before.
+    may_fail: bool,
+    history: Vec<String>,
+}
+
+struct Stream {
+    path: String,
+    /// Each message that was sent, and whether it was acknowledged.
+    sent: Vec<(String, bool)>,
+}
+
+impl<'a> ServerLife<'a> {
+    /// Starts the machine with an empty file system. `seed` decides the last step, and what a power cut loses.
+    pub(crate) fn new(machine: &'a mut Machine, native: bool, seed: u64) -> Self {
+        machine.begin();
+        let stream = |number| Stream {
+            path: format!("/v1/stream/{number}"),
+            sent: Vec::new(),
+        };
+        Self {
+            machine,
+            server: None,
+            native,
+            streams: (0..STREAMS).map(stream).collect(),
+            rng: Rng::with_seed(seed),
+            may_fail: false,
+            history: Vec::new(),
+        }
+    }
+
+    /// Runs all steps without a fault. Returns for each step how often it used the disk.
+    pub(crate) fn count(mut self) -> Result<Vec<Counts>, String> {
+        let (mut counts, mut has_journaled) = (Vec::new(), false);
+        for step in STEPS {
+            self.machine.disk.take_counts();
+            self.step(step)?;
+            has_journaled |= self.machine.directory().join("streams/.journal").exists();
+            let counted = self.machine.disk.take_counts();
+            let is_of_server = !matches!(step, Step::Kill | Step::CutPower);
+            counts.push(if is_of_server {
+                counted
+            } else {
+                Counts::default()
+            });
+        }
+        match has_journaled {
+            true => Ok(counts),
+            false => Err("the server does not use its journal".to_owned()),
+        }
+    }
+
+    /// Runs the steps with a fault in step `at`, and some steps after it. Returns whether the disk has failed.
+    pub(crate) fn live_with(mut self, fault: Fault, at: usize) -> Result<bool, String> {
+        let lived = self.live_and_end(fault, at);
+        lived.map_err(|e| format!("{e}\n{}", self.history.join("\n")))
+    }
+
+    fn live_and_end(&mut self, fault: Fault, at: usize) -> Result<bool, String> {
+        STEPS[..at].iter().try_for_each(|&step| self.step(step))?;
+        self.history.push(format!("{fault:?}"));
+        self.machine.fail(fault);
+        self.may_fail = true;
+        self.step(STEPS[at])?;
+        let has_failed = self.machine.heal();
+        let end = self.rng.usize(at..STEPS.len());
+        (STEPS[at + 1..=end].iter()).try_for_each(|&step| self.step(step))?;
+        self.step(Step::CutPower)?;
+        self.may_fail = false;
+        self.step(Step::Start)?;
+        self.step(Step::Append)?;
+        let server = self.server.as_ref().expect("it has started");
+        self.streams.iter().try_for_each(|it| it.check(server))?;
+        Ok(has_failed)
+    }
+
+    fn step(&mut self, step: Step) -> Result<(), String> {
+        let done = match (step, &mut self.server) {
+            (Step::Start, _) => {
+                Server::start(self.machine, self.native).map(|it| self.server = Some(it))
+            }
+            (Step::Kill, _) => {
+                self.server = None;
+                Ok(())
+            }
+            (Step::CutPower, _) => {
+                self.server = None;
+                self.machine.cut_power(&mut self.rng);
+                Ok(())
+            }
+            (_, None) => Err("the server has not started".to_owned()),
+            (Step::Append, Some(server)) => append_to_all(&mut self.streams, server),
+            (Step::Checkpoint, Some(server)) => server.checkpoint(),
+            (Step::CheckpointBesideAppends, Some(server)) => thread::scope(|scope| {
+                let checkpoint = scope.spawn(|| server.checkpoint());
+                append_to_all(&mut self.streams, server).and(checkpoint.join().unwrap())
+            }),
+            (Step::Stop, Some(server)) => server.stop(),
+        };
+        self.history.push(format!("{step:?}: {done:?}"));
+        done.or_else(|e| if self.may_fail { Ok(()) } else { Err(e) })
+    }
+}
+
+/// Returns the first error, after all streams have had their turn.
+fn append_to_all(streams: &mut [Stream], server: &Server) -> Result<(), String> {
+    let append = |streams: &mut [Stream]| {
+        let appended: Vec<_> = streams.iter_mut().map(|it| it.append(server)).collect();
+        appended.into_iter().collect::<Result<(), String>>()
+    };
+    thread::scope(|scope| {
+        let shares = streams.chunks_mut(STREAMS / CLIENTS);
+        let clients: Vec<_> = shares.map(|it| scope.spawn(move || append(it))).collect();
+        clients.into_iter().try_for_each(|it| it.join().unwrap())
+    })
+}
+
+impl Stream {
+    fn append(&mut self, server: &Server) -> Result<(), String> {
+        if !self.sent.iter().any(|it| it.1) {
+            server.ask("PUT", &self.path, "")?;
+        }
+        // Some messages fit in a page of a file, others do not.
+        let name = format!("{} {};", self.path, self.sent.len());
+        let message = name.repeat([1, 300, 20][self.sent.len() % 3]) + "\n";
+        let appended = server.ask("POST", &self.path, &message);
+        self.sent.push((message, appended.is_ok()));
+        appended.map(drop)
+    }
+
+    /// Checks that the stream has each acknowledged message once and in order, and no message that was not sent.
+    fn check(&self, server: &Server) -> Result<(), String> {
+        let content = server.ask("GET", &self.path, "")?;
+        let mut rest = content.as_str();
+        for (number, (message, is_acknowledged)) in self.sent.iter().enumerate() {
+            match rest.strip_prefix(message) {
+                Some(after) => rest = after,
+                None if *is_acknowledged => {
+                    return Err(format!("{} lacks message {number}", self.path));
+                }
+                None => {}
+            }
+        }
+        match rest.is_empty() {
+            true => Ok(()),
+            false => Err(format!("{} has more than was sent", self.path)),
+        }
+    }
+}
+
+/// The program `proglog serve`. Dropping it kills the program.
+struct Server {
+    process: Running,
+    url: String,
+    agent: Agent,
+}
+
+impl Server {
+    fn start(machine: &Machine, native: bool) -> Result<Self, String> {
+        let mut command = proglog();
+        // The memory decides the size of the journal, for which the small disk must have room.
+        command.args("serve --listen 127.0.0.1:0 --disk-reserve 0 --memory-max 32M".split(' '));
+        command.args(["--engine", if native { "native" } else { "wasm" }]);
+        let mut process = Running::start(command.arg("--dir").arg(machine.directory()));
+        let (_, output, mut errors) = process.pipes();
+        let Some(Ok(line)) = BufReader::new(output).lines().next() else {
+            return Err(std::io::read_to_string(errors).unwrap_or_default());
+        };
+        thread::spawn(move || copy(&mut errors, &mut sink()));
+        let url = line.split(' ').find(|it| it.starts_with("http://"));
+        let config = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_idle_connections_per_host(CLIENTS + 1)
+            .timeout_global(Some(Duration::from_secs(60)));
+        Ok(Self {
+            process,
+            url: url.expect("the server's address").to_owned(),
+            agent: config.build().into(),
+        })
+    }
+
+    /// Returns the body of a successful answer.
+    fn ask(&self, method: &str, path: &str, body: &str) -> Result<String, String> {
+        let request = Request::builder()
+            .method(method)
+            .uri(self.url.clone() + path);
+        let request = request.header("content-type", "text/plain").body(body);
+        let failed = |e| format!("{method} {path}: {e}");
+        let mut answer = self.agent.run(request.unwrap()).map_err(failed)?;
+        let body = answer.body_mut().read_to_string().map_err(failed)?;
+        match answer.status().is_success() {
+            true => Ok(body),
+            false => Err(format!("{method} {path}: {} {body}", answer.status())),
+        }
+    }
+
+    fn checkpoint(&self) -> Result<(), String> {
+        self.ask("PUT", "/v1/stream/redacted", "")?;
+        let appended = self.ask("POST", "/v1/records/redacted", r#"{"value":"eA=="}"#)?;
+        let offset = &serde_json::from_str::<serde_json::Value>(&appended).unwrap()["offset"];
+        let redaction = format!("/v1/records/redacted?offset={offset}");
+        self.ask("DELETE", &redaction, "").map(drop)
+    }
+
+    fn stop(&mut self) -> Result<(), String> {
+        let pid = Pid::from_raw(self.process.id().cast_signed()).expect("a process");
+        kill_process(pid, Signal::TERM).map_err(|e| e.to_string())?;
+        loop {
+            match self.process.ended() {
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => return Err(status.to_string()),
+                None => thread::sleep(Duration::from_millis(5)),
+            }
+        }
+    }
+}
