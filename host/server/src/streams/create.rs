@@ -70,11 +70,19 @@ impl Streams {
             let _name = self.creating[usize::from(hash.to_le_bytes()[0])]
                 .lock()
                 .await;
-            if let Some(created) = self.create_in_journal(&name, &create).await? {
-                return Ok(created);
-            }
             let this = Arc::clone(&self);
-            blocking::run(&threads, move || this.create_with_files(&name, create)).await
+            match self.create_in_journal(&name, &create).await {
+                Ok(Some(created)) => Ok(created),
+                Ok(None) => {
+                    blocking::run(&threads, move || this.create_with_files(&name, create)).await
+                }
+                Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
+                    // The journal may have the stream after all. Ignore errors: the next checkpoint also removes it.
+                    let _ = blocking::run(&threads, move || Ok(this.void_entries(&name)?)).await;
+                    Err(error.into())
+                }
+                Err(error) => Err(error),
+            }
         });
         created.await.unwrap_or(Err(ServerError::Bug))
     }
