@@ -16,8 +16,8 @@ use super::{
     simulation::Simulation,
 };
 
-/// With more possible states than this, requests go to no further stream.
-const MODELS_MAX: usize = 8;
+/// The most states, and the most unsynced records, that count as few.
+const FEW: usize = 3;
 
 impl Simulation {
     pub(super) fn next_number(&mut self) -> u32 {
@@ -33,15 +33,10 @@ impl Simulation {
         found.filter(|_| !one_in(random, 12)).unwrap_or(first + 1)
     }
 
-    /// Returns a stream for a request beside those to `name`. After a fault the possible losses of all logs multiply, so
-    /// another stream must have nothing to lose.
-    pub(super) fn stream_beside(&self, random: &mut Rng, name: Name) -> Name {
-        let other = self.stream(random, true);
-        let mut logs = self.models.iter().flat_map(|it| &it.logs[other]);
-        match logs.all(|log| log.synced == log.slots.len()) && self.models.len() <= MODELS_MAX {
-            true => other,
-            false => name,
-        }
+    /// Returns whether a log can get a request beside other logs. After a fault their possible losses multiply.
+    pub(super) fn has_few_losses(&self, name: Name) -> bool {
+        let mut logs = self.models.iter().flat_map(|it| &it.logs[name]);
+        self.models.len() <= FEW && logs.all(|log| log.slots.len() <= log.synced + FEW)
     }
 
     pub(super) fn name(&self, random: &mut Rng) -> Name {

@@ -39,7 +39,12 @@ impl Simulation {
         let done = self.run_checkpoint(|this| {
             this.note("    a step of the checkpoint ends");
             let may_send = is_busy && checked.is_ok() && !this.disk.volume().is_crashed;
-            if may_send && sent.len() < REQUESTS_BETWEEN_MAX && one_in(random, 3) {
+            let name = this.stream(random, true);
+            if may_send
+                && sent.len() < REQUESTS_BETWEEN_MAX
+                && one_in(random, 3)
+                && (fault.is_none() || this.has_few_losses(name))
+            {
                 checked = this.send_between(random, name).map(|it| sent.push(it));
             }
         });
@@ -78,7 +83,6 @@ impl Simulation {
     }
 
     fn send_between(&mut self, random: &mut Rng, name: Name) -> Checked<(Request, Answer)> {
-        let name = self.stream_beside(random, name);
         let action = match self.plan.action(random) {
             // A redaction would wait for the end of the checkpoint.
             Action::Redact => Action::Append,
@@ -111,9 +115,9 @@ impl Simulation {
             if round > 0 && (done.is_err() || self.parts().len() > 1) {
                 return violation("one stream keeps old parts in the journal", "");
             }
-            let name = self.stream_beside(random, broken);
+            let name = self.stream(random, true);
             let request = self.request(random, Action::Append, name);
-            if !matches!(request.change, Change::Append(_)) {
+            if !matches!(request.change, Change::Append(_)) || !self.has_few_losses(name) {
                 continue;
             }
             let answer = self.send(slice::from_ref(&request))?.remove(0);

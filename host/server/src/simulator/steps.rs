@@ -118,9 +118,10 @@ impl Simulation {
             }
         }
         if action == Action::Crowd {
-            for _ in 0..2 {
-                let name = self.stream_beside(random, name);
-                requests.push(self.request(random, action, name));
+            for other in [(); 2].map(|()| self.stream(random, true)) {
+                if fault.is_none() || self.has_few_losses(name) && self.has_few_losses(other) {
+                    requests.push(self.request(random, action, other));
+                }
             }
         }
         self.inject(fault);
