@@ -328,8 +328,7 @@ impl Journal {
 
     /// Appends entries durably. After an error they may or may not be replayed.
     fn append(&self, parts: &mut Parts, entries: &Entries) -> Result<()> {
-        parts.used = Some(Instant::now());
-        parts.appended = parts.appended.or(parts.used);
+        parts.appended.get_or_insert_with(Instant::now);
         let appended = self.activate(parts).and_then(|active| {
             active.bytes += entries.bytes();
             let records = entries.records();
@@ -338,6 +337,8 @@ impl Journal {
                 .append_batch_with(&records, Durability::Synced.into());
             appended.map(drop)
         });
+        // Take the time now: a slow sync is not a pause between appends.
+        parts.used = Some(Instant::now());
         if appended.is_err() {
             // Syncing the part again could succeed without writing what the failed sync has lost.
             parts.end_active();
