@@ -297,3 +297,41 @@ fn has_index(directory: &Path) -> bool {
     directory.join("0.index").exists()
         || fs::read_dir(directory).is_ok_and(|files| files.flatten().any(is_index))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use proglog::{Log, NewRecord, Options};
+
+    use super::created_streams;
+    use crate::{EngineKind, Home};
+
+    #[test]
+    fn only_streams_that_a_checkpoint_is_creating_are_left_out() {
+        let server = tempfile::tempdir().unwrap();
+        let streams = server.path().join("streams");
+        drop(Log::open(streams.join("complete"), Options::new()).unwrap());
+        for name in ["%4eew", "damaged", "voided"] {
+            fs::create_dir(streams.join(name)).unwrap();
+            fs::write(streams.join(name).join("stream.json"), "").unwrap();
+        }
+        let part = Log::open(streams.join(".journal/1"), Options::new()).unwrap();
+        for (kind, name) in [
+            ('D', "complete"),
+            ('D', "New"),
+            ('D', "voided"),
+            ('V', "voided"),
+        ] {
+            let key = format!("{kind}{:016x}{name}", 0);
+            part.append(NewRecord::new("").key(&key)).unwrap();
+        }
+        let homes = created_streams(&Home::directory(EngineKind::Native, server.path())).unwrap();
+        let mut paths: Vec<_> = homes.iter().filter_map(|it| it.backend.path()).collect();
+        paths.sort();
+        assert_eq!(
+            paths,
+            ["complete", "damaged", "voided"].map(|it| streams.join(it))
+        );
+    }
+}

@@ -58,9 +58,9 @@ impl Frozen {
             assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
             make_busy(&site, attempt);
             assert_eq!(site.append(&old, r#""second""#), 204);
+            let journal_bytes = site.metric("journal_bytes");
             assert_eq!(site.append(&old, r#""third""#), 204);
             site.create(&new, &[], r#""fresh""#);
-            let journal_bytes = site.metric("journal_bytes");
             let server = &site.served().0;
             server.signal(Signal::STOP);
             let pid = Pid::from_raw(server.id().try_into().unwrap());
