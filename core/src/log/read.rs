@@ -99,6 +99,39 @@ impl<B: Backend> Log<B> {
         Ok(read?.unwrap_or_default())
     }
 
+    /// Copies up to `bytes_max` bytes of a store into `buffer`, from where the index has the record `from`, and returns
+    /// their number. The buffer grows if necessary.
+    ///
+    /// This checks nothing, so that a caller that parses each record anyway needs only one pass. The bytes may be
+    /// damaged, end within a frame, or go beyond the log's end. Use only records that pass [`Record::first_in`], have a
+    /// checksum and the expected offset, and lie below [`Log::next_offset`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Log::read`], except that damage and gaps may go unnoticed.
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Offset, Options, Record};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append_batch(["a", "b"])?;
+    /// let mut buffer = Vec::new();
+    /// let bytes = log.read_unchecked_into(Offset(1), 4096, &mut buffer)?;
+    /// let record = Record::first_in(&buffer[..bytes]).expect("it is not damaged");
+    /// assert_eq!((record.offset(), record.value()), (Offset(1), &b"b"[..]));
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn read_unchecked_into(
+        &self,
+        from: Offset,
+        bytes_max: usize,
+        buffer: &mut Vec<u8>,
+    ) -> Result<usize> {
+        let read = |segment: &SegmentFiles<B::File>| segment.chunk_into(from, bytes_max, buffer);
+        Ok(self.shared.in_segment(from, read)?)
+    }
+
     /// Returns where a record is stored: its segment, and its position in that segment's store.
     ///
     /// # Errors

@@ -145,8 +145,7 @@ impl<F: BackendFile> SegmentFiles<F> {
         bytes_max: usize,
         buffer: &mut Vec<u8>,
     ) -> Result<usize, BoxedError> {
-        let position = self.position(from)?;
-        let bytes = self.store.read_into(position, bytes_max, buffer)?;
+        let bytes = self.chunk_into(from, bytes_max, buffer)?;
         let whole = self.whole_frames(&buffer[..bytes], from);
         if whole > 0 {
             return Ok(whole);
@@ -221,6 +220,17 @@ impl<F: BackendFile> SegmentFiles<F> {
     /// from the file. They may end in the middle of a frame.
     pub(crate) fn chunk(&self, from: Offset, bytes_max: usize) -> Result<Bytes, BoxedError> {
         self.bytes_from(self.position(from)?, bytes_max)
+    }
+
+    /// Copies up to `bytes_max` bytes of the store into `buffer`, starting at the record `from`. Returns their number.
+    pub(crate) fn chunk_into(
+        &self,
+        from: Offset,
+        bytes_max: usize,
+        buffer: &mut Vec<u8>,
+    ) -> Result<usize, BoxedError> {
+        self.store
+            .read_into(self.position(from)?, bytes_max, buffer)
     }
 
     /// Returns bytes of the store from `position` on: all that are in memory, or up to `bytes_max` bytes from the file.

@@ -18,6 +18,8 @@ pub mod remote;
 pub mod reopening;
 #[doc(hidden)]
 pub mod scan;
+#[doc(hidden)]
+pub mod visit;
 pub mod wire;
 
 use std::{

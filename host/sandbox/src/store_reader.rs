@@ -13,17 +13,10 @@ use std::{
 };
 
 use proglog::{Access, Backend, BackendFile, FsBackend, FsFile, Offset, Record};
-use proglog_engine::lock;
+use proglog_engine::{lock, visit::visit_pieces};
 
 use super::directory::GuestDir;
 
-/// How many bytes are read at a time. They stay in the processor's cache while they are verified and copied.
-const PIECE_BYTES: usize = 96 << 10;
-/// The size of the first read if the caller wants only few records.
-const PIECE_BYTES_MIN: usize = 4 << 10;
-/// Larger frames are left to the guest, whose memory is limited.
-const FRAME_BYTES_MAX: usize = 1 << 20;
-const LENGTH_BYTES: usize = 8;
 /// An index entry is a `u32`, the offset minus the base, and a `u64`, the position.
 const ENTRY_BYTES: usize = 12;
 
@@ -71,31 +64,12 @@ impl StoreReader {
     ) -> Option<()> {
         let _slot = Slot::take()?;
         let base = self.base_of(directory, offsets.start)?;
-        let (store, mut position) = open_at(directory.host(), base, offsets.start)?;
-        // Guess that a few records are small: live readers mostly want just one.
-        let records = usize::try_from(offsets.end.0.saturating_sub(offsets.start.0)).ok()?;
-        let mut piece_bytes = (records.saturating_mul(PIECE_BYTES_MIN).min(bytes_hint))
-            .clamp(PIECE_BYTES_MIN, PIECE_BYTES);
-        let (mut next, mut piece) = (offsets.start, Vec::new());
-        while next < offsets.end {
-            piece.resize(piece_bytes, 0);
-            let read = store.read_at(&mut piece, position).ok()?;
-            directory.count_read(read);
-            let mut rest = &piece[..read];
-            while let Ok(record) = &Record::first_in(rest) {
-                rest = &rest[record.frame().len()..];
-                let is_next = next < offsets.end && record.offset() == next && record.is_checked();
-                (is_next && visit(record)).then_some(())?;
-                next = next.next();
-            }
-            // Continue only if the piece ends within a frame, and the file does not.
-            let frame_bytes = frame_bytes(rest)?;
-            (frame_bytes > rest.len() && read == piece_bytes).then_some(())?;
-            position += (read - rest.len()) as u64;
-            piece_bytes = piece_bytes
-                .max(frame_bytes)
-                .max(bytes_hint.min(PIECE_BYTES));
-        }
+        let (store, position) = open_at(directory.host(), base, offsets.start)?;
+        visit_pieces(offsets, bytes_hint, visit, |piece, buffer| {
+            buffer.resize(piece.bytes_max, 0);
+            let read = store.read_at(buffer, position.checked_add(piece.distance)?);
+            read.ok().inspect(|&bytes| directory.count_read(bytes))
+        });
         Some(())
     }
 
@@ -132,12 +106,4 @@ fn open_at(files: &FsBackend, base: Offset, offset: Offset) -> Option<(FsFile, u
     let store = open("store").ok()?;
     let is_pair = !is_rewritten && !index.is_removed().ok()? && files.is_in_place().ok()?;
     is_pair.then_some((store, u64::from_be_bytes(position.try_into().ok()?)))
-}
-
-/// Returns the size of the frame that begins with `head`, or the size of its length if that is incomplete. Returns
-/// `None` above [`FRAME_BYTES_MAX`].
-fn frame_bytes(head: &[u8]) -> Option<usize> {
-    let length = head.first_chunk().map_or(0, |it| u64::from_be_bytes(*it));
-    let bytes = usize::try_from(length).ok()?.checked_add(LENGTH_BYTES)?;
-    (bytes <= FRAME_BYTES_MAX).then_some(bytes)
 }

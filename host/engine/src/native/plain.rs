@@ -9,10 +9,8 @@ use proglog::{
 
 use crate::{
     Engine, Records, Result, Subscription, forward, reopening::OpenLog, scan::until_error,
+    visit::visit_pieces,
 };
-
-/// A scan reads this far ahead, so a smaller read is cheaper as a batch.
-const VISITED_BYTES_MIN: usize = 256 << 10;
 
 impl<B: Backend> Engine for Log<B>
 where
@@ -43,16 +41,11 @@ where
         bytes_hint: usize,
         visit: &mut dyn FnMut(&Record<&[u8]>) -> bool,
     ) {
-        if bytes_hint < VISITED_BYTES_MIN {
-            return;
-        }
-        let (mut next, mut scan) = (offsets.start, Log::scan(self, offsets));
-        while let Some(Ok(record)) = &scan.next_borrowed()
-            && record.offset() == next
-            && visit(record)
-        {
-            next = next.next();
-        }
+        let offsets = offsets.start..offsets.end.min(Log::next_offset(self));
+        visit_pieces(offsets, bytes_hint, visit, |piece, buffer| {
+            self.read_unchecked_into(piece.from, piece.bytes_max, buffer)
+                .ok()
+        });
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {

@@ -1,5 +1,7 @@
 //! The host lends intact records from the files, and leaves everything else to the guest.
 
+use proglog_engine::native::open_to_read;
+
 use super::*;
 
 /// Returns the offsets that one visit reaches, after checking each record against `expected`.
@@ -34,10 +36,13 @@ fn a_visit_needs_no_guest_and_keeps_to_its_range_and_segment() {
     let open = log.inner.log().unwrap();
     // As during a sync.
     let _busy = lock(&open.runner.guest);
-    for from in 0..20 {
-        let segment_end = (from / 10 + 1) * 10;
-        assert_eq!(visited(&log, from..20, &records), from..segment_end);
-        assert_eq!(visited(&log, from..from + 1, &records), from..from + 1);
+    let native = open_to_read(directory.path(), Options::new()).unwrap();
+    for log in [&log as &dyn Engine, &native] {
+        for from in 0..20 {
+            let segment_end = (from / 10 + 1) * 10;
+            assert_eq!(visited(log, from..20, &records), from..segment_end);
+            assert_eq!(visited(log, from..from + 1, &records), from..from + 1);
+        }
     }
 }
 

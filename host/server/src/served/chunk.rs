@@ -163,7 +163,7 @@ impl<F: Format> Rendering<F> {
     }
 
     /// Adds a verified record, unless the chunk is full.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_record(&mut self, record: &Record<&[u8]>) -> Outcome<()> {
         match self.admit(record.frame().len(), record.offset().next()) {
             true => self.format.add_record(record, &self.bounds, &mut self.body),
@@ -190,7 +190,7 @@ impl<F: Format> Rendering<F> {
     }
 
     /// Counts a frame that ends before the offset `next`. Returns `false` if it does not fit.
-    #[inline]
+    #[inline(always)]
     fn admit(&mut self, frame_bytes: usize, next: Offset) -> bool {
         let bytes = self.bytes + frame_bytes;
         if bytes > self.bytes_max && self.bytes > 0 {

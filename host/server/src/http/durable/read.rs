@@ -127,7 +127,7 @@ impl Format for Joined {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn add_record(self, record: &Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
         let value = record.value();
         match self {
