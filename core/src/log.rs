@@ -93,7 +93,7 @@ pub struct Log<B: Backend = DefaultBackend> {
     shared: Arc<Shared<B>>,
 }
 
-/// The state of a log, shared by its callers and its worker thread.
+/// The state of a log, shared by its callers and its background threads.
 #[derive(Debug)]
 struct Shared<B: Backend> {
     backend: B,
@@ -110,6 +110,7 @@ struct Shared<B: Backend> {
     finding_producers: Mutex<()>,
     commit: Commit<B>,
     worker: Worker<B>,
+    sealer: Worker<B>,
     subscribers: Subscribers,
     /// Held while a thread rewrites segments, for example to compact them.
     compacting: Mutex<()>,
@@ -125,10 +126,10 @@ impl Log<FsBackend> {
     /// Opens the log in a directory for reading and appending. Creates the directory if it is missing. After an unclean
     /// stop, recovers the log: see [`Log::recovery_report`].
     ///
-    /// Files are mapped into memory; [`Log::open_files`] can open the log without that. A background thread named
-    /// `proglog` starts as soon as there is work for it: sealing full segments, preparing space (see
+    /// Files are mapped into memory; [`Log::open_files`] can open the log without that. Two background threads named
+    /// `proglog` start as soon as there is work for them: sealing full segments, preparing space (see
     /// [`FsBackend::prepare`]), syncing within [`Options::sync_interval`], and removing records that are older than
-    /// [`Options::retention`] allows. If a write or sync fails in this thread, the log is poisoned, as after a failed
+    /// [`Options::retention`] allows. If a write or sync fails in one of them, the log is poisoned, as after a failed
     /// append.
     ///
     /// A log that was closed opens without a scan. After an unclean stop, opening may have to scan the last segment,
@@ -281,6 +282,7 @@ impl<B: Backend> Log<B> {
             finding_producers: Mutex::default(),
             commit: Commit::default(),
             worker: Worker::default(),
+            sealer: Worker::default(),
             subscribers: Subscribers::default(),
             compacting: Mutex::default(),
             age_clock: Mutex::default(),
@@ -775,7 +777,7 @@ impl<B: Backend> Shared<B> {
             self.subscribers.wake_anyway();
             return Ok(());
         }
-        self.worker.stop();
+        self.stop_workers();
         let leading = self.lead();
         let mut writer = self.writer_anyway();
         // A read may rebuild an index file. It then holds one of these three locks and checks `closed` first. So no
@@ -808,7 +810,7 @@ impl<B: Backend> Shared<B> {
         if self.read_only {
             return Err(Error::ReadOnly.into());
         }
-        self.worker.stop();
+        self.stop_workers();
         let _leading = self.lead();
         let _writer = self.writer_anyway();
         self.closed.store(true, Release);

@@ -19,10 +19,6 @@ use crate::{AppendOptions, Backend, Durability, Error, Gap, NewRecord, Offset, e
 /// The maximum number of segments that wait to be sealed. After a crash, opening the log has to scan all of them.
 pub(super) const UNSEALED_MAX: usize = 16;
 
-/// Once this many segments wait to be sealed, they are sealed even if no one requests a sync. Doing it earlier would
-/// write their bytes to the disk while appends are running, without need.
-const UNSEALED_KEPT: usize = 4;
-
 /// Once this many bytes are unsynced, records are copied into the mapped file and no longer into a buffer. Logs that
 /// sync more often keep using the buffer, because mapping fills the file with zeros, and each sync would write those
 /// too.
@@ -249,9 +245,7 @@ impl<B: Backend> Shared<B> {
             // Have the worker sync the directory. Without a worker, the next sync or the next new segment does it.
             self.wake_worker(|wanted| wanted.sync_new_files = true);
             drop(writer);
-            if self.commit.unsealed() >= UNSEALED_KEPT {
-                self.seal_soon()?;
-            }
+            self.seal_soon()?;
             self.retain_soon()?;
         } else {
             drop(writer);

@@ -22,6 +22,9 @@ use super::{
 };
 use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
 
+/// Without a sealer, an append seals the full segments once this many have gathered, even if no one requests a sync. So
+/// a shorter burst of appends does not wait for the disk.
+const UNSEALED_KEPT: usize = 4;
 /// How many syncs a thread waits for before it goes to sleep. A thread that arrives during a sync also has to wait for
 /// the next one, because only the next one covers its records.
 const SYNCS_AWAKE: u32 = 2;
@@ -277,9 +280,9 @@ impl<B: Backend> Shared<B> {
         self.commit(next)
     }
 
-    /// Seals the segments that wait for it: in the worker if there is one, otherwise before returning.
+    /// Has the sealer seal the segments that wait for it. Without that thread, seals them if enough have gathered.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
-        if self.wake_worker(|wanted| wanted.seal = true) {
+        if self.wake_sealer() || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());
         }
         self.lead().seal_all()

@@ -1,6 +1,7 @@
-//! The background thread of a log. It does work that appends should not wait for: it seals full segments, prepares
-//! space, syncs when the sync interval is over, and removes expired segments. Only logs in a directory have this
-//! thread, and it starts when there is something to do.
+//! The background threads of a log, which do work that appends should not wait for. The worker prepares space, syncs
+//! when the sync interval is over, and removes expired segments. A second one, the sealer, seals full segments: that
+//! takes so long that appends would run out of mapped memory meanwhile. Only logs in a directory have these threads, and
+//! each starts when it has something to do.
 
 use std::{
     fmt,
@@ -22,7 +23,8 @@ use crate::{FsBackend, Log, Offset};
 
 /// The tasks of the worker.
 pub(super) struct Wanted<B: Backend> {
-    pub(super) seal: bool,
+    /// The only task of the sealer.
+    seal: bool,
     pub(super) sync_new_files: bool,
     /// Whether to remove expired segments.
     pub(super) retain: bool,
@@ -99,7 +101,7 @@ impl<B: Backend> Worker<B> {
     }
 
     /// Stops the thread, and waits until it has finished its current task.
-    pub(super) fn stop(&self) {
+    fn stop(&self) {
         self.wanted().stop = true;
         self.changed.notify_all();
         let thread = self
@@ -123,8 +125,22 @@ impl<B: Backend> Shared<B> {
     /// Gives the worker a task, and starts its thread if necessary. Returns `false` if there is no thread: the caller
     /// then has to do the work.
     pub(super) fn wake_worker(self: &Arc<Self>, want: impl FnOnce(&mut Wanted<B>)) -> bool {
-        let worker = &self.worker;
-        if !worker.is_employed() && !self.start_worker() {
+        self.wake(&self.worker, want)
+    }
+
+    /// Has the sealer seal all full segments. Returns `false` if there is no such thread.
+    pub(super) fn wake_sealer(self: &Arc<Self>) -> bool {
+        self.wake(&self.sealer, |wanted| wanted.seal = true)
+    }
+
+    /// Stops both threads, and waits until they have finished their current tasks.
+    pub(super) fn stop_workers(&self) {
+        self.worker.stop();
+        self.sealer.stop();
+    }
+
+    fn wake(self: &Arc<Self>, worker: &Worker<B>, want: impl FnOnce(&mut Wanted<B>)) -> bool {
+        if !worker.is_employed() && !self.start(worker) {
             return false;
         }
         let mut wanted = worker.wanted();
@@ -136,19 +152,15 @@ impl<B: Backend> Shared<B> {
         true
     }
 
-    fn start_worker(self: &Arc<Self>) -> bool {
-        let Some(start) = self.worker.start.get() else {
+    fn start(self: &Arc<Self>, worker: &Worker<B>) -> bool {
+        let Some(start) = worker.start.get() else {
             return false;
         };
-        let mut thread = self
-            .worker
-            .thread
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if thread.is_none() && !self.worker.wanted().stop {
+        let mut thread = worker.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        if thread.is_none() && !worker.wanted().stop {
             // Ignore errors: without a thread, appends do the work.
             *thread = start(Arc::clone(self)).ok();
-            self.worker.employed.store(thread.is_some(), Release);
+            worker.employed.store(thread.is_some(), Release);
         }
         thread.is_some()
     }
@@ -171,8 +183,6 @@ impl<B: Backend> Shared<B> {
         // How often to search for expired segments, and the time of the next search.
         let look_every = self.options.retention.age_max.map(look_every);
         let mut look_at = Duration::ZERO;
-        // When to seal the full segments that are still unsealed by then.
-        let mut seal_at: Option<Duration> = None;
         let mut wanted = worker.wanted();
         while !wanted.stop {
             let now = self.now().unwrap_or_default();
@@ -180,12 +190,7 @@ impl<B: Backend> Shared<B> {
             if sync {
                 wanted.sync_at = None;
             }
-            let has_waited = seal_at.take_if(|at| *at <= now).is_some();
-            let seal = std::mem::take(&mut wanted.seal) || has_waited;
             let new_files = std::mem::take(&mut wanted.sync_new_files);
-            if new_files {
-                seal_at.get_or_insert(now + UNSEALED_TIME_MAX);
-            }
             let looks = look_every.filter(|_| look_at <= now);
             look_at = looks.map_or(look_at, |every| now + every);
             let retain = std::mem::take(&mut wanted.retain) || looks.is_some();
@@ -194,7 +199,7 @@ impl<B: Backend> Shared<B> {
                 worker.watches.store(true, Relaxed);
                 watched.get_or_insert_with(|| self.appended());
             }
-            if seal || new_files || retain || sync || prepare.is_some() || map.is_some() {
+            if new_files || retain || sync || prepare.is_some() || map.is_some() {
                 drop(wanted);
                 // Ignore errors: a failure poisons the log, and the next append reports that.
                 if new_files {
@@ -206,9 +211,6 @@ impl<B: Backend> Shared<B> {
                 if let Some((segment, to)) = prepare {
                     let _ = self.prepare(&segment, to, || true);
                 }
-                if seal {
-                    let _ = self.lead().seal_all();
-                }
                 if sync {
                     let _ = self.sync();
                 }
@@ -219,7 +221,7 @@ impl<B: Backend> Shared<B> {
                 wanted = worker.wanted();
                 continue;
             }
-            let due = [wanted.sync_at, seal_at, look_every.map(|_| look_at)];
+            let due = [wanted.sync_at, look_every.map(|_| look_at)];
             let until_due = due.into_iter().flatten().map(|at| at.saturating_sub(now));
             let wait = until_due.chain(watched.map(|_| AT_REST)).min();
             let timed_out = match wait {
@@ -245,6 +247,24 @@ impl<B: Backend> Shared<B> {
                 }
                 wanted = worker.wanted();
             }
+        }
+    }
+
+    /// Runs in the sealer's thread until it is stopped.
+    #[cfg(not(target_family = "wasm"))]
+    fn seal_when_wanted(&self) {
+        let _ended = PoisonIfPanicking(self);
+        let mut wanted = self.sealer.wanted();
+        while !wanted.stop {
+            wanted = if std::mem::take(&mut wanted.seal) {
+                drop(wanted);
+                // Ignore errors: a failure poisons the log, and the next append reports that.
+                let _ = self.lead().seal_all();
+                self.sealer.wanted()
+            } else {
+                let woken = self.sealer.changed.wait(wanted);
+                woken.unwrap_or_else(PoisonError::into_inner)
+            };
         }
     }
 
@@ -279,28 +299,27 @@ fn look_every(age_max: Duration) -> Duration {
     (age_max / 8).clamp(Duration::from_secs(1), Duration::from_secs(60))
 }
 
-/// A full segment is sealed after this time, even if no sync is requested. Opening a log after a crash has to write
-/// all unsealed segments again.
-#[cfg(not(target_family = "wasm"))]
-const UNSEALED_TIME_MAX: Duration = Duration::from_secs(5);
-
 /// After this time without an append, the log counts as idle.
 #[cfg(not(target_family = "wasm"))]
 const AT_REST: Duration = Duration::from_millis(50);
 
 #[cfg(not(target_family = "wasm"))]
 impl Log<FsBackend> {
-    /// Allows the log to start a background thread when there is something to do. Starts it at once if segments can
-    /// expire by age.
+    /// Allows the log to start its background threads when there is something to do. Starts the worker at once if
+    /// segments can expire by age.
     pub(super) fn employ_worker(&self) {
-        let start: Start<FsBackend> = |shared| {
-            std::thread::Builder::new()
-                .name("proglog".to_owned())
-                .spawn(move || shared.work())
-        };
-        let _ = self.shared.worker.start.set(start);
+        fn thread() -> std::thread::Builder {
+            std::thread::Builder::new().name("proglog".to_owned())
+        }
+        let Shared { worker, sealer, .. } = &*self.shared;
+        let _ = worker
+            .start
+            .set(|shared| thread().spawn(move || shared.work()));
+        let _ = sealer
+            .start
+            .set(|shared| thread().spawn(move || shared.seal_when_wanted()));
         if self.shared.options.retention.age_max.is_some() {
-            self.shared.start_worker();
+            self.shared.start(worker);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A log in a directory seals its full segments after a while, even if no sync is requested.
+//! A log in a directory seals its full segments in the background, even if no sync is requested.
 
 use std::{
     fs, thread,
