@@ -94,6 +94,8 @@ mod report;
 mod segment;
 mod storage;
 mod store;
+#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
+mod system_time;
 #[allow(
     unsafe_code,
     reason = "memory shared by a writer and its readers; each block says why it holds"

@@ -374,7 +374,7 @@ impl Clock {
 
     /// The system's clock. It does not exist on wasm32-unknown-unknown.
     #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-    pub const SYSTEM: Self = Self(Some(system_ms));
+    pub const SYSTEM: Self = Self(Some(crate::system_time::now_ms));
 
     /// Returns a clock that calls `now_ms` for the time.
     ///
@@ -413,15 +413,4 @@ impl fmt::Debug for Clock {
             "Clock::NONE"
         })
     }
-}
-
-#[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
-fn system_ms() -> u64 {
-    use std::time::{SystemTime, UNIX_EPOCH};
-    // A clock set before 1970 gives 0, which means "no timestamp".
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    // `as_millis` divides a 128-bit number, which takes as long as reading the clock.
-    since.as_secs().saturating_mul(1000) + u64::from(since.subsec_millis())
 }
