@@ -460,6 +460,40 @@ impl<B: Backend> Log<B> {
         self.append_batch_with(drafts.iter().map(Draft::record), options)
     }
 
+    /// Appends [`Drafts`](crate::Drafts) as they are, in one write, if they are the frames that the log would write for
+    /// their records. For a large batch that is faster than [`Log::append_drafts`], which copies and encodes them again.
+    ///
+    /// Otherwise appends nothing and returns `None`: if there are no drafts, if they were made or are expected for
+    /// another offset, have a producer, are too large, or would make the log's latest timestamp go back.
+    ///
+    /// The checksums are stored without a check. A draft whose bytes were changed becomes a damaged record.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Log::append_batch_with`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Log, MemoryBackend, Offset, Options};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// use proglog::{Drafts, Durability, NewRecord};
+    /// let records = [NewRecord::new("a"), NewRecord::new("b")];
+    /// let drafts = Drafts::new(&records, Offset(0), &Options::new())?;
+    /// let mut bytes = vec![0; drafts.bytes() as usize];
+    /// drafts.write(&mut bytes);
+    /// assert_eq!(log.append_verbatim(&bytes, Durability::Synced)?, Some(Offset(0)..Offset(2)));
+    /// assert_eq!(log.append_verbatim(&bytes, Durability::Synced)?, None);
+    /// # Ok::<(), proglog::Error>(())
+    /// ```
+    pub fn append_verbatim(
+        &self,
+        drafts: &[u8],
+        options: impl Into<AppendOptions>,
+    ) -> Result<Option<Range<Offset>>> {
+        Ok(self.shared.append_verbatim(drafts, options.into())?)
+    }
+
     /// Returns the sequence number and the offset of the last record of a [producer](NewRecord::producer). Waits until
     /// that record is as durable as [`Options::durability`] requires. The producer's next record needs a higher
     /// sequence number. Returns `None` if the log does not remember the producer: see [`Log::append`].

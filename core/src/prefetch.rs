@@ -1,4 +1,4 @@
-//! Asks the processor to load memory into its cache before it is read. By itself it does so only after several reads
+//! Asks the processor to load memory into its cache before it is used. By itself it does so only after several reads
 //! have waited, and only to the end of a page.
 
 /// The size of a cache line.
@@ -24,6 +24,15 @@ pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
             .get(line(read.start)..line(read.end))
             .unwrap_or_default(),
     );
+}
+
+/// Begins to load as many bytes as were just `written` at the start of `bytes`, further on. Otherwise each append to a
+/// mapped file waits for its memory, because releasing the lock waits for all writes.
+#[inline(always)]
+pub(crate) fn for_writing(bytes: &[u8], written: usize) {
+    let ahead = bytes.get(AHEAD_BYTES..).unwrap_or_default();
+    let ahead = &ahead[..written.min(AHEAD_BYTES).min(ahead.len())];
+    ahead.iter().step_by(LINE_BYTES).for_each(load);
 }
 
 #[cfg(target_arch = "x86_64")]

@@ -33,8 +33,9 @@ use crate::Error;
 use crate::{
     Durability, NewRecord, Offset, Options, Record, Result,
     error::{BoxedError, Damaged},
-    format::{FRAME_BYTES_MIN, frame_bytes_max},
+    format::{FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::{ENTRY_BYTES, Index},
+    prefetch,
     storage::Backend,
     store::{StoreFile, StoreWriter, out_of_memory},
 };
@@ -207,17 +208,21 @@ impl<B: Backend> Segment<B> {
                 continue;
             };
             // Encode as many frames as fit into the memory, then add all of them to the store at once.
-            let mut filled = 0;
+            let mut row = FrameRow::new(spare);
             loop {
-                index.push(start + filled as u64)?;
-                filled += frame.encode(&mut spare[filled..]);
+                index.push(start + row.filled() as u64)?;
+                row.push(&frame);
                 next = frames.next();
                 let Some(following) = next else { break };
                 let bytes = bytes_max(following.record);
-                if bytes > spare.len() - filled || StoreWriter::is_large(bytes) {
+                if bytes > row.room() || StoreWriter::is_large(bytes) {
                     break;
                 }
                 frame = following;
+            }
+            let filled = row.finish();
+            if mapped {
+                prefetch::for_writing(spare, filled);
             }
             writer.fill(store, filled);
             if next.is_some() && cfg!(not(target_os = "unknown")) {

@@ -134,6 +134,7 @@ impl Tail {
     }
 
     /// Returns the part of the memory that is not filled yet.
+    #[inline]
     pub(crate) fn spare(&mut self) -> &mut [u8] {
         let spare = self.capacity() - self.filled;
         // SAFETY: the slice is inside the memory, which is initialised. No reader has a slice of this part: readers get

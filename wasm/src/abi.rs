@@ -13,6 +13,7 @@
 //! | `append(handle: i32, value_ptr: i32, value_len: i32, timestamp_ms: i64, promise: i32, expected: i64) -> i64` | the offset, or a status. The timestamp is also the time of arrival; 0 means none. See [`Promise`] and [`Expected`] |
 //! | `append_batch(handle: i32, ptr: i32, len: i32, promise: i32, expected: i64) -> i64` | the first offset, or a status. Appends all [entries](put_entry) or none |
 //! | `append_drafts(handle: i32, ptr: i32, len: i32, promise: i32, expected: i64) -> i64` | like `append_batch`, for [`proglog::Drafts`] |
+//! | `append_verbatim(handle: i32, ptr: i32, len: i32, promise: i32) -> i32` | 1 if the drafts were appended [as they are](proglog::Log::append_verbatim); 0 if nothing was appended, as always in a browser; or a status |
 //! | `append_frames(handle: i32, ptr: i32, len: i32) -> i32` | 0 or a status. Appends [the frames of another log](proglog::Log::append_frames), and syncs |
 //! | `producer_last(handle: i32, id_ptr: i32, id_len: i32) -> i64` | packed: `u64` LE sequence, `u64` LE offset, or no bytes if the producer is unknown; or a status |
 //! | `read(handle: i32, offset: i64) -> i64` | packed: the record's frame; or a status |

@@ -137,6 +137,11 @@ extern "C" fn proglog_append_drafts(
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_append_verbatim(handle: i32, ptr: i32, len: i32, promise: i32) -> i32 {
+    number(|session| session.append_verbatim(handle, buffer(ptr, len), promise))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_append_frames(handle: i32, ptr: i32, len: i32) -> i32 {
     status(|session| session.append_frames(handle, buffer(ptr, len)))
 }

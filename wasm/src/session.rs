@@ -249,6 +249,28 @@ impl<S: Storage> Session<S> {
         result(open.log.append_drafts(drafts, options)?.start)
     }
 
+    /// Calls [`Log::append_verbatim`]. Returns 1 if the drafts were appended, else 0.
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn append_verbatim(
+        &mut self,
+        handle: i32,
+        drafts: Input<'_>,
+        promise: i32,
+    ) -> Result<i32, Box<Failure>> {
+        let open = open_log(&self.logs, handle)?;
+        let options = open.append_options(promise, -1)?;
+        let drafts = bytes_of(drafts, &self.buffers)?;
+        // A page has no native code that makes drafts, and need not load this. Near the highest offset, another export
+        // counts the records.
+        if cfg!(target_os = "unknown") || require_room(&open.log, drafts.len() as u64).is_err() {
+            return Ok(0);
+        }
+        Ok(open.log.append_verbatim(drafts, options)?.is_some().into())
+    }
+
     /// Calls [`Log::append_frames`].
     ///
     /// # Errors

@@ -18,7 +18,7 @@ pub(crate) use self::{
         Check, checksum_matches, claimed_bytes, frame_bytes, is_field_tag, parse_frame,
         parse_in_order,
     },
-    encode::{FrameToWrite, frame_bytes_max},
+    encode::{FrameRow, FrameToWrite, frame_bytes_max},
     gap::{Framed, GAP_FRAME_BYTES_MAX, GAP_FRAME_BYTES_MIN, encode_gap, parse_framed, parse_gap},
 };
 use crate::{Offset, Producer};
@@ -123,7 +123,7 @@ pub(crate) struct Layout {
     pub(crate) batch_records: u32,
     pub(crate) checked: bool,
     has_headers: bool,
-    has_producer: bool,
+    pub(crate) has_producer: bool,
     has_times: bool,
     /// See [`Times::latest_ms`].
     pub(crate) latest_ms: u64,

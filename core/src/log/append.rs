@@ -207,6 +207,32 @@ impl<B: Backend> Shared<B> {
         Ok(Some((writer, offsets, bytes)))
     }
 
+    /// See [`Log::append_verbatim`](super::Log::append_verbatim).
+    pub(super) fn append_verbatim(
+        self: &Arc<Self>,
+        drafts: &[u8],
+        options: AppendOptions,
+    ) -> Result<Option<Range<Offset>>, BoxedError> {
+        let durability = options.durability.unwrap_or(self.options.durability);
+        let bytes = drafts.len() as u64;
+        loop {
+            let writer = self.writer()?;
+            let next = writer.active.next_offset();
+            let is_expected = options.expected_next_offset.is_none_or(|it| it == next);
+            let Some(drafts) = writer.active.verbatim(drafts).filter(|_| is_expected) else {
+                return Ok(None);
+            };
+            if let Some(mut writer) = self.with_room(writer, drafts.records, bytes)? {
+                let before = writer.active.store_bytes();
+                let appended = writer.active.append_verbatim(&drafts);
+                let offsets = self.poison_if_begun(appended, &writer, before)?;
+                return self
+                    .wait_for_durability(writer, offsets, bytes, durability)
+                    .map(Some);
+            }
+        }
+    }
+
     /// Poisons the log after a failed append, unless the error left the segment unchanged. In that case earlier records
     /// still wait in memory, and are written once the disk has space.
     #[inline]

@@ -6,7 +6,7 @@ use super::zeros;
 use crate::{
     Clock, Error, NewRecord, Offset, Options,
     error::BoxedError,
-    format::{FrameToWrite, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max},
+    format::{FrameRow, FrameToWrite, LENGTH_BYTES, RECORD_BYTES_LIMIT, Times, frame_bytes_max},
 };
 
 /// Refuses a record that is larger than the log accepts.
@@ -126,12 +126,16 @@ impl<'a> Batch<'a> {
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BoxedError> {
         let bytes_max = usize::try_from(self.bytes_max).unwrap_or(usize::MAX);
         let mut frames = zeros(bytes_max, "a batch")?;
-        let mut filled = 0;
-        for frame in self.frames() {
-            filled += frame.encode(&mut frames[filled..]);
-        }
+        let filled = self.encode_into(&mut frames);
         frames.truncate(filled);
         Ok(frames)
+    }
+
+    /// Encodes all frames at the start of `out`, and returns their size.
+    pub(super) fn encode_into(&self, out: &mut [u8]) -> usize {
+        let mut row = FrameRow::new(out);
+        self.frames().for_each(|frame| row.push(&frame));
+        row.finish()
     }
 
     /// Returns the number of records.

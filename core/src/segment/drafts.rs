@@ -1,11 +1,14 @@
 //! Batches that are encoded before they are passed to the log.
 
+use std::{iter, ops::Range};
+
 use bytes::Bytes;
 
-use super::Batch;
+use super::{Batch, Segment};
 use crate::{
-    Error, Frames, Header, NewRecord, Offset, Options, Record, Result, error::BoxedError,
-    format::frame_bytes,
+    Backend, Error, Frames, Header, NewRecord, Offset, Options, Record, Result,
+    error::BoxedError,
+    format::{Check, LENGTH_BYTES, RECORD_BYTES_LIMIT, frame_bytes, parse_frame},
 };
 
 /// Records that are encoded as a row of bytes, for [`Log::append_drafts`](crate::Log::append_drafts). A program can pass
@@ -53,13 +56,8 @@ impl<'a> Drafts<'a> {
 
     /// Returns how many drafts `drafts` contains. Reads only their lengths.
     #[must_use]
-    pub fn count(mut drafts: &[u8]) -> u64 {
-        let mut count = 0;
-        while let Some(bytes) = frame_bytes(drafts, drafts.len() as u64) {
-            drafts = &drafts[bytes..];
-            count += 1;
-        }
-        count
+    pub fn count(drafts: &[u8]) -> u64 {
+        split(drafts).count() as u64
     }
 
     /// Writes the drafts to the beginning of `out`.
@@ -67,11 +65,70 @@ impl<'a> Drafts<'a> {
     /// # Panics
     ///
     /// Panics if `out` is shorter than [`Drafts::bytes`].
-    pub fn write(&self, mut out: &mut [u8]) {
-        for frame in self.batch.frames() {
-            let bytes = frame.encode(out);
-            out = &mut out[bytes..];
+    pub fn write(&self, out: &mut [u8]) {
+        self.batch.encode_into(out);
+    }
+}
+
+/// Splits bytes into frames by their lengths, as far as the frames are whole.
+fn split(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    iter::from_fn(move || bytes.split_off(..frame_bytes(bytes, bytes.len() as u64)?))
+}
+
+/// Drafts that are the very frames that a segment would write for their records.
+pub(crate) struct Verbatim<'a> {
+    frames: &'a [u8],
+    pub(crate) records: u64,
+    /// The latest timestamp of the log once it has these records, in milliseconds since 1970.
+    latest_ms: u64,
+}
+
+impl<B: Backend> Segment<B> {
+    /// Returns the drafts if they are one batch without a producer that continues this segment, in offsets and in time.
+    /// Does not check their checksums.
+    pub(crate) fn verbatim<'a>(&self, frames: &'a [u8]) -> Option<Verbatim<'a>> {
+        let (mut next, mut latest_ms, mut bytes) = (self.next, self.timestamp_ms_min, 0);
+        let mut last = None;
+        for frame in split(frames) {
+            let layout = parse_frame(frame, Check::Structure).ok()?;
+            let last = *last.get_or_insert(layout.batch_last());
+            let batch_first = if next == last { self.next } else { next };
+            let fits = layout.checked
+                && !layout.has_producer
+                && (layout.offset, layout.batch_first(), layout.batch_last())
+                    == (next, batch_first, last)
+                && (layout.latest_ms == 0 || layout.latest_ms >= latest_ms)
+                && (frame.len() - LENGTH_BYTES) as u64 <= self.options.record_bytes_max;
+            next = Offset(next.0.checked_add(1).filter(|_| fits)?);
+            latest_ms = latest_ms.max(layout.latest_ms);
+            bytes += frame.len();
         }
+        let is_whole = last? < next && bytes == frames.len();
+        (is_whole && bytes as u64 <= RECORD_BYTES_LIMIT).then(|| Verbatim {
+            frames,
+            records: next.since(self.next),
+            latest_ms,
+        })
+    }
+
+    /// Writes drafts that were checked for this segment to the file, without the buffer. The caller must first check
+    /// that there is [room](Self::has_room_for) for them. After an error nothing more may be appended.
+    pub(crate) fn append_verbatim(
+        &mut self,
+        drafts: &Verbatim<'_>,
+    ) -> Result<Range<Offset>, BoxedError> {
+        let Self { reader, writer, .. } = self;
+        // Flush before adding index entries, so that a full disk leaves the segment unchanged.
+        writer.flush(&reader.store)?;
+        let mut position = writer.end();
+        for frame in split(drafts.frames) {
+            reader.index.push(position)?;
+            position += frame.len() as u64;
+        }
+        writer.write(&reader.store, drafts.frames)?;
+        let first = self.next;
+        (self.next, self.timestamp_ms_min) = (first.plus(drafts.records), drafts.latest_ms);
+        Ok(first..self.next)
     }
 }
 

@@ -71,7 +71,7 @@ impl StoreWriter {
     /// [`write`](Self::write) instead.
     ///
     /// With `mapped` the memory is the file's own, if it can be mapped. The frame then needs no flush.
-    #[inline]
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn spare<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
@@ -261,11 +261,11 @@ impl StoreWriter {
         }
     }
 
-    /// Writes one frame to the file after all earlier frames.
+    /// Writes whole frames to the file after all earlier frames.
     pub(crate) fn write<F: BackendFile>(
         &mut self,
         store: &StoreFile<F>,
-        frame: &[u8],
+        frames: &[u8],
     ) -> Result<(), BoxedError> {
         self.flush(store)?;
         // Remove the memory from the readers' view: the file has all its frames, and later frames go into other memory.
@@ -273,9 +273,11 @@ impl StoreWriter {
         if let Some(tail) = self.tail.take().filter(|_| !self.mapped) {
             self.spare = tail.reuse();
         }
-        let end = self.end + frame.len() as u64;
+        let end = self.end + frames.len() as u64;
         self.claim(store, end);
-        let written = store.file().and_then(|file| file.write_at(frame, self.end));
+        let written = store
+            .file()
+            .and_then(|file| file.write_at(frames, self.end));
         written.map_err(|e| store.failed("write", e))?;
         (self.end, self.written) = (end, end);
         store.wrote(end);

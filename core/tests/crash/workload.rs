@@ -3,7 +3,8 @@
 use std::{io::ErrorKind, time::Duration};
 
 use proglog::{
-    Compaction, Durability, Error, Log, MemoryBackend, NewRecord, Offset, Options, Retention,
+    AppendOptions, Compaction, Drafts, Durability, Error, Log, MemoryBackend, NewRecord, Offset,
+    Options, Retention,
 };
 
 use crate::{
@@ -224,7 +225,18 @@ fn apply(log: &Log<Disk>, step: &Step, sending: Option<&Sent>) -> proglog::Resul
                     .timestamp_ms(5)
                     .appended_ms(5)
             });
-            log.append_batch(records).map(drop)
+            let records: Vec<_> = records.collect();
+            let next = log.next_offset();
+            if (next.0 + records.len() as u64) % 2 == 1 {
+                return log.append_batch(records).map(drop);
+            }
+            let drafts = Drafts::new(&records, next, &Options::new())?;
+            let mut bytes = vec![0; drafts.bytes() as usize];
+            drafts.write(&mut bytes);
+            match log.append_verbatim(&bytes, AppendOptions::new())? {
+                Some(_) => Ok(()),
+                None => log.append_batch(records).map(drop),
+            }
         }
         Step::Sync => log.sync(),
         Step::TruncateBefore(offset) => log.truncate_before(Offset(*offset)),

@@ -88,6 +88,7 @@ impl Values {
 
 #[test]
 fn drafts_become_what_a_batch_becomes_wherever_they_were_expected() {
+    let mut verbatim = 0;
     for seed in 0..40 {
         let mut random = fastrand::Rng::with_seed(seed);
         let options = Options::new()
@@ -117,11 +118,15 @@ fn drafts_become_what_a_batch_becomes_wherever_they_were_expected() {
             let offsets = batched
                 .append_batch_with(records.iter().copied(), durability)
                 .unwrap();
-            assert_eq!(
-                drafted.append_drafts(&mut drafts, durability).unwrap(),
-                offsets,
-                "seed {seed}"
-            );
+            let as_they_are = (seed % 2 == 0).then(|| drafted.append_verbatim(&drafts, durability));
+            let appended = match as_they_are.transpose().unwrap().flatten() {
+                Some(appended) => {
+                    verbatim += 1;
+                    appended
+                }
+                None => drafted.append_drafts(&mut drafts, durability).unwrap(),
+            };
+            assert_eq!(appended, offsets, "seed {seed}");
             assert_eq!(drafted.next_offset(), offsets.end);
             for offset in offsets.start.0..offsets.end.0 {
                 assert_eq!(
@@ -138,6 +143,7 @@ fn drafts_become_what_a_batch_becomes_wherever_they_were_expected() {
         assert_eq!(drafted, batched, "seed {seed}");
         assert!(drafted.len() > 2, "the log has only one segment");
     }
+    assert!(verbatim > 20, "{verbatim} batches were appended verbatim");
 }
 
 #[test]
@@ -229,4 +235,42 @@ fn drafts_are_refused_where_a_batch_would_be() {
         log.append_drafts(&mut written(&three, 0, &few), Durability::Synced),
         Err(Error::InvalidArgument(_))
     ));
+}
+
+#[test]
+fn only_a_whole_batch_that_continues_the_log_is_appended_verbatim() {
+    let options = Options::new().clock(Clock::NONE);
+    let log = Log::open_on(MemoryBackend::new(), options.clone().record_bytes_max(100)).unwrap();
+    let at = |ms| NewRecord::new("value").timestamp_ms(ms);
+    log.append(at(50)).unwrap();
+    let drafts = |records: &[NewRecord<'_>], first| written(records, first, &options);
+    let sound = drafts(&[at(0), at(70), at(60)], 1);
+    let gap = Gap::of(Offset(1)..=Offset(1), GapCause::Compacted).unwrap();
+    let of_longer = drafts(&[at(0), at(0), at(0)], 0);
+    let first_bytes = 8 + usize::from(of_longer[7]);
+    let mut declined = vec![
+        drafts(&[at(50)], 0),
+        drafts(&[at(50)], 2),
+        drafts(&[at(0), at(49)], 1),
+        drafts(&[at(50).producer("p", 1)], 1),
+        drafts(&[NewRecord::new(&[0; 100])], 1),
+        [drafts(&[at(50)], 1), drafts(&[at(50)], 2)].concat(),
+        of_longer[first_bytes..].to_vec(),
+        [&sound[..], &[0]].concat(),
+        gap.to_frame(),
+    ];
+    declined.extend((0..sound.len()).map(|end| sound[..end].to_vec()));
+    for drafts in declined {
+        let appended = log.append_verbatim(&drafts, Durability::Written).unwrap();
+        assert_eq!(appended, None, "{drafts:?}");
+    }
+    let mut elsewhere = proglog::AppendOptions::new();
+    elsewhere.expected_next_offset = Some(Offset(2));
+    assert_eq!(log.append_verbatim(&sound, elsewhere).unwrap(), None);
+    let appended = log.append_verbatim(&sound, Durability::Synced).unwrap();
+    assert_eq!(appended, Some(Offset(1)..Offset(4)));
+    assert_eq!(log.durable_offset(), Offset(4));
+    let earlier = log.append_verbatim(&drafts(&[at(69)], 4), Durability::Synced);
+    assert_eq!(earlier.unwrap(), None);
+    assert!(log.verify().unwrap().is_sound());
 }

@@ -11,8 +11,9 @@ use std::{
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Compacted, Compaction, Durability, Frames, GapCause, LeftAloneReason,
-    Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    AgeClock, AppendOptions, Compacted, Compaction, Drafts, Durability, Frames, GapCause,
+    LeftAloneReason, Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention,
+    SegmentSummary,
 };
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
@@ -30,6 +31,9 @@ use crate::{Error, ErrorKind, Mode};
 
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;
+/// A batch whose values have at least this many bytes is encoded natively and written from the request buffer. Smaller
+/// ones gain more from the guest's buffer, which joins them into large writes.
+const VERBATIM_BYTES_MIN: usize = 64 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
 /// directory.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
@@ -202,6 +206,9 @@ impl Guest {
             copied: how.copied,
         };
         let promise = promise.encode();
+        if let Some(first) = self.append_verbatim(records, how, promise)? {
+            return Ok(first);
+        }
         let expected = Expected(how.expected_next_offset).encode();
         // All records of a batch get the same time. 0 means unknown.
         let now_ms = self.options.clock.now_ms().unwrap_or(0);
@@ -225,6 +232,38 @@ impl Guest {
         let first = self.offset(result)?;
         self.appended(first.plus(records.len() as u64), how.durability);
         Ok(first)
+    }
+
+    /// Encodes a large batch natively, which spares the guest a copy and the checksums. Returns `None` if nothing was
+    /// appended. The guest then has to encode the records, or say what is wrong with them.
+    fn append_verbatim(
+        &mut self,
+        records: &[NewRecord<'_>],
+        how: AppendOptions,
+        promise: i32,
+    ) -> Result<Option<Offset>> {
+        let bytes = records.iter().map(|record| record.value.len());
+        if bytes.fold(0, usize::saturating_add) < VERBATIM_BYTES_MIN
+            || records[0].producer.is_some()
+        {
+            return Ok(None);
+        }
+        let first = self.next_offset()?;
+        let is_expected = how.expected_next_offset.is_none_or(|it| it == first);
+        let (true, Ok(drafts)) = (is_expected, Drafts::new(records, first, &self.options)) else {
+            return Ok(None);
+        };
+        let request = self.request(drafts.bytes())?;
+        drafts.write(self.span_mut(request)?);
+        let (ptr, len) = (request.ptr.cast_signed(), request.len.cast_signed());
+        let params = (self.handle, ptr, len, promise);
+        let result = self.call(|exports| &exports.append_verbatim, params)?;
+        self.release_large_request()?;
+        if self.checked(result.into())? == 0 {
+            return Ok(None);
+        }
+        self.appended(first.plus(records.len() as u64), how.durability);
+        Ok(Some(first))
     }
 
     pub(super) fn append_frames(&mut self, frames: &Frames) -> Result<()> {

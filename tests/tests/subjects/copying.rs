@@ -2,18 +2,12 @@
 
 use proglog::{Frames, Log, MemoryBackend, NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Mode};
-use proglog_tests::{subject::Subject, trials::Case};
+use proglog_tests::{cases, subject::Subject, trials::Case};
 
 pub(crate) fn cases() -> Vec<Case> {
-    vec![
-        Case::new(
-            "a_copy_keeps_batches_with_gaps_and_without_their_ends",
-            a_copy_keeps_batches_with_gaps_and_without_their_ends,
-        ),
-        Case::new(
-            "nothing_is_copied_if_one_frame_is_wrong",
-            nothing_is_copied_if_one_frame_is_wrong,
-        ),
+    cases![
+        a_copy_keeps_batches_with_gaps_and_without_their_ends,
+        nothing_is_copied_if_one_frame_is_wrong
     ]
 }
 

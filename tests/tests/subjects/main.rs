@@ -5,6 +5,7 @@ mod conformance;
 mod copying;
 mod garbage;
 mod golden;
+mod large_batches;
 mod opening;
 mod random_scripts;
 mod torn_tails;
@@ -18,6 +19,7 @@ fn main() -> ExitCode {
         ("copying", copying::cases()),
         ("garbage", garbage::cases()),
         ("golden", golden::cases()),
+        ("large_batches", large_batches::cases()),
         ("opening", opening::cases()),
         ("random_scripts", random_scripts::cases()),
         ("torn_tails", torn_tails::cases()),

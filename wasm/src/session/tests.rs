@@ -222,6 +222,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
         let refused = [
             status(session.append(handle, Input::Bytes(b"x"), 0, 0, -1)),
             status(session.append_batch(handle, Input::Bytes(b""), 0, -1)),
+            status(session.append_verbatim(handle, Input::Bytes(b""), 0)),
             status(session.append_frames(handle, Input::Bytes(b""))),
             status(session.producer_last(handle, Input::Bytes(b"x"))),
             status(session.read(handle, 0)),
@@ -244,7 +245,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
             status(session.verify(handle)),
             status(session.segments(handle)),
         ];
-        assert_eq!(refused, [Status::InvalidArgument; 23], "{handle}");
+        assert_eq!(refused, [Status::InvalidArgument; 24], "{handle}");
     }
     // The number of a closed handle is not given to another log.
     assert_ne!(open(&mut session, b"log", 0).unwrap(), log);

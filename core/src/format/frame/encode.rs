@@ -1,5 +1,7 @@
 //! Writes frames.
 
+use std::ops::Range;
+
 use bytes::BufMut;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use xxhash_rust::xxh3::xxh3_64;
@@ -80,27 +82,26 @@ impl FrameToWrite<'_> {
 
     /// Encodes the frame at the start of `out` and returns its size. `out` must have [`frame_bytes_max`] bytes, or at
     /// least as many as the frame.
-    #[inline]
     pub(crate) fn encode(&self, out: &mut [u8]) -> usize {
-        let mut fields = self.put_fields(out);
-        let checksum = xxh3_64(&fields.out[..fields.at]);
-        fields.put_checksum(checksum);
-        fields.at
+        let mut row = FrameRow::new(out);
+        row.push(self);
+        row.finish()
     }
 
-    #[inline]
-    fn put_fields<'a>(&self, out: &'a mut [u8]) -> Fields<'a> {
+    /// Does the same as [`FrameToWrite::encode`], but leaves the checksum to [`put_checksum`].
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    fn put_fields(&self, out: &mut [u8]) -> usize {
         let at = LENGTH_BYTES;
         let mut fields = Fields { out, at };
         fields.put_bytes(VALUE, self.record.value);
         self.put_rest(&mut fields);
-        let record_bytes = (fields.at - LENGTH_BYTES + CHECKSUM_BYTES) as u64;
-        fields.put_array(0, record_bytes.to_be_bytes());
-        fields
+        let bytes = fields.at + CHECKSUM_BYTES;
+        fields.put_array(0, ((bytes - LENGTH_BYTES) as u64).to_be_bytes());
+        bytes
     }
 
     /// Writes the fields after the value, except the checksum.
-    #[inline]
+    #[inline(always)]
     fn put_rest(&self, fields: &mut Fields<'_>) {
         fields.put_nonzero(OFFSET, self.offset.0);
         fields.put_nonzero(TIMESTAMP_MS, self.times.latest_ms);
@@ -119,6 +120,66 @@ impl FrameToWrite<'_> {
             fields.at += put_times(self.times, &mut fields.out[fields.at..]);
         }
     }
+}
+
+/// Encodes frames one after the other. Computes each checksum one frame later, because the processor has to wait if it
+/// reads bytes that it has just written.
+pub(crate) struct FrameRow<'a> {
+    out: &'a mut [u8],
+    /// The last frame, which has no checksum yet. Empty before the first.
+    last: Range<usize>,
+}
+
+impl<'a> FrameRow<'a> {
+    #[inline]
+    pub(crate) fn new(out: &'a mut [u8]) -> Self {
+        Self { out, last: 0..0 }
+    }
+
+    /// Returns the size of the frames so far.
+    #[inline]
+    pub(crate) fn filled(&self) -> usize {
+        self.last.end
+    }
+
+    /// Returns how many bytes are left for further frames.
+    #[inline]
+    pub(crate) fn room(&self) -> usize {
+        self.out.len() - self.last.end
+    }
+
+    /// Adds a frame. It needs as much room as for [`FrameToWrite::encode`].
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    pub(crate) fn push(&mut self, frame: &FrameToWrite<'_>) {
+        let start = self.last.end;
+        let bytes = frame.put_fields(&mut self.out[start..]);
+        self.complete_last();
+        self.last = start..start + bytes;
+    }
+
+    /// Completes the frames, and returns their size.
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    pub(crate) fn finish(mut self) -> usize {
+        self.complete_last();
+        self.last.end
+    }
+
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
+    fn complete_last(&mut self) {
+        if self.last.end > 0 {
+            put_checksum(&mut self.out[self.last.clone()]);
+        }
+    }
+}
+
+/// Writes the checksum at the end of a frame that has all its other bytes.
+#[cfg_attr(not(target_os = "unknown"), inline(always))]
+fn put_checksum(frame: &mut [u8]) {
+    let Some((checked, field)) = frame.split_last_chunk_mut::<CHECKSUM_BYTES>() else {
+        no_room();
+    };
+    let [a, b, c, d, e, f, g, h] = xxh3_64(checked).to_le_bytes();
+    *field = [CHECKSUM, a, b, c, d, e, f, g, h];
 }
 
 /// Writes fields into memory that has room for them and a checksum. A number is written as eight bytes, even if it is
@@ -172,13 +233,6 @@ impl Fields<'_> {
             self.put_number(tag, bytes.len() as u64);
             self.put(bytes);
         }
-    }
-
-    #[inline(always)]
-    fn put_checksum(&mut self, checksum: u64) {
-        let [a, b, c, d, e, f, g, h] = checksum.to_le_bytes();
-        self.put_array(self.at, [CHECKSUM, a, b, c, d, e, f, g, h]);
-        self.at += CHECKSUM_BYTES;
     }
 }
 

@@ -233,6 +233,7 @@ exports! {
     open: (i32, i32, i32, i64, i64, i64, i64) => i32,
     append: (i32, i32, i32, i64, i32, i64) => i64,
     append_batch: (i32, i32, i32, i32, i64) => i64,
+    append_verbatim: (i32, i32, i32, i32) => i32,
     append_frames: (i32, i32, i32) => i32,
     producer_last: (i32, i32, i32) => i64,
     read: (i32, i64) => i64,

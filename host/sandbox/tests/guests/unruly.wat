@@ -102,6 +102,7 @@
     (call $packed (i64.const 128) (i64.const 14)))
   (func (export "enforce_retention") (param i32 i64 i64 i64) (result i32) (i32.const 5))
   (func (export "redact") (param i32 i64) (result i32) (i32.const 0))
+  (func (export "append_verbatim") (param i32 i32 i32 i32) (result i32) (i32.const 0))
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
   (func (export "retained_from") (param i32 i64 i64 i64) (result i64) (i64.const -16))
