@@ -66,6 +66,15 @@ impl Fault {
         }
     }
 
+    /// Returns a fault that strikes the sync of the next commit.
+    pub(super) fn of_commit(random: &mut Rng) -> Self {
+        Self {
+            after: 0,
+            kind: DiskFault::FailedSync,
+            ..Self::new(random)
+        }
+    }
+
     /// Returns a fault for a checkpoint, which takes more operations than a request, and depends on its syncs.
     pub(super) fn of_checkpoint(random: &mut Rng) -> Self {
         let (fault, operations) = (Self::new(random), pick(random, &[8, 25, 60]));

@@ -75,6 +75,10 @@ impl Simulation {
             Action::Restore => self.restore()?,
             Action::Import => self.import(name, self.stream(random, false))?,
             Action::Audit => self.settle(None, |_, _| Depth::Records)?,
+            Action::Crowd if self.plan.fault_percent > 0 && one_in(random, 4) => {
+                let fault = Fault::of_commit(random);
+                self.change(random, action, name, Some(fault))?;
+            }
             Action::CloseLogs => self.close_logs(),
             Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
