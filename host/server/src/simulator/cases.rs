@@ -15,8 +15,10 @@ impl Simulation {
     /// Starts a server that uses the journal for everything.
     fn journaling() -> Self {
         let mut plan = Plan::new(&mut Rng::with_seed(0));
+        (plan.segment_bytes, plan.index_bytes) = (20_000, 100);
         plan.journal = Some(JournalLimits {
             few_logs: 0,
+            synced_singly_max: 0,
             ..JournalLimits::default()
         });
         let mut simulation = Self::new(plan, false);
@@ -98,4 +100,76 @@ fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
         simulation.restart_after_power_cut(seed);
         assert_eq!(simulation.call("GET", ""), (200, "new".to_owned()));
     }
+}
+
+#[test]
+fn a_deleted_stream_stays_deleted_wherever_a_checkpoint_ends() {
+    for operations in 0.. {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "one").0, 201);
+        // The void entry goes to a later part than the entries that it voids.
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("DELETE", "").0, 204);
+        simulation.disk.volume().plan(operations, DiskFault::Crash);
+        let is_done = simulation.empty_journal().is_ok();
+        simulation.restart_after_power_cut(operations);
+        assert_eq!(simulation.call("GET", "").0, 404, "after {operations}");
+        if is_done {
+            break;
+        }
+    }
+}
+
+#[test]
+fn nothing_is_lost_wherever_a_replay_a_commit_or_a_checkpoint_fails() {
+    let faults = [Fault::Error, Fault::Half].map(DiskFault::Once);
+    let faults = [
+        DiskFault::Crash,
+        DiskFault::Full { free_bytes: 0 },
+        faults[0],
+        faults[1],
+    ];
+    for (fault, has_shared_sync) in faults.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        for operations in 0.. {
+            let mut simulation = Simulation::journaling();
+            simulation.disk.volume().unsynced = has_shared_sync.then(Vec::new);
+            assert_eq!(simulation.call("PUT", "one ").0, 201);
+            simulation.empty_journal().unwrap();
+            // This message has sectors of its own, which no later write repairs.
+            let two = "two ".repeat(300);
+            assert_eq!(simulation.call("POST", &two).0, 204);
+            simulation.end_process();
+
+            let last = simulation.disk.volume().operations + operations;
+            simulation.disk.volume().plan(operations, fault);
+            let mut is_acknowledged = false;
+            if simulation.start().is_ok() {
+                is_acknowledged = simulation.call("POST", "three").0 == 204;
+                let _ = simulation.empty_journal();
+            }
+            let has_struck = simulation.disk.volume().operations > last;
+            simulation.restart_after_power_cut(operations);
+            let (status, body) = simulation.call("GET", "");
+            let rest = body.strip_prefix(&format!("one {two}"));
+            let is_whole = rest == Some("three") || rest == Some("") && !is_acknowledged;
+            assert!(is_whole, "{fault:?} after {operations}: {status} {body}");
+            if !has_struck {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
+    let mut simulation = Simulation::journaling();
+    assert_eq!(simulation.call("PUT", "").0, 201);
+    simulation.empty_journal().unwrap();
+    // The tail does not fit into one index, so the checkpoint needs the engine.
+    for _ in 0..10 {
+        assert_eq!(simulation.call("POST", "x").0, 204);
+    }
+    simulation.disk.volume().broken = Some(STREAM.into());
+    assert!(simulation.empty_journal().is_err());
+    assert_eq!(simulation.call("POST", "more").0, 500);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use proglog::Options;
 
 use super::{model::NAMES, request::Format};
 use crate::served::JournalLimits;
@@ -93,6 +94,7 @@ const JOURNAL_WEIGHTS: [(Action, usize); 8] = [
 pub(super) struct Plan {
     pub(super) format: Format,
     pub(super) segment_bytes: u64,
+    pub(super) index_bytes: u64,
     /// How many streams there may be at a time.
     pub(super) streams: usize,
     /// Of 100 steps, how many meet a fault of the disk or a crash.
@@ -114,6 +116,7 @@ impl Plan {
         Self {
             format: pick(random, &[Format::Json, Format::Text]),
             segment_bytes: pick(random, &[100, 200, 400, 20_000]),
+            index_bytes: Options::new().index_bytes_max,
             streams: random.usize(1..NAMES),
             fault_percent: pick(random, &[0, 0, 5, 15]),
             unsynced_percent: pick(random, &[0, 20, 70]),
@@ -145,6 +148,9 @@ impl Plan {
         // A checkpoint leaves full segments to the engine.
         if random.bool() {
             self.segment_bytes = 20_000;
+        }
+        if one_in(random, 4) {
+            self.index_bytes = 100;
         }
         self.actions.extend(draw_actions(random, &JOURNAL_WEIGHTS));
     }

@@ -48,7 +48,9 @@ impl Server {
         let mut runtime = Builder::new_current_thread();
         let runtime = runtime.enable_time().start_paused(true).build().unwrap();
         let entered = runtime.enter();
-        let options = Options::new().segment_bytes_max(plan.segment_bytes);
+        let options = Options::new()
+            .segment_bytes_max(plan.segment_bytes)
+            .index_bytes_max(plan.index_bytes);
         let options = options
             .record_bytes_max(RECORD_BYTES_MAX)
             .clock(Clock::custom(wall_ms));
