@@ -15,9 +15,7 @@ mod served;
 mod simulator;
 mod streams;
 
-use proglog_engine::{
-    Copies, Engine, Error, ErrorKind, Mode, Result, copy, lock, random, wire::posted,
-};
+use proglog_engine::{Copies, Engine, Error, ErrorKind, Mode, Result, copy, lock, wire::posted};
 
 use crate::error::{Outcome, ServerError};
 
@@ -26,3 +24,12 @@ pub use budget::limit_memory;
 pub use home::{EngineKind, Home, open, open_telling};
 pub use mirror::{Mirror, Mirrored};
 pub use streams::{StreamLimits, Streams, snapshot_streams};
+
+/// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.
+fn random() -> u64 {
+    #[cfg(test)]
+    if blocking::is_simulated() {
+        return fastrand::u64(..);
+    }
+    proglog_engine::random()
+}

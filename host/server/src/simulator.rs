@@ -81,6 +81,7 @@ impl Run {
 
     /// Returns the outcome, and the simulation as it is afterwards.
     fn execute(&self, traces: bool) -> (Checked, Simulation) {
+        fastrand::seed(self.seed);
         let mut simulation = Simulation::new(self.plan.clone(), traces);
         let outcome = catch_unwind(AssertUnwindSafe(|| {
             simulation.start()?;

@@ -14,6 +14,7 @@ const STREAM: &str = "/server/streams/a";
 impl Simulation {
     /// Starts a server that uses the journal for everything.
     fn journaling() -> Self {
+        fastrand::seed(0);
         let mut plan = Plan::new(&mut Rng::with_seed(0));
         (plan.segment_bytes, plan.index_bytes) = (20_000, 100);
         plan.journal = Some(JournalLimits {

@@ -80,7 +80,6 @@ impl Simulation {
         file: &str,
         bytes: Range<usize>,
     ) {
-        // The lengths of some files depend on random ids, so the choices after this one must not.
         let (at, bit) = (
             bytes.start + usize::from(random.u16(..)) % bytes.len(),
             random.u8(..8),
