@@ -12,7 +12,8 @@
 use std::{env, hint::black_box, path::Path, process::ExitCode};
 
 use proglog::{
-    Clock, Durability, FileAccess, FsBackend, Log, NewRecord, Offset, Options, Result, Verify,
+    Clock, Drafts, Durability, FileAccess, FsBackend, Log, NewRecord, Offset, Options, Result,
+    Verify,
 };
 
 /// The number of records that [`make_sealed`] writes.
@@ -26,7 +27,7 @@ struct Scenario {
     run: fn(&Path, u64) -> Result<()>,
 }
 
-const SCENARIOS: [Scenario; 14] = [
+const SCENARIOS: [Scenario; 16] = [
     scenario("append_buffered_100", 10_000, |path, count| {
         append(path, count, 100, Durability::Buffered)
     }),
@@ -39,8 +40,14 @@ const SCENARIOS: [Scenario; 14] = [
     scenario("append_synced_1024", 10_000, |path, count| {
         append(path, count, 1024, Durability::Synced)
     }),
-    scenario("append_mapped_1024", 10_000, append_mapped),
+    scenario("append_mapped_100", 10_000, |path, count| {
+        append_mapped(path, count, 100)
+    }),
+    scenario("append_mapped_1024", 10_000, |path, count| {
+        append_mapped(path, count, 1024)
+    }),
     scenario("append_batch_1024", 20 * BATCH_RECORDS, append_batch),
+    scenario("append_verbatim_1024", BATCH_RECORDS, append_verbatim),
     scenario("sealed_read_verified", 20_000, |path, count| {
         read_sealed(path, count, Verify::EveryRead)
     }),
@@ -128,11 +135,11 @@ fn append(path: &Path, count: u64, bytes: usize, durability: Durability) -> Resu
     )
 }
 
-fn append_mapped(path: &Path, count: u64) -> Result<()> {
+fn append_mapped(path: &Path, count: u64, bytes: usize) -> Result<()> {
     append_to(
         &open(path, FileAccess::Mapped, options())?,
         count,
-        1024,
+        bytes,
         Durability::Written,
     )
 }
@@ -159,6 +166,19 @@ fn append_batch(path: &Path, count: u64) -> Result<()> {
         }
         Ok(())
     })
+}
+
+/// Counts what the wasm module does for a large batch, which its host has encoded.
+fn append_verbatim(path: &Path, count: u64) -> Result<()> {
+    let log = open(path, FileAccess::Calls, options())?;
+    let value = value(1024, 0);
+    let records: Vec<_> = (0..count).map(|_| NewRecord::new(&value)).collect();
+    let drafts = Drafts::new(&records, Offset(0), &options())?;
+    let mut bytes = vec![0; usize::try_from(drafts.bytes()).unwrap_or(0)];
+    drafts.write(&mut bytes);
+    let appended = counted(|| log.append_verbatim(&bytes, Durability::Buffered))?;
+    assert_eq!(appended, Some(Offset(0)..Offset(count)));
+    Ok(())
 }
 
 /// Creates and closes a log with records of 1 KiB in several segments.

@@ -26,13 +26,13 @@ pub(crate) fn after(bytes: &[u8], read: std::ops::Range<usize>) {
     );
 }
 
-/// Begins to load as many bytes as were just `written` at the start of `bytes`, further on. Otherwise each append to a
+/// Begins to load as many bytes as were just `written` before `bytes`, further on. Otherwise each append to a
 /// mapped file waits for its memory, because releasing the lock waits for all writes.
 #[inline(always)]
 pub(crate) fn for_writing(bytes: &[u8], written: usize) {
-    let ahead = bytes.get(AHEAD_BYTES..).unwrap_or_default();
-    let ahead = &ahead[..written.min(AHEAD_BYTES).min(ahead.len())];
-    ahead.iter().step_by(LINE_BYTES).for_each(load);
+    if let Some(ahead) = bytes.get(AHEAD_BYTES.saturating_sub(written)..AHEAD_BYTES) {
+        ahead.iter().step_by(LINE_BYTES).for_each(load);
+    }
 }
 
 #[cfg(target_arch = "x86_64")]

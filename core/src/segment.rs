@@ -35,7 +35,6 @@ use crate::{
     error::{BoxedError, Damaged},
     format::{FRAME_BYTES_MIN, FrameRow, frame_bytes_max},
     index::{ENTRY_BYTES, Index},
-    prefetch,
     storage::Backend,
     store::{StoreFile, StoreWriter, out_of_memory},
 };
@@ -221,9 +220,6 @@ impl<B: Backend> Segment<B> {
                 frame = following;
             }
             let filled = row.finish();
-            if mapped {
-                prefetch::for_writing(spare, filled);
-            }
             writer.fill(store, filled);
             if next.is_some() && cfg!(not(target_os = "unknown")) {
                 writer.turn_over_in_batch(store)?;

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::StoreFile;
-use crate::{Error, Tail, error::BoxedError, format::frame_bytes, storage::BackendFile};
+use crate::{Error, Tail, error::BoxedError, format::frame_bytes, prefetch, storage::BackendFile};
 
 /// Size of the frame buffer if the file already has space for the frames. It equals the size of one write of zeros,
 /// because the kernel caches the bytes of one write together.
@@ -248,13 +248,14 @@ impl StoreWriter {
 
     /// Adds the frames that the caller put at the start of the [spare](Self::spare) memory. `bytes` is their total
     /// size.
-    #[inline]
+    #[cfg_attr(not(target_os = "unknown"), inline(always))]
     pub(crate) fn fill<F: BackendFile>(&mut self, store: &StoreFile<F>, bytes: usize) {
         if let Some(tail) = &mut self.tail {
             tail.fill(bytes);
             self.end += bytes as u64;
             store.appended(self.end);
             if self.mapped {
+                prefetch::for_writing(tail.spare(), bytes);
                 self.written = self.end;
                 store.wrote(self.written);
             }
