@@ -15,7 +15,7 @@ pub struct Verdict {
     pub met: Option<bool>,
 }
 
-pub fn judge(goal: &Goal, outcome: &Outcome, all: &[Outcome]) -> Verdict {
+pub fn judge(goal: &Goal, outcome: &Outcome) -> Verdict {
     match &goal.check {
         Check::Ratio {
             own,
@@ -23,26 +23,18 @@ pub fn judge(goal: &Goal, outcome: &Outcome, all: &[Outcome]) -> Verdict {
             others,
         } => {
             let mut worst: Option<(Spread, &'static str)> = None;
-            for other in others {
-                let row = match other.row {
-                    Some(id) => all.iter().find(|outcome| outcome.row.id == id),
-                    None => Some(outcome),
-                };
-                let Some(theirs) = row.and_then(|row| row.of(other.name)) else {
-                    continue;
-                };
-                let Some(ours) = outcome.of(own) else {
+            for &other in others {
+                let (Some(ours), Some(theirs)) = (outcome.of(own), outcome.of(other)) else {
                     continue;
                 };
                 let ratio = if outcome.row.unit.more_is_better() {
-                    let scaled: Vec<f64> = theirs.iter().map(|n| n * other.scale).collect();
-                    Spread::of_ratio(ours, &scaled)
+                    Spread::of_ratio(ours, theirs)
                 } else {
                     Spread::of_ratio(theirs, ours)
                 };
                 let Some(ratio) = ratio else { continue };
                 if worst.is_none_or(|(spread, _)| ratio.median < spread.median) {
-                    worst = Some((ratio, other.name));
+                    worst = Some((ratio, other));
                 }
             }
             Verdict {

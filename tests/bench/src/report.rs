@@ -192,7 +192,7 @@ pub fn goals(outcomes: &[Outcome]) -> String {
     let mut counts = [0; 2];
     for outcome in outcomes {
         for goal in &outcome.row.goals {
-            let verdict = judge(goal, outcome, outcomes);
+            let verdict = judge(goal, outcome);
             let own = match goal.check {
                 Check::Ratio { own, .. }
                 | Check::Slowdown { own, .. }

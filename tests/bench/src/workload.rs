@@ -441,6 +441,8 @@ fn open_killed(kind: &Kind, given: &Given<'_>) -> Result<f64> {
         let start = Instant::now();
         if kind.name == floors::COPY_UNSYNCED.name {
             floors::copy_unsynced_stores(given.directory)?;
+        } else if kind.name == floors::RECOVER_NEWEST.name {
+            floors::recover_newest_store(given.directory)?;
         } else {
             floors::check_newest_store(given.directory)?;
         }

@@ -5,12 +5,12 @@ mod recover;
 mod space;
 mod write;
 
-pub use self::recover::{check_newest_store, copy_unsynced_stores};
+pub use self::recover::{check_newest_store, copy_unsynced_stores, recover_newest_store};
 
 use self::{
     read::{Reader, Way},
     space::Space,
-    write::{Buffered, Call, Each, InEights, Mapped, Meanwhile, Memcpy, Populate},
+    write::{Buffered, Call, Each, InEights, LockedAndTimed, Mapped, Meanwhile, Memcpy, Populate},
 };
 use crate::subject::{Group, Kind, Promise};
 
@@ -118,6 +118,12 @@ floor!(
     "mapped write, populated inline",
     "kill -9",
     |s| { Mapped::open(s, Space::Fallocated, Populate::Inline, false) }
+);
+floor!(
+    MAPPED_SHARED,
+    "mapped write, populated inline, with a lock and the clock",
+    "kill -9",
+    |s| Mapped::open(s, Space::Fallocated, Populate::Inline, false).map(LockedAndTimed::around)
 );
 floor!(
     MAPPED_THREAD,
@@ -297,13 +303,19 @@ floor!(
     SYNC_EIGHTS,
     "one thread, eight records a sync, zero-filled",
     "power cut",
-    |s| InEights::open(s, ZEROED)
+    |s| InEights::open(s, ZEROED, Meanwhile::Nothing)
 );
 floor!(
     SYNC_EIGHTS_GROWING,
     "one thread, eight records a sync, growing",
     "power cut",
-    |s| InEights::open(s, Space::Growing)
+    |s| InEights::open(s, Space::Growing, Meanwhile::Nothing)
+);
+floor!(
+    SYNC_EIGHTS_ZEROS_AHEAD,
+    "one thread, eight records a sync, zeros 8 MiB ahead by a thread",
+    "power cut",
+    |s| InEights::open(s, Space::Growing, Meanwhile::ZerosInSameFile)
 );
 
 floor!(READ_MEMCPY, "memcpy", "", |s| Reader::open(s, Way::Memcpy));
@@ -324,6 +336,12 @@ floor!(READ_PREAD_RAW, "pread, no checksum", "", |s| {
 floor!(CHECK_NEWEST, "checksums of the active segment", "", |_s| {
     anyhow::bail!("timed without opening")
 });
+floor!(
+    RECOVER_NEWEST,
+    "copy, sync and checksums of the active segment",
+    "",
+    |_s| { anyhow::bail!("timed without opening") }
+);
 floor!(
     COPY_UNSYNCED,
     "copy and sync of the unsynced stores",

@@ -13,11 +13,7 @@ use crate::frame::{self, frame_bytes};
 
 /// Checks every frame in the newest store. A recovery of the active segment has to do at least this.
 pub fn check_newest_store(directory: &Path) -> Result<()> {
-    let base = |path: &Path| path.file_stem()?.to_str()?.parse::<u64>().ok();
-    let newest = stores(directory)?
-        .max_by_key(|path| base(path))
-        .context("no store")?;
-    let file = File::open(newest)?;
+    let file = File::open(newest_store(directory)?)?;
     // SAFETY: the process that wrote to the file has ended.
     let map = unsafe { Mmap::map(&file)? };
     let mut at = 0;
@@ -31,20 +27,34 @@ pub fn check_newest_store(directory: &Path) -> Result<()> {
 /// Copies and syncs the stores whose index is empty, because no record in them was synced. A log has to do this if it
 /// must not continue on bytes that only the page cache has.
 pub fn copy_unsynced_stores(directory: &Path) -> Result<()> {
-    let mut chunk = vec![0; 256 << 10];
     for store in stores(directory)? {
-        if store.with_extension("index").metadata()?.len() > 0 {
-            continue;
+        if store.with_extension("index").metadata()?.len() == 0 {
+            replace_by_copy(&store)?;
         }
-        let copy = store.with_extension("copy");
-        let (mut from, mut to) = (File::open(&store)?, File::create(&copy)?);
-        while let bytes @ 1.. = from.read(&mut chunk)? {
-            to.write_all(&chunk[..bytes])?;
-        }
-        to.sync_data()?;
-        fs::rename(copy, store)?;
     }
     Ok(())
+}
+
+/// Copies, syncs and checks the newest store. That is all of the recovery if the other segments were sealed in time.
+pub fn recover_newest_store(directory: &Path) -> Result<()> {
+    replace_by_copy(&newest_store(directory)?)?;
+    check_newest_store(directory)
+}
+
+fn replace_by_copy(store: &Path) -> Result<()> {
+    let mut chunk = vec![0; 256 << 10];
+    let copy = store.with_extension("copy");
+    let (mut from, mut to) = (File::open(store)?, File::create(&copy)?);
+    while let bytes @ 1.. = from.read(&mut chunk)? {
+        to.write_all(&chunk[..bytes])?;
+    }
+    to.sync_data()?;
+    Ok(fs::rename(copy, store)?)
+}
+
+fn newest_store(directory: &Path) -> Result<PathBuf> {
+    let base = |path: &PathBuf| path.file_stem()?.to_str()?.parse::<u64>().ok();
+    stores(directory)?.max_by_key(base).context("no store")
 }
 
 /// Returns the paths of the stores that are not empty.

@@ -4,7 +4,11 @@ use std::{
     fs::File,
     io::{self, Write as _},
     os::{fd::AsRawFd, unix::fs::FileExt},
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::SystemTime,
 };
 
 use anyhow::{Context as _, Result};
@@ -151,9 +155,9 @@ pub struct InEights {
 }
 
 impl InEights {
-    pub fn open(setup: &Setup, space: Space) -> Result<Box<dyn Subject>> {
+    pub fn open(setup: &Setup, space: Space, meanwhile: Meanwhile) -> Result<Box<dyn Subject>> {
         Ok(Box::new(Self {
-            buffered: Buffered::open(setup, space, true, Meanwhile::Nothing)?,
+            buffered: Buffered::open(setup, space, true, meanwhile)?,
             appended: 0,
         }))
     }
@@ -175,6 +179,38 @@ impl Subject for InEights {
 
     fn close(self: Box<Self>) -> Result<()> {
         self.buffered.close()
+    }
+}
+
+/// Takes a lock and reads the clock for each record, as a log must if threads share it and records have timestamps.
+pub struct LockedAndTimed(Mutex<Box<dyn Subject>>);
+
+impl LockedAndTimed {
+    pub fn around(floor: Box<dyn Subject>) -> Box<dyn Subject> {
+        Box::new(Self(Mutex::new(floor)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Box<dyn Subject>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Subject for LockedAndTimed {
+    fn append(&mut self, value: &[u8]) -> Result<()> {
+        let mut floor = self.lock();
+        std::hint::black_box(SystemTime::now());
+        floor.append(value)
+    }
+
+    fn sync(&mut self) -> Result<()> {
+        self.lock().sync()
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        self.0
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner)
+            .close()
     }
 }
 
