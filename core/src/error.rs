@@ -100,8 +100,8 @@ pub enum Error {
 
     /// The log is a stream of a server whose journal may hold the log's newest records.
     #[error(
-        "{directory} is a stream whose newest records may be in its server's journal; use the server, or stop it and \
-         run `proglog checkpoint` on the server's directory"
+        "{directory} is a stream whose newest records may be in its server's journal; use the stream's URL, or if \
+         the server is stopped, run `proglog checkpoint` on the server's directory"
     )]
     Journaled {
         /// The log's directory.

@@ -104,9 +104,17 @@ pub struct Checkpointed {
 /// # Errors
 ///
 /// [`ErrorKind::Locked`] if another writer has the directory open. [`ErrorKind::Io`] if a stream cannot be written: its
-/// records stay in the journal. [`ErrorKind::InvalidArgument`] for invalid options, or a stream's directory.
+/// records stay in the journal. [`ErrorKind::InvalidArgument`] for invalid options, or a directory that is not a
+/// server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
     options.validate()?;
+    if !has_index(server) && !server.join(STREAMS).is_dir() {
+        let message = format!(
+            "{} is not a server's directory; give the --dir of `proglog serve`",
+            server.display()
+        );
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
     let Some(backlog) = Backlog::of_server(server)? else {
         return Backlog::of_stream(server)?.map_or(Ok(Checkpointed::default()), |it| {
             let (stream, server) = (server.display(), it.server.display());

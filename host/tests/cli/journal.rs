@@ -31,7 +31,9 @@ on_both_engines!(
     records_of_a_foreign_writer_are_kept_beside_those_of_the_journal,
     a_damaged_record_of_the_journal_becomes_a_gap,
     a_stream_that_cannot_be_written_stays_in_the_journal,
+    a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
     a_stream_that_hangs_stops_no_checkpoint,
+    few_new_streams_need_no_journal,
 );
 
 /// A server that was frozen while only its journal had some records.
@@ -253,6 +255,7 @@ fn commands_name_the_checkpoint_after_a_kill(engine: &str) {
     assert_eq!(site.run("tail", &[&site.file("quiet", "")]).0, 0);
     assert_writers_are_refused(engine, &site, &[&old, &new]);
     assert_eq!(site.run("checkpoint", &[&old_dir]).0, 2);
+    assert_eq!(site.run("checkpoint", &[&server.join("streams")]).0, 2);
 
     let checkpoint = || {
         let (code, printed) = site.run("checkpoint", &[&server, &"--json"]);
@@ -407,7 +410,7 @@ fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
     after_damage(engine, flip, |Frozen { site, old, .. }, logged| {
         assert_eq!(stored(&site.dir, old), ["first", "third"]);
         assert_eq!(site.run("read", &[&site.file(old, ""), &"1"]).0, 3);
-        assert!(logged.contains("from offset 1 to 1"), "{logged}");
+        assert!(logged.contains("has offset 1;"), "{logged}");
     });
 }
 
@@ -460,6 +463,32 @@ fn a_stream_that_cannot_be_written_stays_in_the_journal(engine: &str) {
     mend();
     assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
     assert_eq!(stored(&site.dir, &old), ALL);
+}
+
+fn a_stream_that_cannot_be_read_at_the_start_waits_for_the_next(engine: &str) {
+    let Frozen { mut site, old, new } = Frozen::killed(engine);
+    let (config, kept) = (site.file(&old, "stream.json"), site.beside("config"));
+    fs::rename(&config, &kept).unwrap();
+    fs::create_dir(&config).unwrap();
+    site.start();
+    assert_eq!(site.append(&new, r#""later""#), 204);
+    eventually("a checkpoint", || {
+        (site.metric("checkpoints_total") > 0).then_some(())
+    });
+    fs::remove_dir(&config).unwrap();
+    fs::rename(&kept, &config).unwrap();
+    assert_eq!(site.append(&old, r#""refused""#), 500);
+    site.kill_and_start();
+    assert_eq!(site.read(&old), r#"["first","second","third"]"#);
+}
+
+fn few_new_streams_need_no_journal(engine: &str) {
+    let site = Site::new(engine, &[]);
+    for name in ["a", "b", "c", "d"] {
+        site.create(name, &[], "1");
+        assert_eq!(site.append(name, "2"), 204);
+    }
+    assert!(!site.file(".journal", "").exists());
 }
 
 fn a_stream_that_hangs_stops_no_checkpoint(engine: &str) {

@@ -427,12 +427,12 @@ impl Journal {
         self.abandon();
         let cause = match stored {
             Ok(()) if !remains => return Ok(()),
-            Ok(()) => "some streams cannot be written".to_owned(),
+            Ok(()) => "a stream cannot be written, as was logged before".to_owned(),
             Err(error) => error.to_string(),
         };
         let message = format!(
-            "the journal could not be emptied ({cause}); no record is lost; start the server again, or run \
-             `proglog checkpoint {}`",
+            "the journal could not be emptied ({cause}); no record is lost; remove the cause, then start the \
+             server or run `proglog checkpoint {}`",
             self.server
         );
         Err(Error::new(ErrorKind::Io, message))

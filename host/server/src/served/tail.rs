@@ -3,6 +3,7 @@
 use std::{ops::Range, sync::Arc};
 
 use proglog::{Frames, GapCause, Offset, Record};
+use proglog_engine::outage::describe_offsets;
 
 use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS};
 
@@ -118,8 +119,8 @@ impl Tail {
             let (next, first) = (engine.next_offset()?, run[0].offsets.start);
             if next < first {
                 let message = format!(
-                    "the records from offset {next} to {} are neither in the log nor in the journal, and are lost",
-                    first.0 - 1
+                    "neither the log nor the journal has {}; the offsets become a gap",
+                    describe_offsets(&(next..first))
                 );
                 METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
                 engine.skip_to_because(first, GapCause::Lost)?;
@@ -161,8 +162,8 @@ impl Tail {
         let file = format!("{prefix}{first}.store.damaged-journal");
         home.backend.write(&file, &self.joined())?;
         let message = format!(
-            "the journal has records from offset {first} on that the stream's files have no place for; they are not \
-             served, and are kept in {file}"
+            "the stream is gone, or has other records at offset {first}; the journal's are kept in {file}; read them \
+             with `proglog import NEW FILE --format binary`"
         );
         METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
         Ok(())

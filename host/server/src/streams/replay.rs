@@ -44,6 +44,12 @@ impl Streams {
             homes.insert(home.to_string());
             tails.push((log, tail));
         }
+        if !tails.is_empty() {
+            tracing::info!(
+                "the journal has the newest records of {} of the streams",
+                tails.len()
+            );
+        }
         journal.resume(tails)?;
         Ok(homes)
     }
@@ -95,7 +101,12 @@ impl Streams {
             }
             Err(error) => return Err(error),
             // Somebody has removed or replaced the stream's directory.
-            Ok(_) => tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?,
+            Ok(_) => {
+                tracing::warn!(
+                    "{home} was removed or replaced, but the journal has records of its stream"
+                );
+                tail.set_aside(self.home(), &format!("stream-{id:016x}-"))?;
+            }
         }
         Ok(None)
     }

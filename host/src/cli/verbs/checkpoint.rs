@@ -24,7 +24,7 @@ use crate::cli::{
 /// The sizes determine only where new segments begin. Give the server's sizes if that matters for retention.
 ///
 /// The exit code is 1 if records were damaged or were set aside; standard error has the details. The journal is removed
-/// all the same.
+/// all the same. The exit code is 4 if a stream cannot be written; the journal then keeps its records.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -78,6 +78,6 @@ fn describe(done: Checkpointed) -> String {
     );
     match done.damage_found {
         0 => written,
-        found => format!("{written}; found damage in {}", count(found, "place")),
+        found => format!("{written}; reported {} above", count(found, "problem")),
     }
 }

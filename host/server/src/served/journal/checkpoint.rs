@@ -245,7 +245,7 @@ impl Journal {
         }
         if let Some(error) = first_error {
             tracing::warn!(
-                "the newest records of {} streams stay in the journal; {error}",
+                "{error}; remove that cause; until then the journal keeps the records of such streams ({} in all)",
                 behind.len()
             );
         }

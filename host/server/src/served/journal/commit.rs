@@ -21,7 +21,7 @@ impl Member {
     /// closed logs are read without opening them for writing. Returns the number of the opening, or 0.
     pub(in crate::served) fn opening_to_read(&self) -> u64 {
         match self.journal.opening() {
-            0 if self.journal.crowd.join(&self.counted_in) => self.journal.open().unwrap_or(0),
+            0 if self.journal.crowd.join(self) => self.journal.open().unwrap_or(0),
             opening => opening,
         }
     }
@@ -33,7 +33,7 @@ impl Member {
         let is_plain =
             !request.options.copied && request.records.iter().all(|it| it.producer.is_none());
         !self.is_apart.load(Relaxed)
-            && journal.crowd.join(&self.counted_in)
+            && journal.crowd.join(self)
             && is_plain
             && request.bytes() <= journal.limits.append_bytes_max
     }

@@ -1,8 +1,17 @@
 //! Decides whether so many logs are busy that they should share the journal.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    mem,
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
 use tokio::time::Instant;
+
+use super::Member;
+use crate::lock;
 
 /// For this many windows, the journal is used after a crowded one, and is avoided after a failure.
 const WINDOWS_HELD: u64 = 10;
@@ -12,9 +21,8 @@ pub(super) struct Crowd {
     few_logs: u32,
     window_ms: u128,
     began: Instant,
-    /// The current window, and the number of logs that were busy in it.
-    window: AtomicU64,
-    logs: AtomicU64,
+    /// The current window, and the names of the first logs that were busy in it.
+    busy: Mutex<(u64, Vec<Box<str>>)>,
     crowded_until: AtomicU64,
     paused_until: AtomicU64,
 }
@@ -25,21 +33,27 @@ impl Crowd {
             few_logs,
             window_ms: window_ms.into(),
             began: Instant::now(),
-            window: AtomicU64::new(0),
-            logs: AtomicU64::new(0),
+            busy: Mutex::default(),
             crowded_until: AtomicU64::new(0),
             paused_until: AtomicU64::new(0),
         }
     }
 
-    /// Counts a log as busy, and returns whether it should use the journal. `counted_in` belongs to the log.
-    pub(super) fn join(&self, counted_in: &AtomicU64) -> bool {
+    /// Counts a log as busy, and returns whether it should use the journal.
+    pub(super) fn join(&self, log: &Member) -> bool {
         let now = self.now();
-        if counted_in.swap(now, Relaxed) != now {
-            if self.window.swap(now, Relaxed) != now {
-                self.logs.store(0, Relaxed);
+        if log.counted_in.swap(now, Relaxed) != now
+            && self.crowded_until.load(Relaxed) < now + WINDOWS_HELD
+        {
+            let (window, names) = &mut *lock(&self.busy);
+            if mem::replace(window, now) != now {
+                names.clear();
             }
-            if self.logs.fetch_add(1, Relaxed) >= self.few_logs.into() {
+            // Count names, because a creation tries the journal with another log than the one that it then makes.
+            if !names.iter().any(|it| **it == *log.name()) {
+                names.push(log.name().into());
+            }
+            if names.len() > self.few_logs as usize {
                 self.crowded_until.store(now + WINDOWS_HELD, Relaxed);
             }
         }
