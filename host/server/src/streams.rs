@@ -188,6 +188,9 @@ impl Streams {
                 return (streams, Some(error));
             }
         };
+        if let count @ 1.. = replayed.len() {
+            tracing::info!("replayed the journal for {count} of the streams");
+        }
         let outage = OnceLock::new();
         // On NATS each stream takes requests, and the first outage ends the start.
         let threads = streams

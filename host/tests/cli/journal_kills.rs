@@ -53,7 +53,11 @@ fn what_was_answered_is_there_once_after_many_kills(engine: &str) {
     assert_eq!(site.metric("damage_found_total"), 0);
 
     // A stop leaves plain logs.
-    assert_eq!(site.end(Signal::TERM), "");
+    let logged = site.end(Signal::TERM);
+    assert!(
+        logged.lines().all(|it| it.contains("replayed the journal")),
+        "{logged}"
+    );
     assert!(!journal.exists());
     for (stream, clients) in &acknowledged {
         let stored = stored(&site.dir, &format!("s{stream}"));

@@ -44,12 +44,6 @@ impl Streams {
             homes.insert(home.to_string());
             tails.push((log, tail));
         }
-        if !tails.is_empty() {
-            tracing::info!(
-                "the journal has the newest records of {} of the streams",
-                tails.len()
-            );
-        }
         journal.resume(tails)?;
         Ok(homes)
     }
