@@ -1,0 +1,224 @@
+//! Writes a log's tail to its own files: in the two steps of a checkpoint, or through its engine.
+
+use std::path::{Path, PathBuf};
+
+use proglog::LogEnd;
+use proglog_engine::home::CONFIG_FILE;
+
+use super::{Files, Written};
+use crate::{
+    Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    home::disk::failed,
+    lock,
+    served::{ServedLog, Tail, writer::Writer},
+};
+
+/// Makes changed files and directories durable, unless the caller will do that later.
+type SyncPaths<'a> = &'a dyn Fn(&[PathBuf]) -> Result<()>;
+
+impl ServedLog {
+    /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
+    /// `false` if the tail is already durable there.
+    pub(in crate::served) fn write_tail(&self, sync: SyncPaths<'_>) -> Outcome<bool> {
+        let writer = &mut *lock(&self.writer);
+        if self.view.borrow().tail.is_empty() {
+            return Ok(false);
+        }
+        let written = self.try_to_write(writer, sync);
+        if let Err(ServerError::Log(error)) = &written {
+            writer.fail(error);
+        }
+        match written {
+            Ok(true) => Ok(true),
+            _ => self.store_or_fail(writer).map(|()| false),
+        }
+    }
+
+    /// Stores the tail through the engine. A log that cannot be written must not fill the journal with more appends.
+    fn store_or_fail(&self, writer: &mut Writer) -> Outcome<()> {
+        let stored = self.ready(writer).map(drop);
+        if let Err(ServerError::Log(error)) = &stored {
+            writer.fail(error);
+        }
+        stored
+    }
+
+    fn try_to_write(&self, writer: &mut Writer, sync: SyncPaths<'_>) -> Outcome<bool> {
+        let Some((member, _, path)) = self.journaled().filter(|_| writer.open.is_none()) else {
+            return Ok(false);
+        };
+        let (disk, opening) = (&*member.journal.disk, member.journal.opening());
+        self.load(writer, opening)?;
+        let Some(journaling) = &mut writer.journaling else {
+            return Ok(false);
+        };
+        if journaling.written.is_some() {
+            return Err(Error::new(ErrorKind::Io, "a write took too long").into());
+        }
+        let (frames, description) = {
+            let view = self.view.borrow();
+            (view.tail.joined(), view.tail.description.clone())
+        };
+        let end = match journaling.files {
+            Files::Closed(end) => end,
+            _ => LogEnd::default(),
+        };
+        // A power cut may destroy the old description, so the journal must have the new one.
+        let extension = end.extension(&frames, &writer.policy.options());
+        let Some(extension) =
+            extension.filter(|_| journaling.is_described || description.is_none())
+        else {
+            return Ok(false);
+        };
+        let (store, config) = (path.join(end.store_name()), path.join(CONFIG_FILE));
+        let is_new = journaling.files == Files::Missing;
+        let mut changed = Vec::new();
+        let mut write = || {
+            if is_new {
+                disk.create_directory(path)?;
+            }
+            if let Some(description) = &description {
+                let new = if is_new {
+                    config.clone()
+                } else {
+                    config.with_extension("json.new")
+                };
+                writer.policy.replace_description(&mut || {
+                    disk.write_unsynced(&new, description)?;
+                    if is_new {
+                        Ok(())
+                    } else {
+                        disk.rename(&new, &config)
+                    }
+                })?;
+                changed.extend([config.clone(), path.to_owned()]);
+            }
+            if is_new {
+                disk.write_unsynced(&store, &frames)?;
+                disk.write_unsynced(&path.join(end.index_name()), &[])?;
+                changed.extend(path.parent().map(Path::to_owned));
+            } else if !frames.is_empty() {
+                disk.append(&store, end.store_bytes(), &frames)?;
+            }
+            Ok(())
+        };
+        write().map_err(|error| failed("write to", path, &error))?;
+        changed.insert(0, store);
+        sync(&changed)?;
+        (journaling.files, journaling.opening) = (Files::Closed(end), opening);
+        journaling.written = Some(Box::new(Written {
+            extension,
+            description,
+        }));
+        Ok(true)
+    }
+
+    /// The second step of a checkpoint: writes the index entries of what [`ServedLog::write_tail`] has written, and
+    /// drops that from the tail. If the files could not be synced, stores the tail through the engine, whose recovery
+    /// writes them again.
+    pub(in crate::served) fn confirm_tail(
+        &self,
+        synced: &Result<()>,
+        sync: SyncPaths<'_>,
+    ) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        match synced
+            .clone()
+            .and_then(|()| self.try_to_confirm(writer, sync))
+        {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => writer.fail(&error),
+        }
+        let is_stored = self.view.borrow().tail.is_empty();
+        if is_stored {
+            Ok(())
+        } else {
+            self.store_or_fail(writer)
+        }
+    }
+
+    fn try_to_confirm(&self, writer: &mut Writer, sync: SyncPaths<'_>) -> Result<bool> {
+        let (Some((member, _, path)), Some(journaling)) =
+            (self.journaled(), &mut writer.journaling)
+        else {
+            return Ok(false);
+        };
+        let (Some(written), Files::Closed(end)) = (journaling.written.take(), journaling.files)
+        else {
+            return Ok(false);
+        };
+        let Written {
+            extension,
+            description,
+        } = *written;
+        if !extension.entries.is_empty() {
+            let index = path.join(end.index_name());
+            let appended =
+                member
+                    .journal
+                    .disk
+                    .append(&index, end.index_bytes(), &extension.entries);
+            appended.map_err(|error| failed("write to", &index, &error))?;
+            sync(&[index])?;
+        }
+        journaling.files = Files::Closed(extension.end);
+        let (mut stored, mut is_described) = (Tail::default(), false);
+        self.view.send_if_modified(|view| {
+            stored = view.tail.take_below(extension.end.next_offset());
+            is_described = view
+                .tail
+                .description
+                .take_if(|it| Some(&*it) == description.as_ref())
+                .is_some();
+            view.opening = journaling.opening;
+            false
+        });
+        if is_described {
+            writer.policy.description_stored();
+        }
+        Ok(true)
+    }
+
+    /// Durably creates the directory of a log that may exist only in the journal.
+    pub(in crate::served) fn make_directory(&self) -> Outcome<()> {
+        let is_needed = self.view.borrow().tail.description.is_some();
+        let journaled = self.journaled().filter(|_| is_needed);
+        Ok(journaled.map_or(Ok(()), |(member, _, path)| {
+            member.journal.make_directory(path)
+        })?)
+    }
+
+    /// Stores the tail durably through the open engine. After an error the engine is closed, so that only recovery
+    /// touches its files again.
+    pub(in crate::served) fn store_tail(
+        &self,
+        writer: &mut Writer,
+        engine: &dyn Engine,
+    ) -> Outcome<()> {
+        let tail = self.view.borrow().tail.clone();
+        let home = self.readers.home().ok_or(ServerError::Bug)?;
+        if let Err(error) = tail.store(engine, home) {
+            writer.fail(&error);
+            self.drop_engine(writer);
+            return Err(error.into());
+        }
+        self.change_tail(std::mem::take);
+        Ok(())
+    }
+
+    /// Stores the tail in the log's own files, and voids the log's entries in the journal.
+    pub(crate) fn leave_journal(&self) -> Outcome<()> {
+        self.void_entries(&mut lock(&self.writer))
+    }
+
+    pub(in crate::served) fn void_entries(&self, writer: &mut Writer) -> Outcome<()> {
+        if !self.view.borrow().tail.is_empty() {
+            self.ready(writer)?;
+        }
+        Ok(self
+            .member
+            .as_ref()
+            .map_or(Ok(()), |it| it.journal.void(it.name()))?)
+    }
+}
