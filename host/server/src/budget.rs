@@ -13,6 +13,8 @@ const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 /// Responses up to this size use a separate pool, so that small responses are not blocked by clients that stall on
 /// large ones.
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
+/// Appends that need up to this much memory use a separate pool, so that they do not queue behind large ones.
+const SMALL_APPEND_BYTES: usize = 256 << 10;
 /// Upper bound on the file descriptor limit. Also used as the limit if the system sets none.
 const DESCRIPTORS_MAX: usize = 1 << 20;
 
@@ -24,7 +26,8 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     let descriptors = descriptors_max();
     Budget {
         bodies: Pool::new(4 * sixteenth),
-        appends: Pool::new(3 * sixteenth),
+        large_appends: Pool::new(2 * sixteenth),
+        small_appends: Pool::new(sixteenth),
         large_responses: Pool::new(3 * sixteenth),
         small_responses: Pool::new(sixteenth),
         engine_bytes_max: bytes / 16 * 2,
@@ -49,8 +52,8 @@ pub fn limit_memory(bytes: u64) -> bool {
 pub(crate) struct Budget {
     /// Memory for request bodies, from their first byte until they are parsed.
     pub(crate) bodies: Pool,
-    /// Memory for parsed append requests, held until the append completes.
-    pub(crate) appends: Pool,
+    large_appends: Pool,
+    small_appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
     /// The memory that the engines of open streams may keep between calls.
@@ -64,6 +67,14 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
+    /// Returns the pool for a parsed append that needs this much memory. It holds its share until it completes.
+    pub(crate) fn appends(&self, bytes: usize) -> &Pool {
+        match bytes <= SMALL_APPEND_BYTES {
+            true => &self.small_appends,
+            false => &self.large_appends,
+        }
+    }
+
     /// Returns the pool for a response of this size. A response holds its share until its last byte is sent.
     pub(crate) fn responses(&self, bytes: usize) -> &Pool {
         match bytes <= SMALL_RESPONSE_BYTES {
@@ -132,6 +143,12 @@ fn descriptors_max() -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_appends_do_not_share_a_pool_with_large_ones() {
+        let journaled = BUDGET.appends(3 * (64 << 10) + 1000);
+        assert!(!std::ptr::eq(journaled, BUDGET.appends(1 << 20)));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_share_is_refused_until_the_bytes_that_hold_it_are_dropped() {

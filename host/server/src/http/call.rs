@@ -213,14 +213,10 @@ impl Call {
 
 /// Reserves memory for an append's records, both parsed and encoded. Waits if too little is free.
 pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share> {
-    BUDGET
-        .appends
-        .take(
-            bytes
-                .saturating_mul(3)
-                .saturating_add(records.min(RECORDS_MAX) * RECORD_OVERHEAD_BYTES),
-        )
-        .await
+    let bytes = bytes
+        .saturating_mul(3)
+        .saturating_add(records.min(RECORDS_MAX) * RECORD_OVERHEAD_BYTES);
+    BUDGET.appends(bytes).take(bytes).await
 }
 
 /// Receives the whole body, failing if it exceeds the size limit. Reserves memory only for bytes that have arrived,

@@ -200,10 +200,12 @@ impl Serve {
             bytes_max: Some(self.stream_bytes_max),
             disk_reserve_bytes: self.disk_reserve,
         };
+        // A stop during the replay of a journal must still empty it. A start on NATS can be slow, and is simply ended.
+        let early_signals = self.dir.is_dir().then(Signals::take).transpose()?;
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
         let streams = Arc::new(streams);
-        let mut signals = Signals::take()?;
+        let mut signals = early_signals.map_or_else(Signals::take, Ok)?;
         let (stop, stopped) = oneshot::channel::<()>();
         let (to_sync, to_stop) = (Arc::clone(&log), Arc::clone(&streams));
         tokio::spawn(async move {

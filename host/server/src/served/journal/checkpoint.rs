@@ -196,7 +196,10 @@ impl Journal {
         let (mut behind, mut first_error, mut synced) = (Vec::new(), None, Ok(()));
         let mut leave_behind = |log: &Arc<ServedLog>, error: Option<ServerError>| {
             behind.push(Arc::clone(log));
-            let cause = error.map_or("its disk does not answer".to_owned(), |it| it.to_string());
+            let cause = error.map_or(
+                "its files are slow, or its disk does not answer".to_owned(),
+                |it| it.to_string(),
+            );
             first_error.get_or_insert(format!("{}: {cause}", log.label));
         };
         // Begin before the first write: only then does the sync report all errors of writing back.

@@ -92,6 +92,8 @@ impl<T, S: Fn(&ServedLog) -> T> Work<T, S> {
             let result = free.map(|member| {
                 let result = (self.step)(log);
                 member.is_in_step.store(false, SeqCst);
+                // On a busy processor, requests would otherwise wait for a whole time slice.
+                thread::yield_now();
                 result
             });
             let (results, ended) = &mut *lock(&self.results);
