@@ -43,6 +43,9 @@ pub struct Options {
     /// See [`Options::open_segments_max`](Self::open_segments_max()).
     #[serde(skip)]
     pub open_segments_max: NonZero<u8>,
+    /// See [`Options::prepare_bytes_max`](Self::prepare_bytes_max()).
+    #[serde(skip)]
+    pub prepare_bytes_max: u64,
 }
 
 impl Default for Options {
@@ -58,6 +61,7 @@ impl Default for Options {
             retention: Retention::default(),
             clock: Clock::default(),
             open_segments_max: NonZero::<u8>::MIN.saturating_add(31),
+            prepare_bytes_max: 4 << 20,
         }
     }
 }
@@ -115,6 +119,14 @@ impl Options {
     #[must_use]
     pub fn open_segments_max(mut self, segments: NonZero<u8>) -> Self {
         self.open_segments_max = segments;
+        self
+    }
+
+    /// Sets how many bytes after its records a busy log fills with zeros in advance, at most. The default is 4 MiB; the
+    /// backend may allow less. With less, a sync waits behind fewer zeros, but more syncs must also write metadata.
+    #[must_use]
+    pub fn prepare_bytes_max(mut self, bytes: u64) -> Self {
+        self.prepare_bytes_max = bytes;
         self
     }
 

@@ -6,7 +6,6 @@
 
 use std::{
     collections::VecDeque,
-    ops::RangeInclusive,
     sync::{
         Arc, Condvar, Mutex, MutexGuard, PoisonError,
         atomic::{
@@ -30,8 +29,8 @@ const UNSEALED_KEPT: usize = 4;
 const SYNCS_AWAKE: u32 = 2;
 /// After this many syncs the log is expected to sync often, so that preparing space is worthwhile.
 const SYNCS_BEFORE_PREPARING: u64 = 8;
-/// The minimum and maximum number of bytes to prepare ahead of the records while appends are running.
-const PREPARE_BYTES: RangeInclusive<u64> = 64 << 10..=4 << 20;
+/// The minimum number of bytes to prepare ahead of the records while appends are running.
+const PREPARE_BYTES_MIN: u64 = 64 << 10;
 /// Space is prepared for at most this many syncs like the last. Syncs wait while zeros are written, so small ones would
 /// otherwise wait many times as long as they take.
 const SYNCS_PREPARED: u64 = 2048;
@@ -311,7 +310,8 @@ impl<B: Backend> Shared<B> {
         }
         let ahead = (2 * synced.bytes_in_all)
             .min(SYNCS_PREPARED * synced.bytes)
-            .clamp(*PREPARE_BYTES.start(), *PREPARE_BYTES.end())
+            .max(PREPARE_BYTES_MIN)
+            .min(self.options.prepare_bytes_max)
             .min(bytes_max);
         let segment_end = self.options.segment_bytes_max;
         if reader.prepared_to() >= (end + ahead / 2).min(segment_end) {

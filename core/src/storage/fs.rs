@@ -87,7 +87,7 @@ pub enum FileAccess {
 /// How many bytes after its records a log fills with zeros in advance, so that a sync writes only records.
 const PREPARE_BYTES: u64 = if cfg!(target_os = "wasi") {
     // An append waits for the zeros there, because the log has no thread of its own.
-    1 << 20
+    256 << 10
 } else {
     64 << 20
 };
@@ -169,10 +169,11 @@ impl FsBackend {
     }
 
     /// Sets how many bytes after its records a log fills with zeros in advance, at most. This makes a sync faster,
-    /// because it need not write where on the disk the new records are. The default is 64 MiB, and 1 MiB on WASI.
+    /// because it need not write where on the disk the new records are. The default is 64 MiB, and 256 KiB on WASI.
     /// With 0, nothing is filled in advance, not even by [`Log::reserve`](crate::Log::reserve).
     ///
-    /// A log does this only after a few syncs. While records are being appended, it fills at most 4 MiB. While the log
+    /// A log does this only after a few syncs. While records are being appended, it fills at most
+    /// [`Options::prepare_bytes_max`](crate::Options::prepare_bytes_max()). While the log
     /// is idle, it fills at most as much as was synced before. It never fills more than the active segment can hold.
     /// Closing the log frees the space.
     #[must_use]

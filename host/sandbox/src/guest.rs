@@ -34,6 +34,8 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 /// A batch whose values have at least this many bytes is encoded natively and written from the request buffer. Smaller
 /// ones gain more from the guest's buffer, which joins them into large writes.
 const VERBATIM_BYTES_MIN: usize = 64 << 10;
+/// The same for a batch that is synced at once, and so gains nothing from that buffer.
+const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
 /// directory.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
@@ -243,9 +245,11 @@ impl Guest {
         promise: i32,
     ) -> Result<Option<Offset>> {
         let bytes = records.iter().map(|record| record.value.len());
-        if bytes.fold(0, usize::saturating_add) < VERBATIM_BYTES_MIN
-            || records[0].producer.is_some()
-        {
+        let bytes_min = match how.durability.unwrap_or(self.options.durability) {
+            Durability::Synced if records.len() > 1 => SYNCED_VERBATIM_BYTES_MIN,
+            _ => VERBATIM_BYTES_MIN,
+        };
+        if bytes.fold(0, usize::saturating_add) < bytes_min || records[0].producer.is_some() {
             return Ok(None);
         }
         let first = self.next_offset()?;

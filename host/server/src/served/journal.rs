@@ -44,6 +44,8 @@ use crate::{
     metrics::METRICS,
 };
 
+/// How many zeros a part writes ahead. Larger steps delay more than one commit in a hundred.
+const PREPARE_BYTES: u64 = 256 << 10;
 /// Ends the name of a part whose files are being removed.
 const REMOVED: &str = ".removed";
 /// Lists the logs that the last checkpoint has carried forward, for readers outside the server. Missing if there are
@@ -370,6 +372,7 @@ impl Journal {
     fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
         let options = Options::new()
             .segment_bytes_max(self.limits.segment_bytes)
+            .prepare_bytes_max(PREPARE_BYTES)
             .clock(Clock::NONE);
         let report = |what: &str| tracing::warn!("the journal: {what}");
         self.disk
