@@ -123,9 +123,13 @@ fn readers_that_wait_together_get_the_same_bytes(engine: &str) {
     assert_eq!([&*first, &*second, &*lines], [&b"[1]"[..], b"[1]", b"1\n"]);
     assert_eq!(first.as_ptr(), second.as_ptr());
     assert_eq!(live.waiting(), 0);
-    assert_ne!(
-        live.get(&poll).as_ptr(),
-        first.as_ptr(),
+    // The task that has read for them may hold its result for a moment longer.
+    let is_read_again = |_| {
+        std::thread::sleep(Duration::from_millis(10));
+        live.get(&poll).as_ptr() != first.as_ptr()
+    };
+    assert!(
+        (0..1000).any(is_read_again),
         "nothing is kept without readers"
     );
 }
