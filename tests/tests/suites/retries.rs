@@ -65,7 +65,7 @@ fn storm(engine: &str) {
             {
                 thread::sleep(Duration::from_micros(100));
             }
-            thread::sleep(Duration::from_micros(rng.u64(0..2000)));
+            thread::sleep(Duration::from_micros(rng.u64(0..700)));
             let mut server = server.lock().unwrap_or_else(PoisonError::into_inner);
             server.program.kill();
             *server = Server::start(engine, &directory, &mut rng);
