@@ -82,7 +82,7 @@ pub(crate) fn wait_for_files(directory: &Path) -> Result<()> {
     }
 }
 
-/// What [`checkpoint`] has done.
+/// The result of [`checkpoint`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Checkpointed {

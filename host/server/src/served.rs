@@ -94,7 +94,7 @@ struct View {
     is_current: bool,
     /// `None` while the log is closed, and while its end is being truncated.
     open: Option<Arc<OpenLog>>,
-    /// What the engine and the files lack. Frames from `bounds.next` on are not durable yet.
+    /// The records that are not in the files yet. Frames from `bounds.next` on are not durable yet.
     tail: Tail,
     /// The journal's opening in which `bounds` were checked against the files of the closed log, or 0.
     opening: u64,

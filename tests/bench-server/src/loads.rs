@@ -39,7 +39,7 @@ const THREE_CHECKPOINTS: Duration = Duration::from_secs(10);
 /// Ends the wait for a journal that does not turn over. The report shows how often it did.
 const TURNOVERS_TIME_MAX: Duration = Duration::from_secs(90);
 
-/// What clients do. Each waits for its answer before its next request.
+/// The clients' workload. Each waits for its answer before its next request.
 #[derive(Clone, Copy)]
 pub enum Work {
     /// Appends one message at a time, to streams chosen at random.

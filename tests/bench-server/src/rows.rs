@@ -24,7 +24,7 @@ pub struct Line {
     pub goal: Goal,
 }
 
-/// What proglog must reach, on each engine.
+/// The goal of a row, for each engine.
 #[derive(Clone, Copy)]
 pub enum Goal {
     None,

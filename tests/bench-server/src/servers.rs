@@ -19,7 +19,7 @@ pub const POLL: Duration = Duration::from_millis(50);
 pub const CHECKPOINTS: &str = "proglog_checkpoints_total";
 pub const JOURNAL_BYTES: &str = "proglog_journal_bytes";
 
-/// What is measured.
+/// The measured quantity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     Wasm,

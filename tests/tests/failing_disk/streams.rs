@@ -16,7 +16,7 @@ use crate::{
     machine::Machine,
 };
 
-/// So many that a checkpoint syncs the whole file system.
+/// Enough streams for a checkpoint to sync the whole file system.
 const STREAMS: usize = 32;
 const CLIENTS: usize = 8;
 

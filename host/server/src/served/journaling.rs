@@ -24,7 +24,7 @@ pub(super) struct Journaling {
     opening: u64,
     /// Whether the journal has the tail's description.
     is_described: bool,
-    /// What a checkpoint has written, but not yet confirmed.
+    /// Set between the two steps of a checkpoint: the store is written, and the index is not.
     written: Option<Box<Written>>,
 }
 

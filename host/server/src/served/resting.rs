@@ -1,4 +1,4 @@
-//! What is kept of a served log while nobody uses it.
+//! The state of a served log that is kept while the log is idle.
 
 use std::sync::Arc;
 

@@ -36,7 +36,7 @@ pub(in crate::http) struct Groups(Mutex<HashMap<Key, Vec<Member>>>);
 /// The address of the log, and the life and offset of the cursor. The group's task keeps the log alive.
 type Key = (usize, u64, Offset);
 
-/// What the members of a group wait for.
+/// The event that the members of a group wait for.
 #[derive(Clone)]
 pub(super) struct Group {
     pub(super) server: Arc<Server>,

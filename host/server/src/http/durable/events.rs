@@ -104,7 +104,7 @@ pub(super) async fn events(
 /// The state of one response.
 struct Follower {
     _in_use: InUse,
-    /// What the reader needs next.
+    /// The reader's next read.
     group: Group,
     lender: Option<Lender>,
     client_cursor: Option<u64>,

@@ -98,7 +98,7 @@ pub(crate) struct Entry<'a> {
     record: &'a Record,
 }
 
-/// What the journal holds of one log.
+/// One log's entries in the journal, after a replay.
 pub(crate) struct Replayed {
     pub(crate) id: u64,
     pub(crate) tail: Tail,

@@ -102,7 +102,7 @@ impl ServedLog {
                 {
                     return Ok(false);
                 }
-                // An interrupted checkpoint wrote these bytes, and they may never reach the disk. Write them anew.
+                // An interrupted checkpoint wrote these bytes, and they may never reach the disk. Write them again.
                 let store = path.join(end.store_name());
                 disk.truncate(&store, end.store_bytes())
                     .map_err(|error| failed("truncate", &store, &error))?;
