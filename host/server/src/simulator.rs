@@ -51,7 +51,7 @@ use self::{
     warnings::WarningCounter,
 };
 
-const STEPS_DEFAULT: u64 = 50_000;
+const STEPS_DEFAULT: u64 = 100_000;
 const STEPS_PER_RUN: u64 = 100;
 
 #[derive(Clone)]
