@@ -1,5 +1,7 @@
 //! The tokens of a server, and their rights.
 
+mod caller;
+
 use std::{
     collections::HashMap,
     fmt::Write as _,
@@ -11,6 +13,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+
+pub(crate) use self::caller::{Caller, while_valid};
 
 /// A permission to use a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,8 +61,18 @@ impl Token {
     pub fn hash(token: &str) -> String {
         sha256(token.as_bytes())
     }
+}
 
-    pub(crate) fn allows(&self, right: Right, log: LogName<'_>) -> bool {
+/// For each right, the patterns of the logs that it applies to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rights {
+    read: Vec<String>,
+    append: Vec<String>,
+    admin: Vec<String>,
+}
+
+impl Rights {
+    fn allow(&self, right: Right, log: LogName<'_>) -> bool {
         let given = match right {
             Right::Read => &self.read,
             Right::Append => &self.append,
@@ -68,8 +82,7 @@ impl Token {
         patterns.any(|pattern| covers(pattern, log))
     }
 
-    /// Returns whether the token has any right to a stream.
-    pub(crate) fn knows(&self, stream: &str) -> bool {
+    fn mention(&self, stream: &str) -> bool {
         let mut patterns = self.read.iter().chain(&self.append).chain(&self.admin);
         patterns.any(|pattern| covers(pattern, LogName::Stream(stream)))
     }
@@ -101,7 +114,7 @@ pub struct Tokens {
 
 #[derive(Debug)]
 struct LoadedTokens {
-    by_hash: HashMap<String, Arc<Token>>,
+    by_hash: HashMap<String, Arc<Caller>>,
     /// The text of the file when it was last read, or why it could not be read.
     text: Result<String, String>,
 }
@@ -118,7 +131,8 @@ impl Tokens {
     pub fn open(file: PathBuf) -> Result<Self, String> {
         let text = read(&file)?;
         let tokens = parse(&text).collect::<Result<_, _>>();
-        let by_hash = index(tokens.map_err(|error| format!("{}, {error}", file.display()))?);
+        let tokens = tokens.map_err(|error| format!("{}, {error}", file.display()))?;
+        let by_hash = index(tokens, &HashMap::new());
         let text = Ok(text);
         let loaded = RwLock::new(LoadedTokens { by_hash, text });
         Ok(Self { file, loaded })
@@ -135,7 +149,7 @@ impl Tokens {
         let message = match &text {
             Ok(text) => {
                 let (tokens, errors): (Vec<_>, Vec<_>) = parse(text).partition(Result::is_ok);
-                loaded.by_hash = index(tokens.into_iter().flatten().collect());
+                loaded.by_hash = index(tokens.into_iter().flatten().collect(), &loaded.by_hash);
                 let (name, count) = (self.file.display(), loaded.by_hash.len());
                 match errors.into_iter().find_map(Result::err) {
                     None => format!("read {name} again: {count} tokens are valid"),
@@ -148,14 +162,11 @@ impl Tokens {
         Some(message)
     }
 
-    pub(crate) fn find(&self, token: &str) -> Option<Arc<Token>> {
+    pub(crate) fn find(&self, token: &str) -> Option<Arc<Caller>> {
         // The lookup's timing depends only on the hash, so it does not reveal the token.
-        self.with_hash(&Token::hash(token))
-    }
-
-    pub(crate) fn with_hash(&self, sha256: &str) -> Option<Arc<Token>> {
+        let sha256 = Token::hash(token);
         let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
-        loaded.by_hash.get(sha256).cloned()
+        loaded.by_hash.get(&sha256).cloned()
     }
 
     /// Adds a line to a tokens file, and creates the file if it is missing.
@@ -191,9 +202,37 @@ impl Tokens {
     }
 }
 
-fn index(tokens: Vec<Token>) -> HashMap<String, Arc<Token>> {
-    let entry = |token: Token| (token.sha256.clone(), Arc::new(token));
-    tokens.into_iter().map(entry).collect()
+/// Indexes tokens by their hashes. Revokes those of `before` that are gone or have other rights.
+fn index(
+    tokens: Vec<Token>,
+    before: &HashMap<String, Arc<Caller>>,
+) -> HashMap<String, Arc<Caller>> {
+    let entry = |token: Token| {
+        let rights = Rights {
+            read: token.read,
+            append: token.append,
+            admin: token.admin,
+        };
+        let same = before.get(&token.sha256).filter(|it| it.rights == rights);
+        let caller = Caller {
+            tenant: format!("token:{}", token.name).into(),
+            name: token.name,
+            revocation: same
+                .map(|it| Arc::clone(&it.revocation))
+                .unwrap_or_default(),
+            rights,
+            user: None,
+            expires_ms: None,
+        };
+        (token.sha256, Arc::new(caller))
+    };
+    let now: HashMap<_, _> = tokens.into_iter().map(entry).collect();
+    for (sha256, old) in before {
+        if now.get(sha256).is_none_or(|it| it.rights != old.rights) {
+            old.revocation.revoke();
+        }
+    }
+    now
 }
 
 fn read(file: &Path) -> Result<String, String> {

@@ -12,13 +12,13 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::call::Call;
 use crate::{
-    Outcome, ServerError, Token,
-    access::{LogName, Right},
+    Outcome, ServerError,
+    access::{Caller, LogName, Right},
 };
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Checks that the request's token has one of these rights, and stores the token in `call`. Also refuses a cross-origin
+/// Checks that the request's token has one of these rights, and stores its caller in `call`. Also refuses a cross-origin
 /// request that changes data, unless its origin is allowed.
 pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()> {
     if let (Some(tokens), Some(rights)) = (&call.server.tokens, rights) {
@@ -31,7 +31,7 @@ pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()
                 .first()
                 .map_or(Ok(()), |&right| require(&token, right, log))?;
         }
-        call.token = Some(token);
+        call.caller = Some(token);
     }
     let headers = &call.head.headers;
     let is_allowed = || {
@@ -47,7 +47,7 @@ pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()
     Ok(())
 }
 
-pub(super) fn require(token: &Token, right: Right, log: LogName<'_>) -> Outcome<()> {
+pub(super) fn require(token: &Caller, right: Right, log: LogName<'_>) -> Outcome<()> {
     let action = match right {
         _ if token.allows(right, log) => return Ok(()),
         Right::Read => "read",
@@ -60,7 +60,7 @@ pub(super) fn require(token: &Token, right: Right, log: LogName<'_>) -> Outcome<
     };
     let message = format!(
         "the token of {} may not {action} {log}; give it that right in the server's tokens file",
-        token.name
+        token.name()
     );
     Err(ServerError::protocol(403, "forbidden", message))
 }

@@ -15,8 +15,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Server, access, query::Query};
 use crate::{
-    Outcome, ServerError, Streams, Token,
-    access::{LogName, Right},
+    Outcome, ServerError, Streams,
+    access::{Caller, LogName, Right},
     blocking,
     budget::{BUDGET, Charged, Pool, Share},
     served::ServedLog,
@@ -46,7 +46,7 @@ pub(super) struct Call {
     pub(super) head: Parts,
     pub(super) body: Body,
     /// `None` if the server or the route needs no token.
-    pub(super) token: Option<Arc<Token>>,
+    pub(super) caller: Option<Arc<Caller>>,
     params: Params,
 }
 
@@ -77,7 +77,7 @@ impl Call {
             server,
             head,
             body,
-            token: None,
+            caller: None,
             params,
         }
     }
@@ -124,14 +124,14 @@ impl Call {
 
     /// Checks that the token has `right`. Use this when only some of a route's requests need that right.
     pub(super) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
-        self.token
+        self.caller
             .as_ref()
             .map_or(Ok(()), |token| access::require(token, right, log))
     }
 
     /// Returns a predicate that checks whether the client may know that a named stream exists.
     pub(super) fn visibility(&self) -> impl Fn(&str) -> bool + use<> {
-        let token = self.token.clone();
+        let token = self.caller.clone();
         move |name| token.as_ref().is_none_or(|token| token.knows(name))
     }
 

@@ -33,15 +33,15 @@ use self::messages::{
     ProduceResponse, Record, Server as ServerMessage,
 };
 use super::{
-    Server, access,
+    Server,
     book::one_record,
     call::{Call, append_memory},
     health::health_of,
     records,
 };
 use crate::{
-    Outcome, ServerError, Token,
-    access::{LogName, Right},
+    Outcome, ServerError,
+    access::{Caller, while_valid},
     served::{Append, Read, Scope, Start},
 };
 
@@ -57,13 +57,13 @@ const WAIT: Duration = Duration::from_secs(5);
 
 /// The client of a gRPC call. Its token is checked repeatedly, because a streaming call may outlive the token.
 #[derive(Clone)]
-struct Caller {
+struct Client {
     server: Arc<Server>,
-    token: Option<Arc<Token>>,
+    caller: Option<Arc<Caller>>,
 }
 
-impl Caller {
-    /// Splits a call into its caller and its HTTP request. Fails if the request is not gRPC.
+impl Client {
+    /// Splits a call into its client and its HTTP request. Fails if the request is not gRPC.
     fn of(call: Call) -> Outcome<(Self, HttpRequest)> {
         let content_type = call.head.headers.get(header::CONTENT_TYPE);
         if !content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
@@ -73,20 +73,9 @@ impl Caller {
                 "this path accepts only gRPC; use a gRPC client, or the REST API at /",
             ));
         }
-        let (server, token) = (call.server, call.token);
+        let (server, caller) = (call.server, call.caller);
         let request = HttpRequest::from_parts(call.head, call.body);
-        Ok((Self { server, token }, request))
-    }
-
-    /// Fails if the token no longer grants `right` on the log.
-    fn require(&self, right: Right) -> Outcome<()> {
-        let Some((tokens, token)) = self.server.tokens.as_ref().zip(self.token.as_ref()) else {
-            return Ok(());
-        };
-        let token = tokens
-            .with_hash(&token.sha256)
-            .ok_or_else(access::unauthorized)?;
-        access::require(&token, right, LogName::Root)
+        Ok((Self { server, caller }, request))
     }
 
     /// Queues an append, and returns a future for its answer. Appends enter the log in the order of these calls.
@@ -94,7 +83,7 @@ impl Caller {
         &self,
         request: ProduceRequest,
     ) -> Result<impl Future<Output = Result<ProduceResponse, Status>> + use<>, Status> {
-        self.require(Right::Append)?;
+        self.caller.as_deref().map_or(Ok(()), Caller::check)?;
         let value = request.record.unwrap_or_default().value;
         let memory = append_memory(value.len(), 1).await?;
         let append = Append {
@@ -113,8 +102,7 @@ impl Caller {
     async fn read(&self, read: Read) -> Outcome<(Frames, Start)> {
         let Server { root, stopping, .. } = &*self.server;
         let read = root.read(read, stopping, records::Records::Frames);
-        let (chunk, frames) = read.await?;
-        self.require(Right::Read)?;
+        let (chunk, frames) = while_valid(self.caller.as_deref(), read).await?;
         Ok((Frames::new(frames), Start::At(chunk.next)))
     }
 
@@ -150,24 +138,24 @@ fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<ProstCod
 }
 
 pub(super) async fn produce(call: Call) -> Outcome<HttpResponse> {
-    let (caller, request) = Caller::of(call)?;
-    let mut grpc = grpc().max_decoding_message_size(caller.server.options.body_bytes_max);
+    let (client, request) = Client::of(call)?;
+    let mut grpc = grpc().max_decoding_message_size(client.server.options.body_bytes_max);
     let produce = service_fn(async |request: Request<ProduceRequest>| {
-        let appended = caller.begin_append(request.into_inner()).await?;
+        let appended = client.begin_append(request.into_inner()).await?;
         appended.await.map(Response::new)
     });
     Ok(grpc.unary(produce, request).await.into_response())
 }
 
 pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
-    let (caller, request) = Caller::of(call)?;
-    let mut grpc = grpc().max_decoding_message_size(caller.server.options.body_bytes_max);
+    let (client, request) = Client::of(call)?;
+    let mut grpc = grpc().max_decoding_message_size(client.server.options.body_bytes_max);
     let produce = service_fn(move |request: Request<Streaming<ProduceRequest>>| {
-        let (caller, mut requests) = (caller.clone(), request.into_inner());
+        let (client, mut requests) = (client.clone(), request.into_inner());
         let (sender, appends) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {
             while let Some(request) = requests.next().await {
-                let begun = async { caller.begin_append(request?).await }.await;
+                let begun = async { client.begin_append(request?).await }.await;
                 let has_failed = begun.is_err();
                 if sender.send(begun).await.is_err() || has_failed {
                     return;
@@ -181,10 +169,10 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
-    let (caller, request) = Caller::of(call)?;
+    let (client, request) = Client::of(call)?;
     let consume = service_fn(async |request: Request<ConsumeRequest>| {
         let offset = Offset(request.into_inner().offset);
-        let (mut frames, _) = caller.read(one_record(offset)).await?;
+        let (mut frames, _) = client.read(one_record(offset)).await?;
         let record = frames.next().and_then(Result::ok);
         Ok(Response::new(response(&record.ok_or(ServerError::Bug)?)))
     });
@@ -209,13 +197,13 @@ fn response(record: &proglog::Record) -> ConsumeResponse {
 }
 
 pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
-    let (caller, request) = Caller::of(call)?;
+    let (client, request) = Client::of(call)?;
     let consume = service_fn(move |request: Request<ConsumeRequest>| {
-        let (caller, from) = (caller.clone(), Offset(request.into_inner().offset));
+        let (client, from) = (client.clone(), Offset(request.into_inner().offset));
         // Buffer only one answer, because answers are copies that the memory budget does not count.
         let (sender, answers) = mpsc::channel(1);
         tokio::spawn(async move {
-            if let Err(error) = caller.follow(from, &sender).await {
+            if let Err(error) = client.follow(from, &sender).await {
                 // Ignore errors: the client has left.
                 let _ = sender.send(Err(error.into())).await;
             }
@@ -227,7 +215,7 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
-    let (_, request) = Caller::of(call)?;
+    let (_, request) = Client::of(call)?;
     let host = || request.headers().get(header::HOST)?.to_str().ok();
     let authority = request.uri().authority().map(|it| it.as_str());
     let server = ServerMessage {
@@ -243,8 +231,8 @@ pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn health(call: Call) -> Outcome<HttpResponse> {
-    let (caller, request) = Caller::of(call)?;
-    let service = HealthServer::new(caller);
+    let (client, request) = Client::of(call)?;
+    let service = HealthServer::new(client);
     Ok(service.oneshot(request).await.into_response())
 }
 
@@ -258,7 +246,7 @@ pub(super) async fn reflection(call: Call) -> Outcome<HttpResponse> {
         let (v1, v1alpha) = (builder().build_v1().ok()?, builder().build_v1alpha().ok()?);
         Some(Routes::new(v1).add_service(v1alpha).into_axum_router())
     });
-    let (_, request) = Caller::of(call)?;
+    let (_, request) = Client::of(call)?;
     let services = SERVICES.clone().ok_or(ServerError::Bug)?;
     Ok(services.oneshot(request).await.into_response())
 }
@@ -290,7 +278,7 @@ async fn serving_status(server: &Server) -> HealthCheckResponse {
 }
 
 #[tonic::async_trait]
-impl Health for Caller {
+impl Health for Client {
     type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
 
     async fn check(

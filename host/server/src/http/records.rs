@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Copies, Engine, Outcome, ServerError,
-    access::Right,
+    access::{Right, while_valid},
     posted::PostedRecord,
     served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
     streams::{is_reserved, without_state},
@@ -80,7 +80,8 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
 
 async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
     let (log, _) = call.log()?;
-    let (chunk, body) = log.read(read, &call.server.stopping, format).await?;
+    let read = log.read(read, &call.server.stopping, format);
+    let (chunk, body) = while_valid(call.caller.as_deref(), read).await?;
     let content_type = match format {
         Records::Lines => LINES,
         Records::Frames => "application/octet-stream",
