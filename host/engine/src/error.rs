@@ -1,5 +1,7 @@
 //! The error types shared by all engines.
 
+use std::time::Duration;
+
 use proglog_wasm::abi::{Conflict, Status};
 
 /// A result with this crate's [`Error`].
@@ -13,6 +15,15 @@ pub struct Error {
     message: String,
     conflict: Option<Conflict>,
     is_refusal: bool,
+    answer: Option<Box<Answer>>,
+}
+
+/// What an HTTP server said about a request that failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Answer {
+    status: u16,
+    kind: Option<String>,
+    retry_after: Option<Duration>,
 }
 
 /// The kind of an [`Error`]. Each kind calls for a different reaction.
@@ -80,6 +91,7 @@ impl Error {
             message: message.into(),
             conflict: None,
             is_refusal: false,
+            answer: None,
         }
     }
 
@@ -105,6 +117,50 @@ impl Error {
     #[doc(hidden)]
     pub fn is_refusal(&self) -> bool {
         self.is_refusal
+    }
+
+    pub(crate) fn with_answer(
+        self,
+        status: u16,
+        kind: Option<String>,
+        retry_after: Option<Duration>,
+    ) -> Self {
+        let answer = Some(Box::new(Answer {
+            status,
+            kind,
+            retry_after,
+        }));
+        Self { answer, ..self }
+    }
+
+    /// Returns the HTTP status, if a [`RemoteLog`](crate::RemoteLog) got an answer.
+    #[must_use]
+    pub fn status(&self) -> Option<u16> {
+        Some(self.answer.as_ref()?.status)
+    }
+
+    /// Returns the `kind` in the server's answer, such as `stream_full` or `forbidden`. It tells more errors apart than
+    /// [`Error::kind`]. Returns `None` unless a proglog server answered.
+    #[must_use]
+    pub fn server_kind(&self) -> Option<&str> {
+        self.answer.as_ref()?.kind.as_deref()
+    }
+
+    /// Returns how long the server asks to wait before the request is sent again, from its `Retry-After`.
+    #[must_use]
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.answer.as_ref()?.retry_after
+    }
+
+    /// Returns whether the same request to a server may succeed later.
+    #[doc(hidden)]
+    pub fn may_pass(&self) -> bool {
+        match (self.status(), self.server_kind()) {
+            (Some(401 | 403 | 407), _) => false,
+            // While a server restarts, its proxy can answer with anything.
+            (Some(408 | 429 | 503), _) | (Some(_), None) => true,
+            _ => self.kind.leaves_outcome_unknown(),
+        }
     }
 
     /// Returns the offsets or sequences of a conflict, for [`ErrorKind::Conflict`] and [`ErrorKind::SequenceConflict`].

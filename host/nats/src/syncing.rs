@@ -53,9 +53,12 @@ impl Monitors {
 
 impl Answers {
     fn ask(urls: &[String]) -> Result<Self> {
-        let agent = crate::remote::agent(&crate::RemoteAccess::default())?;
         let mut answers = Self::default();
         for url in urls {
+            let agent = crate::remote::agent(url, &crate::RemoteAccess::default());
+            let agent = agent.map_err(|error| {
+                Error::new(ErrorKind::Unavailable, format!("--nats-monitor: {error}"))
+            })?;
             let request = agent.get(format!("{}/varz", url.trim_end_matches('/')));
             let request = request.config().timeout_global(Some(ANSWER_WAIT)).build();
             let body = request.call().and_then(|it| it.into_body().read_to_vec());

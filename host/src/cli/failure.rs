@@ -12,7 +12,7 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use crate::cli::text::visible;
+use crate::cli::text::{visible, without_secrets};
 
 /// The exit codes of failures. `proglog help` lists them.
 pub(crate) mod exit {
@@ -36,7 +36,8 @@ pub(crate) struct Failure {
     /// The value of the `kind` field when the error is printed as JSON.
     pub(crate) kind: &'static str,
     pub(crate) message: String,
-    conflict: Option<ConflictJson>,
+    /// The error of the log or its server, which has further keys for the JSON.
+    cause: Option<Box<Error>>,
 }
 
 impl Failure {
@@ -44,8 +45,8 @@ impl Failure {
         Self {
             exit,
             kind,
-            message: without_logins(&without_error_number(message.into())),
-            conflict: None,
+            message: without_error_number(message.into()),
+            cause: None,
         }
     }
 
@@ -117,6 +118,11 @@ impl Failure {
         self.kind == "not_found"
     }
 
+    /// Returns whether the failure is a request to a server that may succeed later.
+    pub(crate) fn may_pass(&self) -> bool {
+        self.cause.as_ref().is_some_and(|it| it.may_pass())
+    }
+
     /// Adds information or advice to the end of the message.
     pub(crate) fn context(mut self, more: &str) -> Self {
         self.message += &format!("; {more}");
@@ -125,14 +131,27 @@ impl Failure {
 
     /// Prints the failure on standard error, and returns its exit code.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
+        let message = without_secrets(&self.message);
         let line = if as_json {
-            let mut line = json!(self.conflict);
-            line["error"] = json!(self.message);
+            let cause = self.cause.as_deref();
+            let mut line = json!(cause.and_then(Error::conflict).map(ConflictJson::from));
+            line["error"] = json!(message);
             line["kind"] = json!(self.kind);
+            if let Some(cause) = cause {
+                let wait = cause.retry_after().map(|it| it.as_secs());
+                let answer = [
+                    ("status", json!(cause.status())),
+                    ("server_kind", json!(cause.server_kind())),
+                    ("retry_after_seconds", json!(wait)),
+                ];
+                for (key, value) in answer.into_iter().filter(|it| !it.1.is_null()) {
+                    line[key] = value;
+                }
+            }
             line.to_string()
         } else {
             // File names may contain line breaks and control characters.
-            let message = visible(self.message.as_bytes());
+            let message = visible(message.as_bytes());
             format!("proglog: {}", message.replace('\n', "\\n"))
         };
         if self.exit != 0 {
@@ -178,19 +197,6 @@ fn without_error_number(mut message: String) -> String {
     message
 }
 
-/// Removes users and passwords from the URLs in a message.
-fn without_logins(message: &str) -> String {
-    let parts = message.split("://").enumerate().map(|(at, part)| {
-        let authority = part.split([' ', '/']).next().unwrap_or_default();
-        match authority.rfind('@') {
-            // `USER:` is a placeholder in advice, not a login.
-            Some(end) if at > 0 && !part.starts_with("USER:") => &part[end + 1..],
-            _ => part,
-        }
-    });
-    parts.collect::<Vec<_>>().join("://")
-}
-
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let exit = match error.kind() {
@@ -204,7 +210,7 @@ impl From<Error> for Failure {
             exit,
             kind: kind_name(error.kind()),
             message: without_error_number(in_flags(&error)),
-            conflict: error.conflict().map(ConflictJson::from),
+            cause: Some(Box::new(error)),
         }
     }
 }

@@ -106,7 +106,8 @@ impl From<DurabilityArg> for Durability {
 /// Returns the URL of a log on a server, or `None` if the argument is not an HTTP URL.
 pub(crate) fn url_in(directory: &Path) -> Option<&str> {
     let text = directory.to_str()?;
-    (text.starts_with("http://") || text.starts_with("https://")).then_some(text)
+    let scheme = text.split_once("://")?.0.to_ascii_lowercase();
+    matches!(&*scheme, "http" | "https").then_some(text)
 }
 
 /// Parses an offset.

@@ -8,10 +8,14 @@ use std::io::{self, Write};
 
 use serde::Serialize;
 
-use crate::cli::{failure::Failure, text::visible};
+use crate::cli::{
+    failure::Failure,
+    text::{visible, without_secrets},
+};
 
 /// Prints a warning or a hint on standard error, or logs it if a server is running.
 pub(crate) fn note(text: &str) {
+    let text = without_secrets(text);
     if tracing::dispatcher::has_been_set() {
         tracing::warn!("{text}");
         return;

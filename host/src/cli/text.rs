@@ -27,6 +27,25 @@ pub(crate) fn visible(bytes: &[u8]) -> String {
     shown
 }
 
+/// Removes logins and queries from the URLs in a text, because they may have passwords and tokens.
+pub(crate) fn without_secrets(text: &str) -> String {
+    let mut parts = text.split("://");
+    let mut shown = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (url, rest) = part.split_at(part.find(char::is_whitespace).unwrap_or(part.len()));
+        // A password may have a slash, and a stream's name an `@`. `USER:` is a placeholder in advice.
+        let server = url.split("/v1/stream/").next().unwrap_or_default();
+        let login = server.rfind('@').filter(|_| !url.starts_with("USER:"));
+        let url = &url[login.map_or(0, |at| at + 1)..];
+        let quotes = &url[url.trim_end_matches(['\'', '"', '`', ';', ',', ':']).len()..];
+        let _ = match url.split_once('?') {
+            Some((url, _)) => write!(shown, "://{url}?…{quotes}{rest}"),
+            None => write!(shown, "://{url}{rest}"),
+        };
+    }
+    shown
+}
+
 /// Formats a number with its noun: `1 record`, `2 records`.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

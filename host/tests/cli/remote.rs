@@ -1,13 +1,6 @@
 //! The command line with the URL of a log: it works as with a directory, also over encrypted connections.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::TcpListener,
-    path::Path,
-    process::Command,
-    thread,
-};
+use std::{fs, path::Path, process::Command};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::Signal;
@@ -25,13 +18,13 @@ on_both_engines!(
 );
 
 /// A running server, and its URL.
-struct Served {
+pub(crate) struct Served {
     running: Running,
-    url: String,
+    pub(crate) url: String,
 }
 
 impl Served {
-    fn start(engine: &str, directory: &Path, listen: &str, args: &[&str]) -> Self {
+    pub(crate) fn start(engine: &str, directory: &Path, listen: &str, args: &[&str]) -> Self {
         let mut serve = proglog(engine, "serve", &[&"--dir", &directory]);
         // Each option can also be an environment variable.
         serve.args(args).env("PROGLOG_LISTEN", listen);
@@ -205,53 +198,6 @@ fn a_refusal_is_definite(engine: &str) {
     assert_eq!(run("tail", &[&url], b""), "a\n");
 }
 
-/// Starts a server with an empty log that answers each append with an error. Returns its URL.
-fn failing_server(status: u16, kind: &str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let error = json!({ "error": "no", "kind": kind });
-    let info = json!({ "lowest_offset": 0, "next_offset": 0, "durable_offset": 0, "segments": [] });
-    thread::spawn(move || {
-        for connection in listener.incoming() {
-            let mut request = BufReader::new(connection.unwrap());
-            let lines = request.by_ref().lines().map(Result::unwrap);
-            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
-            let length = head
-                .iter()
-                .find_map(|line| line.strip_prefix("content-length: "));
-            let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
-            request.read_exact(&mut body).unwrap();
-            let (status, body) = match head[0].starts_with("GET") {
-                true => (200, info.to_string()),
-                false => (status, error.to_string()),
-            };
-            let head = format!(
-                "HTTP/1.1 {status} -\r\nconnection: close\r\ncontent-length: {}",
-                body.len()
-            );
-            write!(request.get_mut(), "{head}\r\n\r\n{body}").unwrap();
-        }
-    });
-    url
-}
-
-#[test]
-fn only_a_failure_of_the_log_leaves_the_outcome_unknown() {
-    for (status, kind, is_unknown) in [
-        (503, "busy", false),
-        (500, "io", true),
-        (500, "bug", true),
-        (504, "", true),
-    ] {
-        let message = io_failure("append", &failing_server(status, kind), b"a\n");
-        assert_eq!(
-            message.contains("may have more records"),
-            is_unknown,
-            "{kind}: {message}"
-        );
-    }
-}
-
 /// Returns all files below a directory.
 fn files_below(directory: &Path) -> Vec<std::path::PathBuf> {
     let paths = fs::read_dir(directory)
@@ -345,10 +291,10 @@ fn damage_costs_the_same_records_as_in_a_directory(engine: &str) {
 }
 
 /// An authority that certifies servers and clients.
-struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
@@ -356,7 +302,7 @@ impl Authority {
     }
 
     /// Writes a new certificate and its key, `NAME.pem` and `NAME.key`.
-    fn certify(&self, directory: &Path, name: &str) {
+    pub(crate) fn certify(&self, directory: &Path, name: &str) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.signed_by(&key, &self.0).unwrap();

@@ -17,7 +17,7 @@ use crate::cli::{
     offsets::Stretch,
     open::{engine::EngineArgs, open_to_read},
     output::{findings::print_findings, write_json},
-    text::{bytes, offsets, visible},
+    text::{bytes, offsets, visible, without_secrets},
 };
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
@@ -73,7 +73,7 @@ impl Info {
         log.close()?;
         let is_remote = self.engine.is_remote(&self.dir);
         let summary = Summary {
-            directory: self.dir.display().to_string(),
+            directory: without_secrets(&self.dir.display().to_string()),
             engine: self.engine.name(&self.dir).to_owned(),
             lowest_offset: lowest,
             next_offset: next,

@@ -9,7 +9,7 @@ use proglog_host::{Engine, ErrorKind, Records};
 use crate::cli::{
     failure::{Done, Failure},
     open::{Identity, engine::EngineArgs, identity, open_without_waiting, wait_for_journal},
-    options::{parse_number, parse_offset, parse_time},
+    options::{parse_number, parse_offset, parse_time, url_in},
     output::{
         note,
         records::{OutputArgs, RecordWriter, note_removed, with_advice},
@@ -90,9 +90,11 @@ impl Tail {
         };
         let mut writer = RecordWriter::new(self.output);
         let mut next = from;
-        writer
-            .copy(&*log, &mut next, u64::MAX)
-            .map_err(|failure| with_advice(failure, &self.dir))?;
+        match writer.copy(&*log, &mut next, u64::MAX) {
+            // The subscription waits for a server that is gone, or reports the failure itself.
+            Err(failure) if self.follow && url_in(&self.dir).is_some() && failure.may_pass() => {}
+            copied => copied.map_err(|failure| with_advice(failure, &self.dir))?,
+        }
         if self.follow {
             self.follow(&*log, next, &mut writer, directory)?;
         }

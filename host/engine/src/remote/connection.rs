@@ -1,0 +1,188 @@
+//! Sends requests for one log, and tells the answers of a proglog server from all others.
+
+use std::{
+    fmt,
+    io::{self, BufReader, Read},
+    thread,
+    time::Duration,
+};
+
+use serde::de::DeserializeOwned;
+use ureq::{
+    Agent, Body,
+    http::{HeaderValue, Method, Request, Response, StatusCode, header},
+};
+
+use super::{
+    address::Address,
+    agent::{RemoteAccess, SILENCE_MAX, agent, describe, is_unsent},
+    invalid,
+    problem::problem,
+};
+use crate::{Error, ErrorKind, Result};
+
+/// How long a removal or a compaction may take. They rewrite segments before they answer.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long one request waits in all when status 429 asks for that.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A larger body is sent only once the server has asked for it. Otherwise a refusal would come as a broken connection,
+/// which leaves the outcome unknown.
+const UNASKED_BYTES_MAX: usize = 64 << 10;
+const ERROR_BYTES_MAX: u64 = 64 << 10;
+/// Enough for the list of a million segments.
+const JSON_BYTES_MAX: u64 = 256 << 20;
+/// Enough for the largest frame, after the gaps before it.
+const FRAMES_BYTES_MAX: u64 = (1 << 30) + (2 << 20);
+
+#[derive(Clone)]
+pub(super) struct Connection {
+    agent: Agent,
+    authorization: Option<HeaderValue>,
+    server: String,
+    name: String,
+}
+
+impl Connection {
+    pub(super) fn new(address: Address, access: &RemoteAccess) -> Result<Self> {
+        let token = access.token.as_deref().map(str::trim);
+        let bearer = token
+            .filter(|it| !it.is_empty())
+            .map(|it| format!("Bearer {it}"));
+        let authorization = bearer.or(address.login.map(|it| format!("Basic {it}")));
+        let authorization = authorization.map(HeaderValue::try_from).transpose();
+        Ok(Self {
+            agent: agent(&address.server, access)?,
+            authorization: authorization
+                .map_err(|_| invalid("the token has a control character; give one line of text"))?,
+            server: address.server,
+            name: address.name,
+        })
+    }
+
+    pub(super) fn is_for_stream(&self) -> bool {
+        !self.name.is_empty()
+    }
+
+    /// Sends a request to a route, such as `records`, and parses its answer.
+    pub(super) fn json<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        route: &str,
+        query: &str,
+        body: &[u8],
+    ) -> Result<T> {
+        let silence_max = match method == Method::DELETE || route == "compact" {
+            true => REWRITE_TIMEOUT,
+            false => SILENCE_MAX,
+        };
+        let mut answer = self.ask(method, route, query, body, silence_max)?;
+        let status = answer.status();
+        // Parse while reading, so that another server's endless body ends at its first byte.
+        let body = BufReader::new(answer.body_mut().as_reader().take(JSON_BYTES_MAX));
+        serde_json::from_reader(body).map_err(|error| match error.is_io() {
+            true => self.unanswered(&io::Error::from(error).into()),
+            false => self.foreign(status),
+        })
+    }
+
+    /// Sends a request whose answer has no content.
+    pub(super) fn change(&self, method: Method, route: &str, body: &[u8]) -> Result<()> {
+        let answer = self.ask(method, route, "", body, SILENCE_MAX)?;
+        let is_ours = match route {
+            "stream" => answer.headers().contains_key("stream-next-offset"),
+            _ => answer.status() == StatusCode::NO_CONTENT,
+        };
+        (is_ours.then_some(())).ok_or_else(|| self.foreign(answer.status()))
+    }
+
+    /// Reads records. Returns their frames, and the offset at which the next read begins.
+    pub(super) fn frames(&self, query: &str, silence_max: Duration) -> Result<(Vec<u8>, u64)> {
+        let mut answer = self.ask(Method::GET, "records", query, &[], silence_max)?;
+        let next = answer.headers().get("next-offset");
+        let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
+        let next = next.ok_or_else(|| self.foreign(answer.status()))?;
+        let body = answer.body_mut().with_config().limit(FRAMES_BYTES_MAX);
+        let frames = body.read_to_vec().map_err(|it| self.unanswered(&it))?;
+        Ok((frames, next))
+    }
+
+    /// Returns an answer with a status of success. Its body is not read yet.
+    fn ask(
+        &self,
+        method: Method,
+        route: &str,
+        query: &str,
+        body: &[u8],
+        silence_max: Duration,
+    ) -> Result<Response<Body>> {
+        let content_type = match route {
+            "records" => "application/x-ndjson",
+            "stream" => "application/octet-stream",
+            _ => "application/json",
+        };
+        let mut patience = PATIENCE;
+        loop {
+            let mut request = Request::builder()
+                .method(&method)
+                .uri(format!("{}/v1/{route}{}{query}", self.server, self.name))
+                .header(header::CONTENT_TYPE, content_type);
+            if let Some(authorization) = &self.authorization {
+                request = request.header(header::AUTHORIZATION, authorization);
+            }
+            if body.len() > UNASKED_BYTES_MAX {
+                request = request.header(header::EXPECT, "100-continue");
+            }
+            let request = request.body(body).map_err(|it| invalid(it.to_string()))?;
+            let request = self.agent.configure_request(request);
+            let request = request.timeout_per_read(Some(silence_max)).build();
+            let answer = self.agent.run(request).map_err(|it| self.unanswered(&it))?;
+            if answer.status().is_success() {
+                return Ok(answer);
+            }
+            let error = self.error_in(answer);
+            let wait = error.retry_after().filter(|_| error.status() == Some(429));
+            match wait.map(|it| it.max(Duration::from_secs(1))) {
+                Some(wait) if wait <= patience => {
+                    patience -= wait;
+                    thread::sleep(wait);
+                }
+                _ => return Err(error),
+            }
+        }
+    }
+
+    fn error_in(&self, answer: Response<Body>) -> Error {
+        let (head, body) = answer.into_parts();
+        let mut bytes = Vec::new();
+        // Ignore a body that breaks off: the status still says what happened.
+        let _ = (body.into_reader().take(ERROR_BYTES_MAX)).read_to_end(&mut bytes);
+        let secret = (self.authorization.as_ref())
+            .map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned());
+        let secret = secret.as_ref().and_then(|it| Some(it.split_once(' ')?.1));
+        problem(&self.server, &head, &bytes, secret)
+    }
+
+    fn unanswered(&self, error: &ureq::Error) -> Error {
+        let (server, why) = (&self.server, describe(error));
+        let message = format!("the server at {server} does not answer: {why}");
+        Error::new(ErrorKind::Io, message).with_refusal(is_unsent(error))
+    }
+
+    /// Returns the error for an answer that has a status of success, but not the content that belongs to it.
+    fn foreign(&self, status: StatusCode) -> Error {
+        let server = &self.server;
+        let message = format!(
+            "the response from {server} ({status}) is not from a proglog server; check the URL, and any proxy"
+        );
+        Error::new(ErrorKind::Io, message).with_answer(status.as_u16(), None, None)
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection")
+            .field("server", &self.server)
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,119 @@
+//! Follows a log on a server with long polls, through the server's restarts and through lost connections.
+
+use std::{
+    sync::{
+        Arc, Weak,
+        mpsc::{Receiver, RecvTimeoutError, sync_channel},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Frame, Frames, Next, Offset};
+
+use super::connection::Connection;
+use crate::{
+    Result, Subscription,
+    scan::{READ_BYTES, next_frame},
+};
+
+/// How long a request waits for new records.
+const WAIT_MS: u64 = 5000;
+/// How long its connection may be silent before another one is tried.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// How long requests may fail before the subscription does.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+/// The time between two attempts, unless the server asks for more.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Frames, and the offset to continue at if there are none.
+type Polled = Result<(Frames, Offset)>;
+
+pub(super) struct RemoteSubscription {
+    connection: Connection,
+    next: Offset,
+    frames: Frames,
+    /// Receives the result of the pending request, which runs on its own thread. That stops retrying once the `Arc` is
+    /// dropped.
+    pending: Option<(Receiver<Polled>, Arc<()>)>,
+    ended: bool,
+}
+
+impl RemoteSubscription {
+    pub(super) fn new(connection: Connection, from: Offset) -> Self {
+        Self {
+            connection,
+            next: from,
+            frames: Frames::default(),
+            pending: None,
+            ended: false,
+        }
+    }
+}
+
+impl Subscription for RemoteSubscription {
+    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
+        let deadline = Instant::now() + timeout;
+        while !self.ended {
+            let frame = next_frame(&mut self.frames, self.next);
+            if let Some(frame) = frame.inspect_err(|_| self.ended = true)? {
+                self.next = frame.offsets().end;
+                match frame {
+                    Frame::Record(record) => return Ok(Next::Record(record)),
+                    Frame::Gap(_) => continue,
+                }
+            }
+            let (pending, _) = self.pending.get_or_insert_with(|| {
+                let ((answer, answered), wanted) = (sync_channel(1), Arc::new(()));
+                let (connection, from) = (self.connection.clone(), self.next);
+                let is_wanted = Arc::downgrade(&wanted);
+                // Ignore a send error: it means that the subscription no longer needs the result.
+                thread::spawn(move || drop(answer.send(poll(&connection, from, &is_wanted))));
+                (answered, wanted)
+            });
+            let left = deadline.saturating_duration_since(Instant::now());
+            match pending.recv_timeout(left) {
+                Err(RecvTimeoutError::Timeout) => return Ok(Next::NotYet),
+                Err(RecvTimeoutError::Disconnected) => self.pending = None,
+                Ok(frames) => {
+                    self.pending = None;
+                    self.ended = frames.is_err();
+                    (self.frames, self.next) = frames?;
+                }
+            }
+        }
+        Ok(Next::Ended)
+    }
+
+    fn offset(&self) -> Offset {
+        self.next
+    }
+
+    fn seek(&mut self, to: Offset) {
+        self.next = to;
+        self.frames = Frames::default();
+        self.pending = None;
+        self.ended = false;
+    }
+}
+
+fn poll(connection: &Connection, from: Offset, wanted: &Weak<()>) -> Polled {
+    let query = format!("?from={from}&bytes_max={READ_BYTES}&wait_ms={WAIT_MS}");
+    let mut failing_since = None;
+    loop {
+        let error = match connection.frames(&query, SILENCE_MAX) {
+            Ok((frames, next)) => return Ok((Frames::new(frames), Offset(next))),
+            Err(error) => error,
+        };
+        // A limit is no outage: it is waited for as long as the server names it.
+        if error.status() == Some(429) {
+            failing_since = None;
+        }
+        let outage = failing_since.get_or_insert_with(Instant::now).elapsed();
+        if !error.may_pass() || outage > OUTAGE_MAX || wanted.strong_count() == 0 {
+            return Err(error);
+        }
+        let wait = error.retry_after().unwrap_or_default();
+        thread::sleep(wait.clamp(RETRY_AFTER, OUTAGE_MAX));
+    }
+}
