@@ -34,6 +34,7 @@ mod repair;
 mod serve_budgets;
 mod serve_damage;
 mod serve_durability;
+mod serve_events;
 mod serve_kills;
 mod serve_readers;
 mod serve_sockets;

@@ -195,6 +195,7 @@ fn every_reader_of_events_gets_each_message_once(engine: &str) {
             let (mut numbers, mut last) = (Vec::new(), Value::Null);
             for event in events.split_terminator("\n\n") {
                 let (kind, data) = event.split_once("\ndata:").unwrap();
+                let (data, _id) = data.split_once("\nid: ").unwrap();
                 last = serde_json::from_str(data).unwrap();
                 match (kind, last["streamCursor"].as_str()) {
                     ("event: data", _) => {

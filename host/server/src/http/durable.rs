@@ -5,6 +5,8 @@
 mod append;
 mod broadcast;
 mod events;
+mod follow;
+mod notice;
 mod read;
 mod request;
 
@@ -19,7 +21,13 @@ use serde::Serialize;
 use tower_http::cors::CorsLayer;
 
 use self::request::{create_request, cursor_bytes, cursor_text};
-pub(super) use self::{append::append, broadcast::Groups, read::read, request::parse_cursor};
+pub(super) use self::{
+    append::append,
+    broadcast::Groups,
+    follow::{follow, follow_listed},
+    read::read,
+    request::parse_cursor,
+};
 use super::{call::Call, json, records, serve::Encrypted};
 use crate::{
     Outcome, ServerError,
@@ -47,6 +55,7 @@ const PRODUCER_EPOCH: HeaderName = HeaderName::from_static("producer-epoch");
 const PRODUCER_SEQ: HeaderName = HeaderName::from_static("producer-seq");
 const EXPECTED_SEQ: HeaderName = HeaderName::from_static("producer-expected-seq");
 const RECEIVED_SEQ: HeaderName = HeaderName::from_static("producer-received-seq");
+const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
@@ -263,6 +272,7 @@ pub(super) fn cors(cors: CorsLayer) -> CorsLayer {
         header::AUTHORIZATION,
         header::IF_MATCH,
         header::IF_NONE_MATCH,
+        LAST_EVENT_ID,
         SEQ,
         TTL,
         EXPIRES_AT,

@@ -69,6 +69,8 @@ pub(super) const REST: &[Route] = routes! {
     GET    "/v1/stream/{*name}"              READ           durable::read,     "Read messages";
     HEAD   "/v1/stream/{*name}"              APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
     DELETE "/v1/stream/{*name}"              ADMIN          durable::delete,   "Delete a stream";
+    GET    "/v1/follow"                      ANY_TOKEN      durable::follow,   "Follow the streams in the query";
+    POST   "/v1/follow"                      ANY_TOKEN      durable::follow_listed, "Follow the streams in the body";
     GET    "/v1/records[/{*name}]"           READ           records::read,     "Read records";
     POST   "/v1/records[/{*name}]"           APPEND         records::append,   "Append records, all or none";
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
@@ -166,7 +168,7 @@ impl Route {
     }
 
     fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {
-        if self.path.starts_with("/v1/stream") {
+        if self.path.starts_with("/v1/stream") || self.path == "/v1/follow" {
             durable::add_security_headers(headers);
         }
         // Shared caches must not store answers that needed a token.

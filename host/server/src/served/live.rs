@@ -6,7 +6,7 @@
 
 use std::{
     collections::HashMap,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -20,7 +20,7 @@ use tokio::{
     select,
     sync::{SetOnce, watch},
     task::AbortHandle,
-    time::{Sleep, sleep},
+    time::sleep,
 };
 
 use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View};
@@ -129,6 +129,31 @@ impl ServedLog {
         }
     }
 
+    /// Waits for the records after a chunk at the log's end, together with all other readers that do. Returns `None` if
+    /// the revision changes first, or the reader must read by itself. The future holds no place in any queue, so its
+    /// caller may stop polling it.
+    pub(crate) async fn read_after(
+        self: &Arc<Self>,
+        seen: &Chunk,
+        read: &Read,
+        stopping: &watch::Receiver<bool>,
+        format: impl Format,
+    ) -> Option<(Chunk, Bytes)> {
+        let mut view = self.view.subscribe();
+        let revised = pin!(async {
+            drop((view.wait_for(|it| it.bounds.revision != seen.bounds.revision)).await);
+        });
+        self.read_shared(read, seen.next, seen.bounds.next, stopping, format, revised)
+            .await
+    }
+
+    /// Waits until a stream's end or revision differs from `seen`, or it is deleted.
+    pub(crate) async fn changed(&self, seen: &Bounds) {
+        let mark = |it: &Bounds| (it.next, it.cuts, it.revision, it.is_deleted);
+        let mut view = self.view.subscribe();
+        drop(view.wait_for(|it| mark(&it.bounds) != mark(seen)).await);
+    }
+
     /// Waits for the records at `from`, together with all other readers that do. The chunk is read from a log that
     /// reaches at least to `next_min`. Returns `None` if `timer` ends first, or the reader must read by itself.
     pub(super) async fn read_shared(
@@ -138,7 +163,7 @@ impl ServedLog {
         next_min: Offset,
         stopping: &watch::Receiver<bool>,
         format: impl Format,
-        mut timer: Pin<&mut Sleep>,
+        mut timer: Pin<&mut impl Future<Output = ()>>,
     ) -> Option<(Chunk, Bytes)> {
         let key = Key {
             life: from.life,

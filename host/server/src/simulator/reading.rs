@@ -112,10 +112,13 @@ impl Chunk {
     /// Takes the first chunk from the text of events, if it is complete.
     fn of_events(text: &mut String) -> Option<Self> {
         let (mut chunk, mut rest) = (Self::default(), text.as_str());
+        let mut ids = Vec::new();
         loop {
             let (event, after) = rest.split_once("\n\n")?;
             rest = after;
             let (kind, data) = event.split_once("\ndata:")?;
+            let (data, id) = data.split_once("\nid: ").unwrap_or((data, ""));
+            ids.push(id.trim_end_matches(".closed"));
             if kind == "event: data" {
                 chunk.body = Some(data.to_owned());
                 continue;
@@ -124,6 +127,8 @@ impl Chunk {
             let field = |name: &str| data[name].as_str().map(str::to_owned);
             chunk.error = (kind != "event: control").then(|| field("kind").unwrap_or_default());
             chunk.next = field("streamNextOffset");
+            let next = chunk.next.as_deref().unwrap_or_default();
+            assert!(ids.iter().all(|id| *id == next), "wrong ids in {text}");
             chunk.is_up_to_date = data["upToDate"] == true;
             chunk.is_closed = data["streamClosed"] == true;
             *text = rest.to_owned();

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, convert::Infallible, pin::Pin, sync::Arc, time:
 
 use axum::{
     body::{Body, Bytes},
-    http::{HeaderValue, header},
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -18,24 +18,30 @@ use tokio::{
 };
 
 use super::{
-    SSE_DATA_ENCODING, add_skipped,
+    LAST_EVENT_ID, SSE_DATA_ENCODING, add_skipped,
     broadcast::{Group, Left},
-    cursor_text,
+    cursor_text, parse_cursor,
     read::{Joined, cache_cursor},
+    request::{CLOSED_MARK, cursor_bytes, text},
 };
 use crate::{
     Outcome, ServerError,
-    http::{Server, socket::Lender},
+    access::{Caller, while_valid},
+    http::{call::Call, socket::Lender},
     served::{Bounds, Chunk, Cursor, Format, InUse, Read, Scope, Start},
     streams::{Stream, media_type},
 };
 
 /// How long a stream may be idle before the client is sent a keep-alive `control` event.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);
-/// Room for the names of a chunk's events and for its `control` event.
-const FRAMING_BYTES: usize = 192;
+/// Ends a response whose time is up. `EventSource` then reconnects after a second instead of three or five.
+const RECONNECT: &[u8] = b"retry: 1000\n\n";
+/// Room for the names and ids of a chunk's events and for its `control` event.
+const FRAMING_BYTES: usize = 288;
+/// Tells nginx to pass each event on at once.
+const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -50,28 +56,25 @@ struct Control {
 }
 
 /// Answers with server-sent events. Each `data` event has messages, and is followed by a `control` event with the
-/// offset to continue from. If a read fails, the last event is `error`. The next chunk is read only when the connection
-/// is ready to send it.
+/// offset to continue from, which is also the id of both. If a read fails or the token ends, the last event is `error`.
+/// The next chunk is read only when the connection is ready to send it.
 pub(super) async fn events(
-    server: Arc<Server>,
+    mut call: Call,
     stream: Arc<Stream>,
-    read: Read,
+    mut read: Read,
     client_cursor: Option<u64>,
-    lender: Option<Lender>,
 ) -> Outcome<Response> {
-    let format = match stream.is_json {
-        true => Events::Json,
-        false if media_type(&stream.config.content_type).starts_with("text/") => Events::Text,
-        false => Events::Base64,
-    };
-    let log = stream.log();
-    let first = log.read(read, &server.stopping, format);
-    let (first, first_events) = first.await?;
-    let mut response = [
-        (header::CONTENT_TYPE, "text/event-stream"),
-        (header::CACHE_CONTROL, "no-cache"),
-    ]
-    .into_response();
+    let last_id = last_event_id(&call.head.headers)?;
+    if let Some(id) = last_id {
+        read.start = Start::At(parse_cursor(id).map_err(|_| unknown_event_id())?);
+    }
+    let has_seen_closure = last_id.is_some_and(|id| id.ends_with(CLOSED_MARK));
+    let (log, format) = (stream.log(), Events::of(&stream));
+    let (first, first_events) = log.read(read, &call.server.stopping, format).await?;
+    if has_seen_closure && first.is_empty && first.is_last() {
+        return Ok(no_more_events());
+    }
+    let mut response = event_response();
     add_skipped(response.headers_mut(), &first);
     if format == Events::Base64 {
         let encoding = HeaderValue::from_static("base64");
@@ -80,12 +83,13 @@ pub(super) async fn events(
     let mut follower = Box::new(Follower {
         _in_use: log.in_use(),
         group: Group {
-            server,
+            server: Arc::clone(&call.server),
             log,
             format,
             from: first.next,
         },
-        lender,
+        caller: call.caller.take(),
+        lender: call.head.extensions.remove(),
         client_cursor,
         deadline: Instant::now() + EVENTS_FOR,
         timer: Box::pin(sleep(KEEP_ALIVE)),
@@ -101,11 +105,44 @@ pub(super) async fn events(
     Ok(response)
 }
 
+/// Returns the head of a response with events.
+pub(super) fn event_response() -> Response {
+    [
+        (header::CONTENT_TYPE, "text/event-stream"),
+        (header::CACHE_CONTROL, "no-cache"),
+        (ACCEL_BUFFERING, "no"),
+    ]
+    .into_response()
+}
+
+/// Returns the answer that stops `EventSource` from reconnecting.
+pub(super) fn no_more_events() -> Response {
+    StatusCode::NO_CONTENT.into_response()
+}
+
+/// Returns the id of the last event that a reconnecting client has received.
+pub(super) fn last_event_id(headers: &HeaderMap) -> Outcome<Option<&str>> {
+    Ok(text(headers, &LAST_EVENT_ID)?.filter(|id| !id.is_empty()))
+}
+
+pub(super) fn unknown_event_id() -> ServerError {
+    ServerError::invalid("Last-Event-ID is invalid; send the id of an event from the same URL")
+}
+
+/// Returns the event that ends a response after an error.
+pub(super) fn error_event(error: &ServerError) -> Bytes {
+    let (mut out, json) = (Vec::new(), error.to_json());
+    let json = String::from_utf8_lossy(&json);
+    event("error", json.trim_end(), &[], &mut out);
+    out.into()
+}
+
 /// The state of one response.
 struct Follower {
     _in_use: InUse,
     /// The reader's next read.
     group: Group,
+    caller: Option<Arc<Caller>>,
     lender: Option<Lender>,
     client_cursor: Option<u64>,
     deadline: Instant,
@@ -119,29 +156,32 @@ impl Follower {
     /// Returns the next bytes of the response, or `None` at its end.
     async fn next(&mut self) -> Option<Bytes> {
         if self.unsent.is_empty() {
-            let now = Instant::now();
-            if self.has_ended || now >= self.deadline || *self.group.server.stopping.borrow() {
+            if self.has_ended || *self.group.server.stopping.borrow() {
                 return None;
             }
-            match self.read().await? {
-                Ok((chunk, events)) => self.add(&chunk, events),
-                Err(error) => {
-                    let (mut events, json) = (Vec::new(), error.to_json());
-                    event(
-                        "error",
-                        String::from_utf8_lossy(&json).trim_end(),
-                        &mut events,
-                    );
-                    self.unsent.push_back(events.into());
-                    self.has_ended = true;
-                }
+            // Moved instead of cloned: many readers may share its count of references.
+            let caller = self.caller.take();
+            let read = while_valid(caller.as_deref(), self.read()).await;
+            self.caller = caller;
+            match read {
+                Ok(Some((chunk, events))) => self.add(&chunk, events),
+                Ok(None) => return self.end_with(Bytes::from_static(RECONNECT)),
+                Err(error) => return self.end_with(error_event(&error)),
             }
         }
         self.unsent.pop_front()
     }
 
-    /// Returns the next chunk that must go through the connection, or `None` if the response has ended meanwhile.
-    async fn read(&mut self) -> Option<Outcome<(Chunk, Bytes)>> {
+    fn end_with(&mut self, last: Bytes) -> Option<Bytes> {
+        self.has_ended = true;
+        Some(last)
+    }
+
+    /// Returns the next chunk that must go through the connection, or `None` if the response's time is up.
+    async fn read(&mut self) -> Outcome<Option<(Chunk, Bytes)>> {
+        if Instant::now() >= self.deadline {
+            return Ok(None);
+        }
         let Group {
             server,
             log,
@@ -153,19 +193,21 @@ impl Follower {
             self.timer.as_mut().reset(self.deadline);
             let left = select! {
                 biased;
-                left = self.group.clone().follow(lender, self.client_cursor) => left?,
-                () = &mut self.timer => return None,
+                left = self.group.clone().follow(lender, self.client_cursor) => left,
+                () = &mut self.timer => None,
             };
             match left {
-                Left::At(cursor) => from = cursor,
-                Left::Before(chunk, events) => return Some(Ok((chunk, events))),
+                None => return Ok(None),
+                Some(Left::At(cursor)) => from = cursor,
+                Some(Left::Before(chunk, events)) => return Ok(Some((chunk, events))),
             }
         }
         let (read, mut timer) = (read_from(from), self.timer.as_mut());
         timer
             .as_mut()
             .reset(self.deadline.min(Instant::now() + read.wait));
-        Some(log.read_live(read, &server.stopping, *format, timer).await)
+        let found = log.read_live(read, &server.stopping, *format, timer);
+        found.await.map(Some)
     }
 
     fn add(&mut self, chunk: &Chunk, events: Bytes) {
@@ -215,7 +257,15 @@ pub(super) enum Events {
 }
 
 impl Events {
-    fn join(self) -> Joined {
+    pub(super) fn of(stream: &Stream) -> Self {
+        match stream.is_json {
+            true => Self::Json,
+            false if media_type(&stream.config.content_type).starts_with("text/") => Self::Text,
+            false => Self::Base64,
+        }
+    }
+
+    pub(super) fn join(self) -> Joined {
         match self {
             Self::Json => Joined::Array,
             Self::Text | Self::Base64 => Joined::Bytes,
@@ -250,7 +300,7 @@ impl Format for Events {
                 Self::Base64 => BASE64_STANDARD.encode(&messages).into(),
             };
             events.reserve(data.len() + FRAMING_BYTES);
-            event("data", &data, &mut events);
+            event("data", &data, &[&cursor_bytes(chunk.next)], &mut events);
         }
         control(chunk, None, &mut events)?;
         Ok(events)
@@ -266,13 +316,16 @@ fn control(chunk: &Chunk, client_cursor: Option<u64>, out: &mut Vec<u8>) -> Outc
         stream_closed: chunk.is_last(),
     };
     let json = serde_json::to_string(&control).map_err(|_| ServerError::Bug)?;
-    event("control", &json, out);
+    // Only a client that has received this event knows of the closure, so only this id may stop it.
+    let mark = if chunk.is_last() { CLOSED_MARK } else { "" };
+    let id = [control.stream_next_offset.as_bytes(), mark.as_bytes()];
+    event("control", &json, &id, out);
     Ok(())
 }
 
 /// Writes an event. Splits the data at every CR, LF or CRLF into separate `data:` fields, so that a message cannot end
-/// the event or inject another.
-fn event(kind: &str, data: &str, out: &mut Vec<u8>) {
+/// the event or inject another. The id comes last, because some clients expect the data right after the kind.
+fn event(kind: &str, data: &str, id_parts: &[&[u8]], out: &mut Vec<u8>) {
     out.extend_from_slice(b"event: ");
     out.extend_from_slice(kind.as_bytes());
     let data = data.replace("\r\n", "\n");
@@ -284,6 +337,10 @@ fn event(kind: &str, data: &str, out: &mut Vec<u8>) {
         }
         out.extend_from_slice(line.as_bytes());
     }
+    if !id_parts.is_empty() {
+        out.extend_from_slice(b"\nid: ");
+        id_parts.iter().for_each(|it| out.extend_from_slice(it));
+    }
     out.extend_from_slice(b"\n\n");
 }
 
@@ -294,8 +351,8 @@ mod tests {
     #[test]
     fn no_message_can_begin_another_event() {
         let mut out = Vec::new();
-        event("data", " a\r\nevent: x\rid: 1\n\nb", &mut out);
-        let expected = "event: data\ndata:  a\ndata:event: x\ndata:id: 1\ndata:\ndata:b\n\n";
+        event("data", " a\r\nevent: x\rid: 1\n\nb", &[b"7"], &mut out);
+        let expected = "event: data\ndata:  a\ndata:event: x\ndata:id: 1\ndata:\ndata:b\nid: 7\n\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 

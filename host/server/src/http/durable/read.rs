@@ -8,9 +8,12 @@ use axum::{
 };
 use proglog::Record;
 
-use super::{CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped, etag, events::events, parse_cursor};
+use super::{
+    CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped, etag, events::events, request::parse_start,
+};
 use crate::{
     Outcome, ServerError,
+    access::while_valid,
     http::{LINES, call::Call, query::Query},
     served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
@@ -36,11 +39,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     let stream = call.stream()?;
     let names = ["offset", "since", "last", "reader", "live", "cursor"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
-    let offset = query.take("offset").map(|text| match &*text {
-        "-1" => Ok(Start::Beginning),
-        "now" => Ok(Start::End),
-        text => parse_cursor(text).map(Start::At),
-    });
+    let offset = query.take("offset").map(|text| parse_start(&text));
     let (start, live) = (query.start(offset.transpose()?)?, query.take("live"));
     let client_cursor = query.take("cursor").and_then(|it| it.parse().ok());
     if start.is_none() && live.is_some() {
@@ -58,10 +57,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     match live.as_deref() {
         None => {}
         Some("long-poll") => read.wait = LONG_POLL,
-        Some("sse") => {
-            let lender = call.head.extensions.get().cloned();
-            return events(call.server, stream, read, client_cursor, lender).await;
-        }
+        Some("sse") => return events(call, stream, read, client_cursor).await,
         Some(_) => {
             return Err(ServerError::invalid(
                 "`live` is invalid; give `long-poll` or `sse`",
@@ -75,7 +71,9 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         true => Joined::Array,
         false => Joined::Bytes,
     };
-    let (chunk, body) = stream.log().read(read, &call.server.stopping, join).await?;
+    let log = stream.log();
+    let found = log.read(read, &call.server.stopping, join);
+    let (chunk, body) = while_valid(call.caller.as_deref(), found).await?;
     let mut headers = HeaderMap::new();
     add_next(&mut headers, chunk.next, chunk.is_last());
     add_skipped(&mut headers, &chunk);

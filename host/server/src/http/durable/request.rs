@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     http::call::STREAM_PATH,
-    served::Cursor,
+    served::{Cursor, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
 
@@ -21,6 +21,8 @@ const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
 /// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
+/// Follows the offset in the id of the event that reports a stream's closure.
+pub(super) const CLOSED_MARK: &str = ".closed";
 
 pub(super) fn cursor_text(cursor: Cursor) -> String {
     cursor_bytes(cursor).map(char::from).iter().collect()
@@ -40,7 +42,18 @@ pub(super) fn cursor_bytes(Cursor { life, offset }: Cursor) -> [u8; 2 * DIGITS +
     text
 }
 
+/// Parses the start of a read: an offset, `-1` or `now`.
+pub(super) fn parse_start(text: &str) -> Outcome<Start> {
+    match text {
+        "-1" => Ok(Start::Beginning),
+        "now" => Ok(Start::End),
+        text => parse_cursor(text).map(Start::At),
+    }
+}
+
+/// Parses an offset, or the id of an event.
 pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
+    let text = text.strip_suffix(CLOSED_MARK).unwrap_or(text);
     let number = |digits: &str| {
         digits
             .parse::<u64>()

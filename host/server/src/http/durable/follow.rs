@@ -1,0 +1,410 @@
+//! Follows many streams in one response of server-sent events, at `/v1/follow`.
+//!
+//! The streams take turns. One that has more to read queues for its next turn at once, and one at its end waits in the
+//! log's shared round. Only the stream whose turn it is reads a large chunk, and only when the connection is ready for
+//! it. So a client that stalls holds little memory.
+
+use std::{
+    collections::{BTreeMap, HashSet, VecDeque},
+    convert::Infallible,
+    fmt::Write as _,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, Bytes},
+    response::Response,
+};
+use futures_util::{StreamExt, stream, stream::FuturesUnordered};
+use proglog::Offset;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::{
+    select,
+    sync::watch,
+    time::{Instant, Sleep, sleep},
+};
+
+use super::{
+    events::{
+        Events, KEEP_ALIVE, error_event, event_response, last_event_id, no_more_events,
+        unknown_event_id,
+    },
+    notice::{Notice, Payload},
+    request::parse_start,
+};
+use crate::{
+    Outcome, ServerError,
+    access::{Caller, LogName, Right, while_valid},
+    http::{Server, access, call::Call},
+    served::{Chunk, Cursor, InUse, ServedLog, Start},
+};
+
+/// The most streams in a query. Each event's id has all their offsets, and must fit into a proxy's limit for a header.
+const QUERY_STREAMS_MAX: usize = 100;
+/// The most streams in a body.
+const BODY_STREAMS_MAX: usize = 1000;
+/// The limit for a body. It has room for that many names of the greatest length.
+const BODY_BYTES_MAX: usize = 512 << 10;
+/// How long a stream pauses after an error with status 503.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long a turn waits for a read that it shares with other readers, before it reads by itself.
+const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
+/// In an event's id, stands for a stream that has ended.
+const ENDED: &str = "x";
+
+/// The parameter `format`.
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Wanted {
+    #[default]
+    Messages,
+    Frames,
+    Offsets,
+}
+
+/// Answers `GET /v1/follow?stream=a&offset=now&stream=b`, which is for `EventSource`: the events have ids.
+pub(in crate::http) async fn follow(call: Call) -> Outcome<Response> {
+    let (mut streams, mut wanted) = (Vec::<Followed>::new(), Wanted::default());
+    let query = call.head.uri.query().unwrap_or_default();
+    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+        match (&*name, streams.last_mut()) {
+            ("stream", _) => streams.push(Followed::new(value.into_owned(), Start::Beginning)),
+            ("offset", Some(stream)) => stream.start = Some(parse_start(&value)?),
+            ("offset", None) => {
+                return Err(ServerError::invalid(
+                    "`offset` must follow its stream, as in ?stream=a&offset=now",
+                ));
+            }
+            ("format", _) => {
+                wanted = serde_json::from_value(Value::from(value))
+                    .map_err(|error| ServerError::invalid(format!("`format`: {error}")))?;
+            }
+            _ => {}
+        }
+    }
+    check_count(streams.len(), QUERY_STREAMS_MAX)?;
+    let mut names = HashSet::new();
+    if let Some(Followed { name, .. }) = streams.iter().find(|it| !names.insert(&it.name)) {
+        let message = format!("the query has the stream {name:?} twice; give it once");
+        return Err(ServerError::invalid(message));
+    }
+    if let Some(id) = last_event_id(&call.head.headers)? {
+        resume(&mut streams, id).ok_or_else(unknown_event_id)?;
+    }
+    answer(call, streams, wanted, true)
+}
+
+/// Answers `POST /v1/follow` with `{"streams": {"a": "now", "b": "-1"}}`. The client keeps the offsets itself.
+pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Listed {
+        streams: BTreeMap<String, String>,
+        #[serde(default)]
+        format: Wanted,
+    }
+    let body = call.records_body().await?;
+    if body.0.len() > BODY_BYTES_MAX {
+        let message = format!("the body has over {BODY_BYTES_MAX} bytes; follow fewer streams");
+        return Err(ServerError::protocol(413, "too_large", message));
+    }
+    let parse = |body: &[u8]| {
+        serde_json::from_slice::<Listed>(body).map_err(|error| {
+            ServerError::invalid(format!(
+                r#"{error}; send names and offsets like {{"streams": {{"a": "-1", "b": "now"}}}}"#
+            ))
+        })
+    };
+    let (listed, _memory) = call.parse(body, true, parse).await?;
+    check_count(listed.streams.len(), BODY_STREAMS_MAX)?;
+    let followed = |(name, offset): (_, String)| Ok(Followed::new(name, parse_start(&offset)?));
+    let streams = listed.streams.into_iter().map(followed);
+    answer(call, streams.collect::<Outcome<_>>()?, listed.format, false)
+}
+
+fn check_count(count: usize, count_max: usize) -> Outcome<()> {
+    match (1..=count_max).contains(&count) {
+        true => Ok(()),
+        false => Err(ServerError::invalid(format!(
+            "the request names {count} streams; give 1 to {QUERY_STREAMS_MAX} in the query of a GET, \
+             or 1 to {BODY_STREAMS_MAX} in the body of a POST"
+        ))),
+    }
+}
+
+fn answer(
+    mut call: Call,
+    streams: Vec<Followed>,
+    wanted: Wanted,
+    has_ids: bool,
+) -> Outcome<Response> {
+    let unfinished = (0..streams.len()).filter(|&index| streams[index].start.is_some());
+    let turns: FuturesUnordered<_> = unfinished.map(|index| turn(index, Wait::No)).collect();
+    if turns.is_empty() {
+        return Ok(no_more_events());
+    }
+    let state = Box::new(Turns {
+        stopping: call.server.stopping.clone(),
+        server: Arc::clone(&call.server),
+        caller: call.caller.take(),
+        streams,
+        wanted,
+        has_ids,
+        turns,
+        keep_alive: Box::pin(sleep(KEEP_ALIVE)),
+        unsent: VecDeque::new(),
+    });
+    let events = stream::unfold(state, async |mut state| {
+        Some((Ok::<_, Infallible>(state.next().await?), state))
+    });
+    Ok(event_response().map(|_| Body::from_stream(events)))
+}
+
+/// One stream of a request.
+struct Followed {
+    name: String,
+    /// Where the next read begins. `None` once the stream has ended.
+    start: Option<Start>,
+    /// Set by the first turn. A stream that later takes the name is not followed.
+    source: Option<(Arc<ServedLog>, Payload, InUse)>,
+    /// Whether the last event was an error after which the stream is tried again.
+    is_retrying: bool,
+}
+
+impl Followed {
+    fn new(name: String, start: Start) -> Self {
+        Self {
+            name,
+            start: Some(start),
+            source: None,
+            is_retrying: false,
+        }
+    }
+}
+
+/// Writes an event's id. It has a part for each stream, which is empty until the stream's offset is known.
+fn write_id(streams: &[Followed], out: &mut String) {
+    for stream in streams {
+        match &stream.start {
+            None => out.push_str(ENDED),
+            // Writing to a string cannot fail.
+            Some(Start::At(at)) => _ = write!(out, "{:x}-{:x}", at.life, at.offset.0),
+            Some(_) => {}
+        }
+        out.push('.');
+    }
+}
+
+/// Moves the streams to the offsets in an event's id. Returns `None` if the id is invalid.
+fn resume(streams: &mut [Followed], id: &str) -> Option<()> {
+    let mut parts = id.strip_suffix('.')?.split('.');
+    for stream in streams {
+        match parts.next()? {
+            "" => {}
+            ENDED => stream.start = None,
+            part => {
+                let (life, offset) = part.split_once('-')?;
+                let [life, offset] = [life, offset].map(|it| u64::from_str_radix(it, 16).ok());
+                let (life, offset) = (life?, Offset(offset?));
+                stream.start = Some(Start::At(Cursor { life, offset }));
+            }
+        }
+    }
+    parts.next().is_none().then_some(())
+}
+
+/// What a stream waits for before its next turn.
+enum Wait {
+    No,
+    Retry,
+    /// A change after this chunk, which reached the log's end.
+    After(Arc<ServedLog>, Chunk, Payload, watch::Receiver<bool>),
+}
+
+/// A stream that may have news.
+struct Turn {
+    index: usize,
+    /// Whether the stream has waited at its end.
+    is_live: bool,
+    /// The next chunk, if it is small and was read during the wait.
+    early: Option<(Chunk, Bytes)>,
+}
+
+type Waiting = Pin<Box<dyn Future<Output = Turn> + Send>>;
+
+fn turn(index: usize, wait: Wait) -> Waiting {
+    Box::pin(async move {
+        let (is_live, mut early) = (matches!(wait, Wait::After(..)), None);
+        match wait {
+            Wait::No => {}
+            Wait::Retry => sleep(RETRY_AFTER).await,
+            Wait::After(log, seen, payload, stopping) => {
+                let (_waiting, is_early) = (log.begin_waiting(), true);
+                let notice = Notice { payload, is_early };
+                let read = notice.read_from(Start::At(seen.next));
+                match payload {
+                    Payload::Nothing => log.changed(&seen.bounds).await,
+                    _ => early = log.read_after(&seen, &read, &stopping, notice).await,
+                }
+            }
+        }
+        Turn {
+            index,
+            is_live,
+            early,
+        }
+    })
+}
+
+/// The state of one response.
+struct Turns {
+    server: Arc<Server>,
+    stopping: watch::Receiver<bool>,
+    caller: Option<Arc<Caller>>,
+    streams: Vec<Followed>,
+    wanted: Wanted,
+    has_ids: bool,
+    /// One for each stream that has not ended, except during its turn.
+    turns: FuturesUnordered<Waiting>,
+    keep_alive: Pin<Box<Sleep>>,
+    unsent: VecDeque<Bytes>,
+}
+
+impl Turns {
+    /// Returns the next bytes of the response, or `None` at its end.
+    async fn next(&mut self) -> Option<Bytes> {
+        while self.unsent.is_empty() && !self.turns.is_empty() {
+            let caller = self.caller.clone();
+            if let Err(error) = while_valid(caller.as_deref(), self.take_turn()).await {
+                self.turns.clear();
+                self.unsent = [error_event(&error)].into();
+            }
+        }
+        self.unsent.pop_front()
+    }
+
+    /// Waits for a stream's turn, and queues its event.
+    async fn take_turn(&mut self) -> Outcome<()> {
+        let next = select! {
+            biased;
+            Ok(_) = self.stopping.wait_for(|stopping| *stopping) => None,
+            () = &mut self.keep_alive => {
+                self.keep_alive.as_mut().reset(Instant::now() + KEEP_ALIVE);
+                self.unsent.push_back(Bytes::from_static(b":\n\n"));
+                return Ok(());
+            }
+            next = self.turns.next() => next,
+        };
+        let Some(next) = next else {
+            self.turns.clear();
+            return Ok(());
+        };
+        let index = next.index;
+        let wait = match self.read(next).await {
+            Ok((chunk, notice)) => self.advance(index, chunk, notice),
+            Err(error) => self.fail(index, &error),
+        };
+        match wait {
+            Some(wait) => self.turns.push(turn(index, wait)),
+            None => self.streams[index].source = None,
+        }
+        Ok(())
+    }
+
+    async fn read(&mut self, turn: Turn) -> Outcome<(Chunk, Bytes)> {
+        if let Some(early) = turn.early {
+            return Ok(early);
+        }
+        let followed = &mut self.streams[turn.index];
+        let (log, payload, _) = match &mut followed.source {
+            Some(source) => source,
+            none => {
+                // Check the right first, so that a refusal does not show whether the stream exists.
+                if let Some(caller) = &self.caller {
+                    access::require(caller, Right::Read, LogName::Stream(&followed.name))?;
+                }
+                let stream = self.server.streams()?.get(&followed.name)?;
+                let payload = match self.wanted {
+                    Wanted::Messages => Payload::Messages(Events::of(&stream)),
+                    Wanted::Frames => Payload::Frames,
+                    Wanted::Offsets => Payload::Nothing,
+                };
+                let log = stream.log();
+                let in_use = log.in_use();
+                none.insert((log, payload, in_use))
+            }
+        };
+        let (payload, is_early) = (*payload, false);
+        let start = followed.start.clone();
+        let start = start.filter(|_| payload != Payload::Nothing);
+        let has_grown = match (&start, log.known_bounds()) {
+            (Some(Start::At(from)), Some(bounds)) => bounds.next > from.offset,
+            _ => false,
+        };
+        let notice = Notice { payload, is_early };
+        let read = notice.read_from(start.unwrap_or(Start::End));
+        if turn.is_live && has_grown {
+            let timer = pin!(sleep(SHARED_READ_WAIT));
+            return log.read_live(read, &self.stopping, notice, timer).await;
+        }
+        log.read(read, &self.stopping, notice).await
+    }
+
+    /// Queues a chunk's event. Returns what the stream waits for next, or `None` at its end.
+    fn advance(&mut self, index: usize, chunk: Chunk, notice: Bytes) -> Option<Wait> {
+        let followed = &mut self.streams[index];
+        let (log, payload, _) = followed.source.as_ref()?;
+        followed.is_retrying = false;
+        followed.start = (!payload.is_last(&chunk)).then_some(Start::At(chunk.next));
+        let wait = match payload.is_at_end(&chunk) {
+            _ if followed.start.is_none() => None,
+            true => Some(Wait::After(
+                Arc::clone(log),
+                chunk,
+                *payload,
+                self.stopping.clone(),
+            )),
+            false => Some(Wait::No),
+        };
+        self.add_event(index, notice);
+        wait
+    }
+
+    /// Queues an error's event. Returns what the stream waits for next, or `None` if the error ends it.
+    fn fail(&mut self, index: usize, error: &ServerError) -> Option<Wait> {
+        let (followed, (status, _)) = (&mut self.streams[index], error.status_and_kind());
+        let is_passing = status == 503;
+        if is_passing && followed.is_retrying {
+            return Some(Wait::Retry);
+        }
+        followed.is_retrying = is_passing;
+        followed.start.take_if(|_| !is_passing);
+        let json = error.to_json();
+        let json = String::from_utf8_lossy(&json);
+        let members = json.trim_end().get(1..).and_then(|it| it.strip_suffix('}'));
+        let mut members = format!(r#""status":{status},{}"#, members.unwrap_or_default());
+        if let ServerError::Damaged { next, .. } = error {
+            let next = super::cursor_text(*next);
+            _ = write!(members, r#","resumeOffset":"{next}""#);
+        }
+        self.add_event(index, members.into());
+        is_passing.then_some(Wait::Retry)
+    }
+
+    /// Queues an event whose object has the stream's name and these members.
+    fn add_event(&mut self, index: usize, members: Bytes) {
+        let name = Value::from(&*self.streams[index].name);
+        let head = format!("event: stream\ndata:{{\"stream\":{name},");
+        let mut tail = String::from("}\n");
+        if self.has_ids {
+            tail.push_str("id: ");
+            write_id(&self.streams, &mut tail);
+            tail.push('\n');
+        }
+        tail.push('\n');
+        self.unsent.extend([head.into(), members, tail.into()]);
+    }
+}
