@@ -27,6 +27,7 @@ use crate::server::{Server, request};
 on_both_engines!(
     readers_that_wait_together_get_the_same_bytes,
     a_shared_read_is_not_given_to_later_readers_once_it_is_outdated,
+    readers_that_catch_up_share_a_chunk_until_it_is_outdated,
     every_reader_of_events_gets_each_message_once,
 );
 
@@ -132,6 +133,38 @@ fn readers_that_wait_together_get_the_same_bytes(engine: &str) {
         (0..1000).any(is_read_again),
         "nothing is kept without readers"
     );
+}
+
+fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
+    let message = |number: u64| json!([number, "x".repeat(40_000)]);
+    let numbers = |body: &[u8]| -> Vec<u64> {
+        let messages: Vec<(u64, String)> = serde_json::from_slice(body).unwrap();
+        messages.into_iter().map(|(number, _)| number).collect()
+    };
+    for (removal, first) in [("offset=0", [1, 2]), ("after=1", [0, 1])] {
+        let live = Live::new(engine);
+        for number in 0..40 {
+            live.append(&json!([message(number)]).to_string());
+        }
+        // Other tests displace lingering chunks, so try more than once.
+        let shared = (0..100).find_map(|_| {
+            let earlier = live.get(STREAM);
+            live.append(&json!([message(40)]).to_string());
+            (live.get(STREAM).as_ptr() == earlier.as_ptr()).then_some(earlier)
+        });
+        assert_eq!(numbers(&shared.unwrap())[..2], [0, 1]);
+        let path = format!("/v1/records/s?{removal}");
+        assert_eq!(live.server.status(request("DELETE", &path, &[], "")), 200);
+        let after = numbers(&live.get(STREAM));
+        assert_eq!(after[..2], first, "{removal}");
+        assert_eq!(after.len() == 2, removal == "after=1");
+    }
+    // A chunk that reaches the end is outdated by the next append.
+    let live = Live::new(engine);
+    for number in 0..20 {
+        live.append(&json!([message(number)]).to_string());
+        assert!(numbers(&live.get(STREAM)).into_iter().eq(0..=number));
+    }
 }
 
 fn a_shared_read_is_not_given_to_later_readers_once_it_is_outdated(engine: &str) {

@@ -29,7 +29,7 @@ const MESSAGE: Body<'_> = (BYTES, &[b'x'; MESSAGE_BYTES]);
 /// Occurs once in each JSON message, and nowhere else in events.
 const MARK: u8 = b'#';
 const BATCH_MESSAGES: usize = 100;
-/// The length of the stream that readers catch up with: 64 MB.
+/// The length of the streams that readers catch up with, together: 64 MB.
 const CATCH_UP_BATCHES: usize = 2500;
 const EVENTS_A_SECOND: u32 = 50;
 
@@ -55,8 +55,10 @@ pub enum Work {
     Create {
         streams: usize,
     },
-    /// Reads a JSON stream from its beginning to its end, again and again.
-    CatchUp,
+    /// Reads one of these JSON streams from its beginning to its end, again and again.
+    CatchUp {
+        streams: usize,
+    },
     /// Follows one stream's events, while one more client appends to it.
     Events,
     /// Appends records to the server's own log.
@@ -84,7 +86,7 @@ impl Load<'_> {
             Work::AppendAndRestart { streams } => self.append_and_restart(streams).await,
             Work::AppendBatches => self.append_batches().await,
             Work::Create { streams } => self.create(streams).await,
-            Work::CatchUp => self.catch_up().await,
+            Work::CatchUp { streams } => self.catch_up(streams).await,
             Work::Events => self.events().await,
             Work::AppendRecords => self.append_records().await,
             Work::ReadRecords => self.read_records().await,
@@ -244,26 +246,27 @@ impl Load<'_> {
             .count())
     }
 
-    async fn catch_up(&self) -> Result<Figures> {
-        self.prepare(1, JSON).await?;
+    async fn catch_up(&self, streams: usize) -> Result<Figures> {
+        self.prepare(streams, JSON).await?;
         let (mut writer, batch) = (
             Client::Http(Connection::open(self.server.port).await?),
             json_batch(),
         );
-        for _ in 0..CATCH_UP_BATCHES {
-            writer.append(0, (JSON, batch.as_bytes())).await?;
+        let batches = CATCH_UP_BATCHES / streams;
+        for at in 0..batches * streams {
+            writer.append(at / batches, (JSON, batch.as_bytes())).await?;
         }
         self.settle().await?;
         let mut readers = Vec::new();
-        for _ in 0..self.clients {
-            readers.push((Reader::open(self.server.port, 0).await?, 0));
+        for client in 0..self.clients {
+            readers.push((Reader::open(self.server.port, client % streams).await?, 0));
         }
         let request = async |(reader, read): &mut (Reader, usize)| {
             let bytes = reader.next().await?;
             // An answer has one bracket more than it has separators.
             *read += bytes - 1;
             if reader.http.head.is_up_to_date {
-                let expected = CATCH_UP_BATCHES * (batch.len() - 1);
+                let expected = batches * (batch.len() - 1);
                 ensure!(*read == expected, "read {read} bytes of {expected}");
                 (reader.offset, *read) = ("-1".to_owned(), 0);
             }

@@ -14,7 +14,6 @@ use crate::{
 };
 
 const LARGE_BYTES: usize = Read::BYTES_MAX;
-/// The most buffers that are kept for reuse. They also take at most a sixteenth of the budget for large responses.
 const SPARE_MAX: usize = 16;
 
 static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
@@ -61,11 +60,15 @@ pub(super) fn charge(mut bytes: Vec<u8>, reserved: Option<Share>) -> Result<Byte
     Ok(Bytes::from_owner(Body { bytes, _share }))
 }
 
+/// Returns how many large buffers may be kept: at most a sixteenth of the budget for large responses.
+pub(super) fn spare_max() -> usize {
+    SPARE_MAX.min(BUDGET.responses(LARGE_BYTES).size / 16 / LARGE_BYTES)
+}
+
 fn recycle(mut buffer: Vec<u8>) {
     if buffer.capacity() == LARGE_BYTES {
-        let spare_max = SPARE_MAX.min(BUDGET.responses(LARGE_BYTES).size / 16 / LARGE_BYTES);
         let mut spare = lock(&SPARE);
-        if spare.len() < spare_max {
+        if spare.len() < spare_max() {
             buffer.clear();
             spare.push(buffer);
         }

@@ -1,11 +1,11 @@
-//! Lets live readers share their reads. All readers that ask for the same records in the same format join one *round*.
-//! The round's task waits for the records, reads and renders them once, and then wakes the readers.
+//! Lets readers share their reads. All readers that ask for the same records in the same format join one *round*. The
+//! round's task waits for the records, reads and renders them once, and then wakes the readers.
 //!
-//! Only its readers own a round. So its body is freed as soon as the last of them has sent it, and a log without live
-//! readers holds nothing.
+//! Its readers own a round, so its body is freed as soon as the last of them has sent it. Only the newest rounds with a
+//! full chunk linger for a moment, for readers that catch up a little behind.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     pin::{Pin, pin},
     sync::{
         Arc, Mutex, OnceLock, Weak,
@@ -15,6 +15,7 @@ use std::{
 };
 
 use axum::body::Bytes;
+use futures_util::future::OptionFuture;
 use proglog::Offset;
 use tokio::{
     select,
@@ -23,7 +24,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View};
+use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View, body};
 use crate::{
     Outcome, blocking, lock,
     metrics::{Counted, METRICS},
@@ -33,8 +34,13 @@ use crate::{
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// A reader may join a round whose read began before the newest append. The next round then has that append.
 const ROUNDS_MAX: usize = 2;
+/// The longest time that a round lingers. Its body holds a share of the budget meanwhile.
+const LINGER: Duration = Duration::from_secs(1);
 
-/// The rounds of one log. Allocated for its first live reader.
+/// The tasks of the lingering rounds, oldest first.
+static LINGERING: Mutex<VecDeque<AbortHandle>> = Mutex::new(VecDeque::new());
+
+/// The rounds of one log. Allocated for the first of them.
 #[derive(Default)]
 pub(super) struct Rounds(OnceLock<Box<Audience>>);
 
@@ -57,7 +63,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Everything that decides the body of a live read.
+/// Everything that decides the body of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key {
     life: u64,
@@ -65,6 +71,14 @@ struct Key {
     scope: Scope,
     bytes_max: usize,
     format: &'static str,
+    is_live: bool,
+}
+
+impl Key {
+    /// Returns whether later appends change nothing in the answer. Answers with records also give the log's end.
+    fn is_final(self, chunk: &Chunk) -> bool {
+        self.scope == Scope::Messages && !chunk.is_at_end()
+    }
 }
 
 struct Round {
@@ -89,16 +103,29 @@ impl Drop for Round {
     }
 }
 
+impl Round {
+    /// Keeps the round until newer ones displace it, or [`LINGER`] has passed.
+    async fn linger(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
+        let displaced = {
+            let mut tasks = lock(&LINGERING);
+            tasks.extend(self.task.get().cloned());
+            (tasks.len() > body::spare_max()).then(|| tasks.pop_front())
+        };
+        displaced.flatten().inspect(|task| task.abort());
+        select! {
+            () = sleep(LINGER) => {}
+            Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
+        }
+    }
+}
+
 /// Ends a round without a result if its task ends without one, for example by a panic.
 struct Ending(Weak<Round>);
 
 impl Ending {
-    fn end(&self, result: Option<(Chunk, Bytes)>) {
-        // Ignore an error: the round has ended before.
-        let _ = self
-            .0
-            .upgrade()
-            .map(|round| round.result.set(result).is_ok());
+    /// Returns the round, unless it has ended before or has no readers.
+    fn end(&self, result: Option<(Chunk, Bytes)>) -> Option<Arc<Round>> {
+        (self.0.upgrade()).filter(|round| round.result.set(result).is_ok())
     }
 }
 
@@ -143,8 +170,15 @@ impl ServedLog {
         let revised = pin!(async {
             drop((view.wait_for(|it| it.bounds.revision != seen.bounds.revision)).await);
         });
-        self.read_shared(read, seen.next, seen.bounds.next, stopping, format, revised)
-            .await
+        self.read_shared(
+            read,
+            seen.next,
+            seen.bounds.next,
+            stopping,
+            format,
+            Some(revised),
+        )
+        .await
     }
 
     /// Waits until a stream's end or revision differs from `seen`, or it is deleted.
@@ -154,8 +188,9 @@ impl ServedLog {
         drop(view.wait_for(|it| mark(&it.bounds) != mark(seen)).await);
     }
 
-    /// Waits for the records at `from`, together with all other readers that do. The chunk is read from a log that
-    /// reaches at least to `next_min`. Returns `None` if `timer` ends first, or the reader must read by itself.
+    /// Reads the records at `from`, together with all other readers that do. A read with a `timer` waits for them.
+    /// Returns `None` if that ends first, or the reader must read by itself. A chunk that claims to be at the end is
+    /// read from a log that reaches at least to `next_min`.
     pub(super) async fn read_shared(
         self: &Arc<Self>,
         read: &Read,
@@ -163,7 +198,7 @@ impl ServedLog {
         next_min: Offset,
         stopping: &watch::Receiver<bool>,
         format: impl Format,
-        mut timer: Pin<&mut impl Future<Output = ()>>,
+        mut timer: Option<Pin<&mut impl Future<Output = ()>>>,
     ) -> Option<(Chunk, Bytes)> {
         let key = Key {
             life: from.life,
@@ -171,6 +206,7 @@ impl ServedLog {
             scope: read.scope,
             bytes_max: read.bytes_max,
             format: format.name(),
+            is_live: timer.is_some(),
         };
         for _ in 0..ROUNDS_MAX {
             let (round, is_new) = self.join(key, next_min);
@@ -182,16 +218,26 @@ impl ServedLog {
                     ..*read
                 };
                 let task = tokio::spawn(async move {
-                    ending.end(log.read_next(read, stopping, format).await.ok().flatten());
+                    let result = match key.is_live {
+                        true => log.read_next(read, stopping.clone(), format).await,
+                        false => log.read_now(&read, format).await.map(Some),
+                    };
+                    let result = result.ok().flatten();
+                    let is_full = result.as_ref().is_some_and(|(chunk, body)| {
+                        key.is_final(chunk) && body.len() >= Read::BYTES_MAX / 4
+                    });
+                    if let Some(round) = ending.end(result).filter(|_| is_full) {
+                        round.linger(stopping).await;
+                    }
                 });
                 round.task.get_or_init(|| task.abort_handle());
             }
             let (chunk, body) = select! {
                 biased;
                 result = round.result.wait() => result.as_ref()?,
-                () = &mut timer => return None,
+                Some(()) = OptionFuture::from(timer.as_mut()) => return None,
             };
-            if self.is_current(chunk, next_min) {
+            if self.answers(key, chunk, next_min) {
                 return Some((chunk.clone(), body.clone()));
             }
         }
@@ -207,7 +253,7 @@ impl ServedLog {
         let is_usable = |round: &Round| match round.result.get() {
             None => true,
             // The embedding program may have changed a shared log since the read.
-            Some(Some((chunk, _))) => !self.is_shared && self.is_current(chunk, next_min),
+            Some(Some((chunk, _))) => !self.is_shared && self.answers(key, chunk, next_min),
             Some(None) => false,
         };
         if found.as_deref().is_some_and(is_usable)
@@ -223,6 +269,18 @@ impl ServedLog {
         });
         rounds.insert(key, Arc::downgrade(&round));
         (round, true)
+    }
+
+    /// Returns whether a round's chunk is a right answer for a reader that has seen the log reach to `next_min`.
+    fn answers(&self, key: Key, chunk: &Chunk, next_min: Offset) -> bool {
+        self.is_current(
+            chunk,
+            if key.is_final(chunk) {
+                Offset(0)
+            } else {
+                next_min
+            },
+        )
     }
 
     /// Returns whether no record of a chunk was removed since it was read, and the log then reached to `next_min`.

@@ -23,6 +23,8 @@ use crate::{
 
 /// A chunk of up to this size is rendered from memory without a blocking thread.
 const INLINE_BYTES: usize = 64 << 10;
+/// A read of fewer records than this is not worth a task that other readers can join.
+const SHARED_RECORDS_MIN: u64 = 16;
 
 /// A request for records.
 #[derive(Clone)]
@@ -93,10 +95,31 @@ impl ServedLog {
     ) -> Outcome<(Chunk, Bytes)> {
         let _in_use = self.in_use();
         if read.wait.is_zero() {
+            if let Some((from, next)) = self.far_behind(&read)
+                && let shared =
+                    self.read_shared(&read, from, next, stopping, format, None::<Pin<&mut Sleep>>)
+                && let Some(chunk) = Box::pin(shared).await
+            {
+                return Ok(chunk);
+            }
             return self.read_now(&read, format).await;
         }
         let (_waiting, timer) = (self.begin_waiting(), pin!(sleep(read.wait)));
         self.read_live(read, stopping, format, timer).await
+    }
+
+    /// Returns where a read of messages begins and where the log ends, if enough lies between to share the read.
+    fn far_behind(&self, read: &Read) -> Option<(Cursor, Offset)> {
+        let bounds = self
+            .known_bounds()
+            .filter(|_| read.scope == Scope::Messages)?;
+        let from = match read.start {
+            Start::Beginning => bounds.lives.cursor(bounds.lowest),
+            Start::At(from) => from,
+            _ => return None,
+        };
+        (bounds.next.0.saturating_sub(from.offset.0) >= SHARED_RECORDS_MIN)
+            .then_some((from, bounds.next))
     }
 
     /// Reads like [`ServedLog::read`], but waits until `timer` ends. A reader that follows the log can keep one timer,
@@ -122,7 +145,7 @@ impl ServedLog {
             }
         };
         read.start = Start::At(from);
-        let shared = self.read_shared(&read, from, next_min, stopping, format, timer);
+        let shared = self.read_shared(&read, from, next_min, stopping, format, Some(timer));
         let (chunk, body) = match shared.await {
             Some(shared) => shared,
             None => self.read_now(&read, format).await?,
