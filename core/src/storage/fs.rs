@@ -370,6 +370,14 @@ pub struct FsFile {
 
 #[cfg(not(windows))]
 impl FsFile {
+    /// Asks the system to begin writing some bytes of any file to the disk, and does not wait. That promises nothing, but
+    /// leaves less work to the next sync. Does nothing except on Linux.
+    #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+    pub fn begin_write_back(file: &File, bytes: std::ops::Range<u64>) {
+        #[cfg(target_os = "linux")]
+        sync::begin(file, bytes);
+    }
+
     fn identity(&self) -> io::Result<(u64, u64)> {
         if let Some(known) = self.identity.get() {
             return Ok(*known);

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{DirectoryLock, FileAccess, FsBackend, JournalOwner, LogEnd, Options};
+use proglog::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner, LogEnd, Options};
 use proglog_engine::{native::open_to_read, outage::OutageReporter};
 
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
@@ -198,7 +198,10 @@ impl Disk for FileSystem {
         if found.len() != position || is_shared || !found.is_file() {
             return Err(io::Error::other("another program has changed the file"));
         }
-        file.write_all(content)
+        file.write_all(content)?;
+        // If all files of a checkpoint reached the disk at its sync, the journal's commits would queue behind them.
+        FsFile::begin_write_back(&file, position..position + content.len() as u64);
+        Ok(())
     }
 
     fn truncate(&self, file: &Path, bytes: u64) -> io::Result<()> {

@@ -15,9 +15,10 @@ use crate::{lock, served::ServedLog};
 /// A checkpoint continues without the logs that it has waited for this long. Appends wait no longer for a checkpoint
 /// that makes no progress.
 pub(super) const HANG: Duration = Duration::from_secs(2);
-/// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time.
+/// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time. On a fast disk
+/// more threads would only fill its queue, and delay commits.
 const TICK: Duration = Duration::from_millis(10);
-const FAST_STEPS: usize = 150;
+const FAST_STEPS: usize = 30;
 /// The most threads, unless they all hang.
 const THREADS_MAX: usize = 8;
 
