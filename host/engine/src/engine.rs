@@ -31,6 +31,11 @@ pub trait Engine: Send + Sync {
         Err(Error::new(ErrorKind::Unsupported, message))
     }
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>>;
+    /// Returns the id that a producer has in the records that are read. It differs from the one that they were appended
+    /// with only on a server, with a user's token.
+    fn stored_producer_id(&self, id: &[u8]) -> Result<Vec<u8>> {
+        Ok(id.to_vec())
+    }
     fn read(&self, offset: Offset) -> Result<Record>;
     fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames>;
     /// Lends verified records with consecutive offsets to `visit`, from the start of `offsets`, until it returns `false`.

@@ -31,6 +31,10 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
     /// Replaces a metadata file durably. After a crash the file has either its old or its new content.
     fn write(&self, file: &str, content: &[u8]) -> Result<()>;
+    /// Like [`HomeBackend::write`]. In a directory, only the file's owner can read it.
+    fn write_secret(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.write(file, content)
+    }
     /// Copies the log to an empty storage location, even while the log is in use. Returns `None` if the caller must
     /// copy frame by frame instead.
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {

@@ -9,7 +9,10 @@ mod subscription;
 
 use std::ops::Range;
 
-use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use base64::{
+    Engine as _,
+    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
+};
 use proglog::{
     AppendOptions, Compacted, Compaction, Durability, Frame, Frames, GapCause, Location, NewRecord,
     Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
@@ -56,6 +59,7 @@ struct Info {
     durable_offset: Offset,
     segments: Vec<SegmentSummary>,
     producer: Option<ProducerLast>,
+    producer_id: Option<String>,
     retained_from: Option<Offset>,
     location: Option<Location>,
     first_since: Option<Offset>,
@@ -73,6 +77,23 @@ struct Appended {
 struct Removed {
     #[serde(rename = "lowest_offset")]
     _lowest_offset: Offset,
+}
+
+/// Asks the server at `url` for a short-lived token. `request` is the body for `POST /v1/tokens`.
+pub fn short_lived_token(
+    url: &str,
+    access: &RemoteAccess,
+    request: &serde_json::Value,
+) -> Result<String> {
+    #[derive(Deserialize)]
+    struct Issued {
+        token: String,
+    }
+    let mut address = Address::parse(url)?;
+    address.name.clear();
+    let (connection, body) = (Connection::new(address, access)?, request.to_string());
+    let issued: Issued = connection.json(Method::POST, "tokens", "", body.as_bytes())?;
+    Ok(issued.token)
 }
 
 impl RemoteLog {
@@ -170,6 +191,13 @@ impl Engine for RemoteLog {
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
         let id = BASE64_URL_SAFE_NO_PAD.encode(id);
         Ok(self.info(&format!("?producer={id}"))?.producer)
+    }
+
+    fn stored_producer_id(&self, id: &[u8]) -> Result<Vec<u8>> {
+        let query = format!("?producer={}", BASE64_URL_SAFE_NO_PAD.encode(id));
+        let stored = self.info(&query)?.producer_id;
+        let stored = stored.and_then(|it| BASE64_STANDARD.decode(it).ok());
+        Ok(stored.unwrap_or_else(|| id.to_vec()))
     }
 
     fn read(&self, offset: Offset) -> Result<Record> {

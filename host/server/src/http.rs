@@ -24,6 +24,7 @@ mod serve;
 mod socket;
 #[cfg(feature = "tls")]
 mod tls;
+mod tokens;
 
 use std::{sync::Arc, time::Duration};
 
@@ -51,6 +52,7 @@ pub use self::{
 };
 use crate::{
     Engine, Outcome, ServerError, Streams, Tokens,
+    access::Verifier,
     budget::{BUDGET, Charged},
     served::ServedLog,
 };
@@ -163,7 +165,7 @@ struct Server {
     root: Arc<ServedLog>,
     streams: Option<Arc<Streams>>,
     options: HttpOptions,
-    tokens: Option<Arc<Tokens>>,
+    tokens: Option<Arc<Verifier>>,
     calls: Arc<Semaphore>,
     groups: durable::Groups,
     stopping: watch::Receiver<bool>,
@@ -176,8 +178,10 @@ impl Server {
         streams: Option<Arc<Streams>>,
         tokens: Option<Arc<Tokens>>,
     ) -> Arc<Self> {
+        let home = streams.as_ref().map(|it| it.home().clone());
+        let tokens = tokens.map(|it| Verifier::new(it, home.clone()));
         Arc::new(Self {
-            root: ServedLog::shared(engine, streams.as_ref().map(|it| it.home().clone())),
+            root: ServedLog::shared(engine, home),
             stopping: streams
                 .as_ref()
                 .map_or_else(|| watch::channel(false).1, |it| it.stopping()),

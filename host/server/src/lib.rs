@@ -19,7 +19,7 @@ use proglog_engine::{Copies, Engine, Error, ErrorKind, Mode, Result, copy, lock,
 
 use crate::error::{Outcome, ServerError};
 
-pub use access::{Token, Tokens};
+pub use access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens};
 pub use budget::limit_memory;
 pub use home::{EngineKind, Home, open, open_telling};
 pub use mirror::{Mirror, Mirrored};

@@ -37,21 +37,24 @@ pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(),
     )))
 }
 
-/// Connects to a log on a server. Credentials come from environment variables.
 fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine>, Failure> {
+    let log = RemoteLog::open(url, mode, options, &remote_access()?);
+    Ok(Box::new(log.map_err(Failure::of_options)?))
+}
+
+/// Reads the credentials for a server from environment variables.
+pub(crate) fn remote_access() -> Result<RemoteAccess, Failure> {
     let file = |name| env::var_os(name).map(PathBuf::from);
     if file("PROGLOG_CERT").is_some() != file("PROGLOG_KEY").is_some() {
         return Err(Failure::usage(
             "PROGLOG_CERT and PROGLOG_KEY belong together; set both or neither",
         ));
     }
-    let access = RemoteAccess {
+    Ok(RemoteAccess {
         token: env::var("PROGLOG_TOKEN").ok(),
         authorities: file("PROGLOG_CA"),
         certificate: file("PROGLOG_CERT").zip(file("PROGLOG_KEY")),
-    };
-    let log = RemoteLog::open(url, mode, options, &access);
-    Ok(Box::new(log.map_err(Failure::of_options)?))
+    })
 }
 
 /// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits for the records

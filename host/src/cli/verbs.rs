@@ -42,7 +42,7 @@ pub(super) enum Verb {
     Redact(redact::Redact),
     Snapshot(snapshot::Snapshot),
     Upgrade(upgrade::Upgrade),
-    Serve(serve::Serve),
+    Serve(Box<serve::Serve>),
     Checkpoint(checkpoint::Checkpoint),
     Token(token::NewToken),
     Completions(completions::Completions),

@@ -20,17 +20,25 @@ use crate::program::{failed, printed, proglog};
 use crate::server::{Server, request};
 
 /// The rights that a token can have to the logs of these tests.
-const RIGHTS: [&str; 3] = ["read", "append", "admin"];
+pub(crate) const RIGHTS: [&str; 3] = ["read", "append", "admin"];
+
+/// A method, a path, a body, and rights.
+type Route = (
+    &'static str,
+    &'static str,
+    &'static str,
+    &'static [&'static str],
+);
 
 /// Each route, and the rights with which it can be used.
-const ROUTES: [(&str, &str, &str, &[&str]); 27] = [
+const ROUTES: &[Route] = &[
     ("GET", "/?offset=0", "", &["read", "admin"]),
     ("HEAD", "/?offset=0", "", &["read", "admin"]),
     ("POST", "/", r#"{"record":"aGk="}"#, &["append", "admin"]),
     ("GET", "/records?from=0", "", &["read", "admin"]),
     ("GET", "/producers/YQ", "", &RIGHTS),
     ("POST", "/producers/YQ/records", "", &["append", "admin"]),
-    ("PUT", "/v1/stream/mine/a", "", &["admin"]),
+    ("PUT", "/v1/stream/mine/a", "", &["create", "admin"]),
     ("POST", "/v1/stream/mine/a", "hi", &["append", "admin"]),
     ("GET", "/v1/stream/mine/a?offset=-1", "", &["read", "admin"]),
     (
@@ -53,6 +61,9 @@ const ROUTES: [(&str, &str, &str, &[&str]); 27] = [
     ("POST", "/v1/records/mine/a?copied=true", "", &["admin"]),
     ("DELETE", "/v1/records/mine/a?before=0", "", &["admin"]),
     ("GET", "/v1/info/mine/a", "", &RIGHTS),
+    ("GET", "/v1/effects/mine/a", "", &["read", "admin"]),
+    ("POST", "/v1/effects/mine/a", "[]", &["admin"]),
+    ("DELETE", "/v1/readers/r/mine/a", "", &["read", "admin"]),
     ("POST", "/v1/compact/mine/a", "", &["admin"]),
     ("GET", "/v1/readers/r/mine/a", "", &["read", "admin"]),
     (
@@ -79,9 +90,15 @@ const ROUTES: [(&str, &str, &str, &[&str]); 27] = [
     ),
 ];
 
-struct Guarded {
-    server: Server,
-    tokens: Arc<Tokens>,
+/// Returns the routes of this build.
+pub(crate) fn routes() -> impl Iterator<Item = &'static Route> {
+    let is_there = |it: &&Route| cfg!(feature = "grpc") || !it.1.starts_with("/log.v1");
+    ROUTES.iter().filter(is_there)
+}
+
+pub(crate) struct Guarded {
+    pub(crate) server: Server,
+    pub(crate) tokens: Arc<Tokens>,
     directory: TempDir,
 }
 
@@ -89,7 +106,12 @@ impl Guarded {
     fn new(tokens: &[Token], hosts: &[&str]) -> Self {
         let directory = tempdir().unwrap();
         write(directory.path(), tokens);
-        let tokens = Arc::new(Tokens::open(directory.path().join("tokens")).unwrap());
+        let tokens = Tokens::open(directory.path().join("tokens")).unwrap();
+        Self::of(tokens, directory, hosts)
+    }
+
+    pub(crate) fn of(tokens: Tokens, directory: TempDir, hosts: &[&str]) -> Self {
+        let tokens = Arc::new(tokens);
         let streams = Streams::open(
             directory.path(),
             EngineKind::Native,
@@ -113,7 +135,7 @@ impl Guarded {
         }
     }
 
-    fn ask(
+    pub(crate) fn ask(
         &self,
         method: &str,
         path: &str,
@@ -166,8 +188,7 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
     let server = Guarded::new(&tokens, &[]);
     let created = server.ask("PUT", "/v1/stream/mine/a", "admin", &[], "");
     assert_eq!(created, StatusCode::CREATED);
-    let is_there = |path: &str| cfg!(feature = "grpc") || !path.starts_with("/log.v1");
-    for (method, path, body, allowed) in ROUTES.iter().filter(|it| is_there(it.1)) {
+    for (method, path, body, allowed) in routes() {
         for unknown in ["", "unknown", "Read"] {
             let status = server.ask(method, path, unknown, &[], body);
             assert_eq!(

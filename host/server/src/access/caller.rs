@@ -1,6 +1,7 @@
 //! The sender of a request, as its token identifies it.
 
 use std::{
+    fmt,
     future::pending,
     pin::pin,
     sync::{
@@ -22,46 +23,76 @@ const SLEEP_MAX: Duration = Duration::from_secs(30);
 /// A verified token: its owner, its rights, and when it ends.
 #[derive(Debug)]
 pub(crate) struct Caller {
-    /// The owner's name, for error messages.
+    /// The name of the token's line or of its user. Empty if it has none.
     pub(super) name: String,
     pub(super) rights: Rights,
     pub(super) tenant: Arc<str>,
     pub(super) user: Option<Arc<str>>,
     /// When the token expires, in milliseconds since 1970.
     pub(super) expires_ms: Option<u64>,
-    pub(super) revocation: Arc<Revocation>,
+    /// Whether the token may be sent in a URL, which proxies log.
+    pub(super) is_fit_for_url: bool,
+    pub(super) anchor: Arc<Anchor>,
 }
 
-/// Ends all tokens that rest on one line of the tokens file, or on one key of an identity provider.
-#[derive(Debug, Default)]
-pub(super) struct Revocation {
+/// A line of the tokens file, or a key of an identity provider. The tokens that rest on it end when it is revoked.
+pub(super) struct Anchor {
+    /// Identifies the anchor across restarts. Must not be shown, because it would help to guess a weak token.
+    pub(super) fingerprint: [u8; 32],
     is_revoked: AtomicBool,
     waiting: Notify,
 }
 
-impl Revocation {
+impl Anchor {
+    pub(super) fn new(fingerprint: [u8; 32]) -> Arc<Self> {
+        Arc::new(Self {
+            fingerprint,
+            is_revoked: AtomicBool::new(false),
+            waiting: Notify::new(),
+        })
+    }
+
     pub(super) fn revoke(&self) {
         self.is_revoked.store(true, SeqCst);
         self.waiting.notify_waiters();
     }
+}
 
-    fn is_revoked(&self) -> bool {
-        self.is_revoked.load(SeqCst)
+impl fmt::Debug for Anchor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Anchor").finish_non_exhaustive()
     }
 }
 
 impl Caller {
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
     pub(crate) fn allows(&self, right: Right, log: LogName<'_>) -> bool {
         self.rights.allow(right, log)
     }
 
-    /// Returns whether the token has any right to a stream.
+    /// Fails with status 403 unless the token has this right.
+    pub(crate) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
+        let log = match log {
+            _ if self.allows(right, log) => return Ok(()),
+            LogName::Root => "/",
+            LogName::Stream(name) => name,
+        };
+        let (name, action) = (&self.name, right.action());
+        let message = match self.is_user() {
+            true => format!("this token may not {action} {log}; get one that has this right"),
+            false => format!(
+                "the token of {name} may not {action} {log}; give it that right in the server's tokens file"
+            ),
+        };
+        Err(ServerError::protocol(403, "forbidden", message))
+    }
+
+    /// Returns whether an answer may name this stream.
     pub(crate) fn knows(&self, stream: &str) -> bool {
-        self.rights.mention(stream)
+        self.allows(Right::Read, LogName::Stream(stream))
+    }
+
+    pub(crate) fn is_fit_for_url(&self) -> bool {
+        self.is_fit_for_url
     }
 
     /// Returns the key under which limits count the token's use. It is the same after a restart, and is no secret.
@@ -78,16 +109,15 @@ impl Caller {
         self.user.as_ref()
     }
 
-    #[allow(dead_code)]
+    /// Returns `false` only for the tokens of the file.
     pub(crate) fn is_user(&self) -> bool {
         self.user().is_some()
     }
 
     /// Fails with status 401 if the token has expired or was revoked. Takes no lock.
     pub(crate) fn check(&self) -> Outcome<()> {
-        if self.revocation.is_revoked() {
-            let message = "the token was revoked; get a new one";
-            return Err(ServerError::protocol(401, "unauthorized", message));
+        if self.anchor.is_revoked.load(SeqCst) {
+            return Err(refused("the token was revoked"));
         }
         match self.expires_ms {
             Some(ms) if ms <= now_ms() => Err(expired()),
@@ -98,7 +128,7 @@ impl Caller {
     /// Waits until the token expires or is revoked, and returns the error of [`check`](Self::check).
     pub(crate) async fn ended(&self) -> ServerError {
         loop {
-            let revoked = pin!(self.revocation.waiting.notified());
+            let revoked = pin!(self.anchor.waiting.notified());
             if let Err(error) = self.check() {
                 return error;
             }
@@ -127,6 +157,16 @@ pub(crate) async fn while_valid<T>(
         done = work => caller.check().and(done),
         error = caller.ended() => Err(error),
     }
+}
+
+pub(crate) fn unknown_token() -> ServerError {
+    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, \
+                   or as the password of HTTP Basic authentication";
+    ServerError::protocol(401, "unauthorized", message)
+}
+
+pub(super) fn refused(reason: &str) -> ServerError {
+    ServerError::protocol(401, "unauthorized", format!("{reason}; get a new token"))
 }
 
 pub(super) fn expired() -> ServerError {

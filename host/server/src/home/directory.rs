@@ -67,6 +67,14 @@ impl Directory {
         self.disk.identity(path).is_some()
     }
 
+    /// Replaces a file durably with the one that `write` creates at the given path.
+    fn replace(&self, file: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
+        self.check_in_charge()?;
+        let new = self.path.join(format!("{file}.new"));
+        let renamed = write(&new).and_then(|()| self.rename(&new, &self.path.join(file)));
+        renamed.map_err(|error| failed("write to", &self.path, &error))
+    }
+
     /// Renames durably within a directory.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to)?;
@@ -147,11 +155,11 @@ impl HomeBackend for Directory {
     }
 
     fn write(&self, file: &str, content: &[u8]) -> Result<()> {
-        self.check_in_charge()?;
-        let new = self.path.join(format!("{file}.new"));
-        let written = self.disk.write(&new, content);
-        let renamed = written.and_then(|()| self.rename(&new, &self.path.join(file)));
-        renamed.map_err(|error| failed("write to", &self.path, &error))
+        self.replace(file, |new| self.disk.write(new, content))
+    }
+
+    fn write_secret(&self, file: &str, content: &[u8]) -> Result<()> {
+        self.replace(file, |new| self.disk.write_secret(new, content))
     }
 
     fn snapshot_to(&self, copy: &dyn HomeBackend) -> Option<Result<()>> {

@@ -39,6 +39,10 @@ pub(crate) trait Disk: Send + Sync {
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
     /// Creates or overwrites a file, and syncs its content.
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()>;
+    /// Like [`Disk::write`], for a file that only its owner may read.
+    fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
+        self.write(file, content)
+    }
     /// Renames a file or a directory within its parent.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, file: &Path) -> io::Result<()>;
@@ -104,6 +108,16 @@ impl Disk for FileSystem {
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
         let mut file = File::create(file)?;
+        file.write_all(content)?;
+        file.sync_all()
+    }
+
+    #[cfg(unix)]
+    fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
+        use std::os::unix::fs::OpenOptionsExt;
+        // An existing file would keep its mode. Ignore errors: the creation then fails.
+        let _ = fs::remove_file(file);
+        let mut file = (File::options().write(true).create_new(true).mode(0o600)).open(file)?;
         file.write_all(content)?;
         file.sync_all()
     }

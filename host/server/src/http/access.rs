@@ -1,10 +1,10 @@
 //! Refuses requests that a token does not allow, requests from pages of other origins, and requests for other hosts.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use axum::{
     extract::{Request, State},
-    http::{HeaderMap, HeaderName, header, uri::Authority},
+    http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority},
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -13,25 +13,48 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use super::call::Call;
 use crate::{
     Outcome, ServerError,
-    access::{Caller, LogName, Right},
+    access::{Right, URL_SECONDS_MAX, unknown_token},
 };
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+/// The query parameter for clients that cannot set headers, such as `EventSource`. RFC 6750 gives it this name.
+const URL_TOKEN: &str = "access_token=";
 
-/// Checks that the request's token has one of these rights, and stores its caller in `call`. Also refuses a cross-origin
-/// request that changes data, unless its origin is allowed.
-pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()> {
-    if let (Some(tokens), Some(rights)) = (&call.server.tokens, rights) {
-        let token = token_in(&call.head.headers)
-            .and_then(|token| tokens.find(&token))
-            .ok_or_else(unauthorized)?;
-        let log = call.log_name();
-        if !rights.iter().any(|&right| token.allows(right, log)) {
-            rights
-                .first()
-                .map_or(Ok(()), |&right| require(&token, right, log))?;
+/// Stores the request's caller in `call`. Returns `false` if the token is not known yet, and needs [`verify`].
+pub(super) fn identify(call: &mut Call) -> Outcome<bool> {
+    let Some(verifier) = &call.server.tokens else {
+        return Ok(true);
+    };
+    call.caller = verifier.known(&token_in(&call.head).ok_or_else(unknown_token)?);
+    Ok(call.caller.is_some())
+}
+
+pub(super) async fn verify(call: &mut Call) -> Outcome<()> {
+    let both = call.server.tokens.as_ref().zip(token_in(&call.head));
+    let (verifier, token) = both.ok_or_else(unknown_token)?;
+    call.caller = Some(verifier.verify(&token).await?);
+    Ok(())
+}
+
+/// Checks that the caller, if there is one, has one of these rights. Also refuses a cross-origin request that changes
+/// data, unless its origin is allowed.
+pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
+    if let Some(caller) = &call.caller {
+        if token_in_url(&call.head.uri).is_some() {
+            if !(caller.is_fit_for_url() && call.head.method.is_safe()) {
+                let minutes = URL_SECONDS_MAX / 60;
+                let message = format!(
+                    "a token in a URL must only read, and last at most {minutes} minutes, because proxies log URLs; \
+                     make one with POST /v1/tokens, or use the Authorization header"
+                );
+                return Err(ServerError::protocol(401, "unauthorized", message));
+            }
+            call.head.uri = without_token(&call.head.uri).ok_or(ServerError::Bug)?;
         }
-        call.caller = Some(token);
+        let log = call.log_name();
+        if !rights.iter().any(|&right| caller.allows(right, log)) {
+            (rights.first()).map_or(Ok(()), |&right| caller.require(right, log))?;
+        }
     }
     let headers = &call.head.headers;
     let is_allowed = || {
@@ -47,28 +70,16 @@ pub(super) fn authorize(call: &mut Call, rights: Option<&[Right]>) -> Outcome<()
     Ok(())
 }
 
-pub(super) fn require(token: &Caller, right: Right, log: LogName<'_>) -> Outcome<()> {
-    let action = match right {
-        _ if token.allows(right, log) => return Ok(()),
-        Right::Read => "read",
-        Right::Append => "append to",
-        Right::Admin => "create, delete or change",
-    };
-    let log = match log {
-        LogName::Root => "/",
-        LogName::Stream(name) => name,
-    };
-    let message = format!(
-        "the token of {} may not {action} {log}; give it that right in the server's tokens file",
-        token.name()
-    );
-    Err(ServerError::protocol(403, "forbidden", message))
+/// Returns whether a script has sent the request with a token, and will get a new one if that is refused.
+pub(super) fn is_bearer(request: &Request) -> bool {
+    bearer_in(request.headers()).is_some() || token_in_url(request.uri()).is_some()
 }
 
-pub(super) fn unauthorized() -> ServerError {
-    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, \
-                   or as the password of HTTP Basic authentication";
-    ServerError::protocol(401, "unauthorized", message)
+/// Replaces the offer of Basic authentication in a refusal. A browser would show its login dialog instead of letting the
+/// script renew its token.
+pub(super) fn ask_for_bearer(headers: &mut HeaderMap) {
+    let challenge = const { HeaderValue::from_static("Bearer error=\"invalid_token\"") };
+    headers.insert(header::WWW_AUTHENTICATE, challenge);
 }
 
 /// Returns whether a browser sent this request on behalf of another site. Browsers send a simple cross-origin POST
@@ -85,21 +96,41 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Returns the request's token: a `Bearer` token, or the password of `Basic` authentication, which browsers prompt for.
-fn token_in(headers: &HeaderMap) -> Option<String> {
-    let (scheme, given) = headers
-        .get(header::AUTHORIZATION)?
-        .to_str()
-        .ok()?
-        .split_once(' ')?;
-    if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(given.trim().to_owned());
+/// Returns the request's token: from its URL, as a `Bearer` token, or the password of `Basic` authentication, which
+/// browsers prompt for and then send unasked.
+fn token_in(head: &Parts) -> Option<Cow<'_, [u8]>> {
+    if let Some(token) = token_in_url(&head.uri).or_else(|| bearer_in(&head.headers)) {
+        return Some(token.into());
     }
-    let login = String::from_utf8(STANDARD.decode(given.trim()).ok()?).ok()?;
-    let (_, password) = login.split_once(':')?;
-    scheme
-        .eq_ignore_ascii_case("basic")
-        .then(|| password.to_owned())
+    let login = STANDARD
+        .decode(credentials(&head.headers, b"basic ")?)
+        .ok()?;
+    let colon = login.iter().position(|&it| it == b':')?;
+    Some(login[colon + 1..].to_vec().into())
+}
+
+fn bearer_in(headers: &HeaderMap) -> Option<&[u8]> {
+    credentials(headers, b"bearer ")
+}
+
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &[u8]) -> Option<&'a [u8]> {
+    let value = headers.get(header::AUTHORIZATION)?.as_bytes();
+    let (given, rest) = value.split_at_checked(scheme.len())?;
+    (given.eq_ignore_ascii_case(scheme)).then(|| rest.trim_ascii())
+}
+
+/// The tokens that are allowed here need no escapes.
+fn token_in_url(uri: &Uri) -> Option<&[u8]> {
+    let mut parameters = uri.query()?.split('&');
+    let token = parameters.find_map(|it| it.strip_prefix(URL_TOKEN));
+    token.map(str::as_bytes)
+}
+
+/// Removes the token, so that no handler can refuse or repeat it.
+fn without_token(uri: &Uri) -> Option<Uri> {
+    let parameters = uri.query()?.split('&');
+    let others: Vec<_> = parameters.filter(|it| !it.starts_with(URL_TOKEN)).collect();
+    format!("{}?{}", uri.path(), others.join("&")).parse().ok()
 }
 
 /// Refuses requests for hosts that are not in the list. This prevents DNS rebinding, which would let another site's

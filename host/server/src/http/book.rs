@@ -15,7 +15,7 @@ pub(super) use self::{request::parse_producer_id, ship::ship};
 use super::{RecordJson, call::Call, json, json_line, json_response, page};
 use crate::{
     Engine, Outcome, ServerError,
-    served::{Bounds, Format, Read, Scope, Start, sound_records},
+    served::{Append, Bounds, Format, Read, Scope, Start, sound_records},
 };
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {
@@ -30,7 +30,9 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     }
     let body = call.records_body().await?;
     let (request, memory) = call.parse(body, true, AppendRequest::parse).await?;
-    let offset = call.server.root.append(request.into(), memory).await?.first;
+    let mut append = Append::from(request);
+    (append.records.iter_mut()).try_for_each(|it| call.owner().mark(it))?;
+    let offset = call.server.root.append(append, memory).await?.first;
     json(&OffsetJson { offset })
 }
 

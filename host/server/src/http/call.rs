@@ -13,10 +13,10 @@ use http_body_util::BodyExt;
 use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{Server, access, query::Query};
+use super::{Server, query::Query};
 use crate::{
     Outcome, ServerError, Streams,
-    access::{Caller, LogName, Right},
+    access::{Caller, LogName, Owner, Right},
     blocking,
     budget::{BUDGET, Charged, Pool, Share},
     served::ServedLog,
@@ -126,7 +126,12 @@ impl Call {
     pub(super) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
         self.caller
             .as_ref()
-            .map_or(Ok(()), |token| access::require(token, right, log))
+            .map_or(Ok(()), |caller| caller.require(right, log))
+    }
+
+    /// Returns the namespace of the request's producers and named readers.
+    pub(super) fn owner(&self) -> Owner {
+        Owner::of(self.caller.as_deref())
     }
 
     /// Returns a predicate that checks whether the client may know that a named stream exists.

@@ -83,7 +83,6 @@ impl Client {
         &self,
         request: ProduceRequest,
     ) -> Result<impl Future<Output = Result<ProduceResponse, Status>> + use<>, Status> {
-        self.caller.as_deref().map_or(Ok(()), Caller::check)?;
         let value = request.record.unwrap_or_default().value;
         let memory = append_memory(value.len(), 1).await?;
         let append = Append {
@@ -124,6 +123,7 @@ impl Client {
             start = next;
             for record in frames {
                 let record = record.map_err(|_| ServerError::Bug)?;
+                self.caller.as_deref().map_or(Ok(()), Caller::check)?;
                 if sender.send(Ok(response(&record))).await.is_err() {
                     break;
                 }
@@ -154,7 +154,14 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
         let (client, mut requests) = (client.clone(), request.into_inner());
         let (sender, appends) = mpsc::channel(ANSWERS_MAX);
         tokio::spawn(async move {
-            while let Some(request) = requests.next().await {
+            loop {
+                let next = while_valid(client.caller.as_deref(), async {
+                    Ok(requests.next().await)
+                });
+                let Some(request) = next.await.unwrap_or_else(|ended| Some(Err(ended.into())))
+                else {
+                    return;
+                };
                 let begun = async { client.begin_append(request?).await }.await;
                 let has_failed = begun.is_err();
                 if sender.send(begun).await.is_err() || has_failed {

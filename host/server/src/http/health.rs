@@ -10,7 +10,12 @@ use proglog::Offset;
 use serde::Serialize;
 
 use super::{call::Call, json_line, json_response};
-use crate::{Outcome, ServerError, metrics::METRICS, served::ServedLog};
+use crate::{
+    Outcome, ServerError,
+    access::{LogName, Right},
+    metrics::METRICS,
+    served::ServedLog,
+};
 
 #[derive(Serialize)]
 pub(super) struct Health {
@@ -62,6 +67,10 @@ pub(super) async fn readiness(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn metrics(call: Call) -> Outcome<Response> {
+    // Anyone may be a user, and the metrics show what the others do.
+    if call.caller.as_ref().is_some_and(|it| it.is_user()) {
+        call.require(Right::Read, LogName::Root)?;
+    }
     let offsets = |log: &ServedLog| {
         log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))
     };

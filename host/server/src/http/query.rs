@@ -3,7 +3,7 @@
 use proglog::Durability;
 
 use super::parse_since;
-use crate::{Outcome, ServerError, posted::WHOLE_NUMBER, served::Start};
+use crate::{Outcome, ServerError, access::Owner, posted::WHOLE_NUMBER, served::Start};
 
 /// The query parameters that the handler has not consumed yet.
 pub(super) struct Query {
@@ -84,11 +84,12 @@ impl Query {
     }
 
     /// Returns where a read begins. At most one of `given` and the parameters `since`, `last` and `reader` may be set.
-    pub(super) fn start(&mut self, given: Option<Start>) -> Outcome<Option<Start>> {
+    pub(super) fn start(&mut self, given: Option<Start>, owner: &Owner) -> Outcome<Option<Start>> {
         let others = [
             self.since_ms()?.map(Start::Since),
             self.number("last")?.map(Start::Last),
-            self.take("reader").map(Start::Reader),
+            self.take("reader")
+                .map(|it| Start::Reader(owner.reader(&it))),
         ];
         let mut starts = given.into_iter().chain(others.into_iter().flatten());
         match (starts.next(), starts.next()) {

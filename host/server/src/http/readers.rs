@@ -6,12 +6,14 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Location, Offset, ProducerLast, Retention, SegmentSummary};
 use serde::{Deserialize, Serialize};
 
 use super::{book::parse_producer_id, call::Call, durable::parse_cursor, json};
 use crate::{
     ErrorKind, Outcome, ServerError,
+    access::Owner,
     posted::{Fields, Object, WholeNumber},
     served::{Bounds, Position, ServedLog},
 };
@@ -28,6 +30,9 @@ struct InfoJson {
     readers_error: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     producer: Option<ProducerLast>,
+    /// The id that the records of a user's producer have, in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    producer_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retained_from: Option<Offset>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,10 +64,11 @@ impl ReaderJson {
 
 pub(super) async fn info(call: Call) -> Outcome<Response> {
     let ((log, _), mut query) = (call.log()?, call.query()?);
+    let owner = call.owner();
     let locate = query.number("locate")?.map(Offset);
     let producer = query
         .take("producer")
-        .map(|id| parse_producer_id(&id))
+        .map(|id| owner.producer_id(parse_producer_id(&id)?))
         .transpose()?;
     let since_ms = query.since_ms()?;
     let mut retention = Retention::new();
@@ -84,9 +90,18 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
                 segments: engine.segments()?,
                 readers: readers
                     .iter()
-                    .map(|(name, &position)| ReaderJson::new(name.clone(), position, &bounds))
+                    .filter_map(|(name, &position)| {
+                        Some(ReaderJson::new(
+                            owner.shown_reader(name)?.to_owned(),
+                            position,
+                            &bounds,
+                        ))
+                    })
                     .collect(),
                 readers_error,
+                producer_id: (producer.as_ref())
+                    .filter(|_| matches!(owner, Owner::User(_)))
+                    .map(|id| BASE64_STANDARD.encode(id)),
                 producer: producer
                     .map(|id| engine.producer_last(&id))
                     .transpose()?
@@ -106,10 +121,11 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn position(call: Call) -> Outcome<Response> {
-    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
+    let shown = call.param("reader").to_owned();
     let find = move |log: &ServedLog| {
         let position = log.readers.get(&name)?.ok_or(ServerError::NoSuchReader)?;
-        log.inspect(|_, bounds| Ok(ReaderJson::new(name, position, &bounds)))
+        log.inspect(|_, bounds| Ok(ReaderJson::new(shown, position, &bounds)))
     };
     json(&log.call(find).await?)
 }
@@ -130,7 +146,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     impl Fields for PositionRequest {
         const EXPECTED: &'static str = "an object with `offset`";
     }
-    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
     let Object::<PositionRequest>(request) = serde_json::from_slice(&call.small_body().await?.0)
         .map_err(|_| {
             ServerError::invalid(
@@ -148,7 +164,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn forget(call: Call) -> Outcome<Response> {
-    let ((log, _), name) = (call.log()?, call.param("reader").to_owned());
+    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
     log.call(move |log| log.readers.forget(name)).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

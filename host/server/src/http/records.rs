@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     Copies, Engine, Outcome, ServerError,
-    access::{Right, while_valid},
+    access::{Owner, Right, while_valid},
     posted::PostedRecord,
     served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
     streams::{is_reserved, without_state},
@@ -43,7 +43,7 @@ pub(super) async fn frames(call: Call) -> Outcome<Response> {
 pub(super) async fn read(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let given = from(&mut query)?;
-    let start = query.start(given)?;
+    let start = query.start(given, &call.owner())?;
     let read = read_request(
         query,
         start,
@@ -163,9 +163,17 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         call.records_body().await?,
         stream.is_some_and(|it| it.is_json),
     );
+    // Copies keep their producers, whoever imports them.
+    let owner = if options.copied {
+        Owner::Anyone
+    } else {
+        call.owner()
+    };
     let (records, memory) = call
         .parse(body, true, move |body| {
-            parse_lines(body, options.copied, is_json)
+            let mut records = parse_lines(body, options.copied, is_json)?;
+            records.iter_mut().try_for_each(|it| owner.mark(it))?;
+            Ok(records)
         })
         .await?;
     if let Some(next) = skip_to {

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, convert::Infallible, pin::Pin, sync::Arc};
 use axum::{
     Router,
     extract::{RawPathParams, Request, rejection::RawPathParamsRejection},
-    http::{HeaderMap, HeaderValue, Method, header},
+    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
     response::{IntoResponse, Response},
     routing::{MethodFilter, MethodRouter},
 };
@@ -15,7 +15,7 @@ use super::grpc;
 use super::{
     Server, access, book,
     call::{Call, Params},
-    durable, health, openapi, readers, records,
+    durable, health, openapi, readers, records, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -38,6 +38,7 @@ const READ: Option<&[Right]> = Some(&[Right::Read]);
 const APPEND: Option<&[Right]> = Some(&[Right::Append]);
 /// For routes that append-only clients also use, to find out where to resume.
 const APPEND_OR_READ: Option<&[Right]> = Some(&[Right::Append, Right::Read]);
+const CREATE: Option<&[Right]> = Some(&[Right::Create]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
 macro_rules! routes {
@@ -63,8 +64,9 @@ pub(super) const REST: &[Route] = routes! {
     GET    "/readyz"                         PUBLIC         health::readiness, "Check whether to send requests here";
     GET    "/metrics"                        ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
     GET    "/openapi.json"                   PUBLIC         openapi::document, "Get this document";
-    GET    "/v1/streams"                     ANY_TOKEN      durable::list,     "List the streams that the token may use";
-    PUT    "/v1/stream/{*name}"              ADMIN          durable::create,   "Create a stream";
+    POST   "/v1/tokens"                      ANY_TOKEN      tokens::issue,     "Make a short-lived token";
+    GET    "/v1/streams"                     ANY_TOKEN      durable::list,     "List the streams that the token may read";
+    PUT    "/v1/stream/{*name}"              CREATE         durable::create,   "Create a stream";
     POST   "/v1/stream/{*name}"              APPEND         durable::append,   "Append messages";
     GET    "/v1/stream/{*name}"              READ           durable::read,     "Read messages";
     HEAD   "/v1/stream/{*name}"              APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
@@ -153,18 +155,33 @@ impl Route {
         request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
         let is_guarded = server.tokens.is_some();
+        let is_bearer = is_guarded && access::is_bearer(&request);
         // Move the request into the handler's future at once. Each future that holds it costs a copy.
         let answer = params.and_then(|params| {
             let mut call = Call::new(server, params, request);
-            access::authorize(&mut call, self.rights)?;
-            Ok((self.handler)(call))
+            if self.rights.is_none() || access::identify(&mut call)? {
+                return self.begin(call);
+            }
+            Ok(Box::pin(async move {
+                access::verify(&mut call).await?;
+                self.begin(call)?.await
+            }))
         });
         let answer = answer.unwrap_or_else(|error| Box::pin(async { Err(error) }));
         async move {
             let mut response = answer.await.into_response();
             self.add_headers(response.headers_mut(), is_guarded);
+            if is_bearer && response.status() == StatusCode::UNAUTHORIZED {
+                access::ask_for_bearer(response.headers_mut());
+            }
             Ok(response)
         }
+    }
+
+    /// Calls the handler if the request's caller has the right.
+    fn begin(&self, mut call: Call) -> Outcome<Answer> {
+        access::authorize(&mut call, self.rights.unwrap_or_default())?;
+        Ok((self.handler)(call))
     }
 
     fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {

@@ -10,7 +10,7 @@ use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
 use super::{Cursor, ServedLog};
-use crate::{Error, ErrorKind, Home, Outcome, Result, ServerError, lock};
+use crate::{Error, ErrorKind, Home, Outcome, Result, ServerError, access::split_owner, lock};
 
 pub(crate) const FILE: &str = "readers.json";
 /// The longest name of a stream or a reader.
@@ -226,7 +226,7 @@ impl ServedLog {
 }
 
 fn check_name(reader: &str) -> Outcome<()> {
-    match (1..=NAME_CHARS_MAX).contains(&reader.chars().count()) {
+    match (1..=NAME_CHARS_MAX).contains(&split_owner(reader).1.chars().count()) {
         true => Ok(()),
         false => Err(ServerError::invalid(format!(
             "a reader's name must have 1 to {NAME_CHARS_MAX} characters"

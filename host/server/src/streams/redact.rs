@@ -30,7 +30,7 @@ impl Streams {
             .as_ref()
             .is_some_and(|it| it.offset != offset)
         {
-            self.finish_redaction(stream)?;
+            self.finish_redaction(stream).map_err(of_another_stream)?;
         }
         // Hold the lock, so that no fork is created during the redaction.
         let _changing = self.changing();
@@ -72,6 +72,9 @@ impl Streams {
         for (member, copy) in dependents {
             match redact_in(member, &copy) {
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => holders.push(member),
+                Err(error) if !visible(&member.config.name) => {
+                    return Err(of_another_stream(error));
+                }
                 redacted => drop(redacted?),
             }
         }
@@ -228,6 +231,16 @@ impl Streams {
         removed.extend(remains.into_iter().map(|(_, remain)| remain));
         is_clean
     }
+}
+
+/// Moves an error's message to the server's log, because it may name a stream that the client must not know.
+fn of_another_stream(error: ServerError) -> ServerError {
+    let Some(kind) = error.log_kind() else {
+        return error;
+    };
+    tracing::warn!("a redaction is unfinished: {error}");
+    let message = "a redaction has failed in this stream or a fork of it; see the server's standard error, and try again";
+    Error::new(kind, message).into()
 }
 
 /// Returns `None` only if the stream certainly has no record at this offset.

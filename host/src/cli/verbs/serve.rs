@@ -2,6 +2,7 @@
 
 pub(super) mod log_format;
 mod retention;
+mod tokens;
 
 use std::{
     io::{self, Write},
@@ -33,6 +34,7 @@ use tokio::{
 use self::{
     log_format::{LogFormat, LogLevel, log_to_stderr},
     retention::{RetentionArgs, retain},
+    tokens::TokenArgs,
 };
 use crate::cli::{
     failure::{Done, Failure, exit},
@@ -88,7 +90,7 @@ pub(crate) struct Serve {
     dir: PathBuf,
     /// Address to listen on; everyone who can reach it can read and append
     ///
-    /// With --tokens, clients also need a token. Port 0 selects a free port.
+    /// With --tokens or --jwks, clients also need a token. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
     listen: String,
     /// Maximum request body size [default: 4/3 of --record-bytes-max, plus 64K]
@@ -99,12 +101,6 @@ pub(crate) struct Serve {
     /// By default only the server's own page may do so. This does not restrict programs other than browsers.
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
     allowed_origins: Vec<HeaderValue>,
-    /// Require a token listed in this file
-    ///
-    /// `proglog token` adds tokens. The file is read again when it changes. /healthz, /readyz and /openapi.json
-    /// need no token.
-    #[arg(long, value_name = "FILE")]
-    tokens: Option<PathBuf>,
     /// Answer only requests for this host name; may be repeated
     ///
     /// This prevents DNS rebinding attacks, in which another site's web page accesses the server.
@@ -156,6 +152,8 @@ pub(crate) struct Serve {
     storage: StorageArgs,
     #[command(flatten)]
     retention: RetentionArgs,
+    #[command(flatten)]
+    tokens: TokenArgs,
 }
 
 impl Serve {
@@ -184,10 +182,8 @@ impl Serve {
                 ),
             )
         })?;
-        let tokens = self.tokens.clone().map(Tokens::open).transpose();
-        let tokens = tokens.map_err(|error| Failure::new("invalid_argument", error))?;
         let guards = Guards {
-            tokens: tokens.map(Arc::new),
+            tokens: self.tokens.open()?.map(Arc::new),
             hosts: self.hosts.clone(),
         };
         let tls = self.tls()?;
@@ -264,7 +260,7 @@ impl Serve {
         if self.tls_client_ca.is_some() {
             return true;
         }
-        self.tokens.is_some()
+        self.tokens.are_given()
     }
 
     /// Reads the certificate, if there is one.

@@ -1,42 +1,56 @@
 //! `proglog token`
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use clap::{ArgGroup, Args};
+use proglog_engine::remote::short_lived_token;
 use proglog_host::{Token, Tokens};
+use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
+    open::remote_access,
+    options::parse_duration,
     output::print_report,
 };
 
 /// Create a token for `proglog serve --tokens`
 ///
-/// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is not stored. To
-/// revoke it, delete its line: running servers read the file again within five seconds.
+/// Prints the new token, and adds a line to FILE with its hash and its rights. The token itself is not stored. It
+/// works at once. To revoke it, delete its line: running servers read the file again within five seconds.
+///
+/// With --expires, give a server's URL in place of FILE. That server signs a short-lived token for the holder of the token
+/// in PROGLOG_TOKEN. The new token cannot have more rights than that one, and ends with it.
 ///
 /// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the server's main
 /// log, or `*` for all logs.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "admin"]), after_help = "\
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "create", "admin"]), after_help = "\
 Examples:
   proglog token tokens till-7 --append 'orders/*'
   proglog token tokens grafana --read '*'
   proglog token tokens ops --admin '*'
-  proglog serve --dir ./log --tokens tokens")]
+  proglog serve --dir ./log --tokens tokens
+  proglog token http://localhost:8080 alice --expires 10m --read 'user/alice/*'")]
 pub(crate) struct NewToken {
-    /// Tokens file, created if missing
+    /// Tokens file, created if missing; with --expires, the server's URL
     file: PathBuf,
-    /// Name of the token's owner, shown in error messages
-    #[arg(value_parser = parse_name)]
-    name: String,
+    /// Name of the token's owner, shown in error messages; with --expires, its user, if it has one
+    #[arg(value_parser = parse_name, required_unless_present = "expires")]
+    name: Option<String>,
+    /// Make a short-lived token that lasts this long, at most 30d
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    expires: Option<Duration>,
     /// Allow reading this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     read: Vec<String>,
     /// Allow appending to this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     append: Vec<String>,
+    /// Allow creating this stream; may be repeated
+    #[arg(long, value_name = "LOG", value_parser = parse_name)]
+    create: Vec<String>,
     /// Allow reading, appending to, creating and deleting this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     admin: Vec<String>,
@@ -44,21 +58,54 @@ pub(crate) struct NewToken {
 
 impl NewToken {
     pub(crate) fn run(&self) -> Done {
+        let url = self.file.to_str().filter(|it| it.contains("://"));
+        let token = match (url, self.expires) {
+            (None, None) => self.add_to_file()?,
+            (Some(url), Some(life)) => self.ask_server(url, life)?,
+            (Some(_), None) => {
+                return Err(Failure::usage(
+                    "a server makes only short-lived tokens; give --expires, or the path of its tokens file",
+                ));
+            }
+            (None, Some(_)) => {
+                return Err(Failure::usage(
+                    "a running server signs the tokens that expire; give its URL in place of the file, and your own \
+                     token in PROGLOG_TOKEN",
+                ));
+            }
+        };
+        print_report(&format!("{token}\n"))?;
+        Ok(ExitCode::SUCCESS)
+    }
+
+    fn ask_server(&self, url: &str, life: Duration) -> Result<String, Failure> {
+        let request = json!({
+            "user": self.name,
+            "ttl_seconds": life.as_secs(),
+            "read": self.read,
+            "append": self.append,
+            "create": self.create,
+            "admin": self.admin,
+        });
+        short_lived_token(url, &remote_access()?, &request).map_err(Failure::of_options)
+    }
+
+    fn add_to_file(&self) -> Result<String, Failure> {
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).map_err(|error| {
             Failure::new("io", format!("could not get random numbers: {error}"))
         })?;
         let secret = URL_SAFE_NO_PAD.encode(secret);
         let token = Token {
-            name: self.name.clone(),
+            name: self.name.clone().unwrap_or_default(),
             read: self.read.clone(),
             append: self.append.clone(),
             admin: self.admin.clone(),
             sha256: Token::hash(&secret),
         };
-        Tokens::add(&self.file, &token).map_err(|error| Failure::new("invalid_argument", error))?;
-        print_report(&format!("{secret}\n"))?;
-        Ok(ExitCode::SUCCESS)
+        Tokens::add_with_create(&self.file, &token, &self.create)
+            .map_err(|error| Failure::new("invalid_argument", error))?;
+        Ok(secret)
     }
 }
 

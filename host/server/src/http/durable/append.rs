@@ -3,7 +3,7 @@
 use std::fmt;
 
 use axum::{
-    http::{HeaderMap, StatusCode, header},
+    http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
 use serde::{
@@ -44,7 +44,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
         .map(|tag| parse_cursor(tag.trim_matches('"')))
         .transpose()?;
     let effect = Effect {
-        producer: producer(headers)?,
+        producer: producer(&call)?,
         stream_seq: text(headers, &SEQ)?
             .filter(|_| has_messages)
             .map(str::to_owned),
@@ -189,7 +189,8 @@ impl<'de> Deserialize<'de> for Values {
     }
 }
 
-fn producer(headers: &HeaderMap) -> Outcome<Option<ProducerSeq>> {
+fn producer(call: &Call) -> Outcome<Option<ProducerSeq>> {
+    let headers = &call.head.headers;
     let id = text(headers, &PRODUCER_ID)?;
     match (
         id,
@@ -214,7 +215,7 @@ fn producer(headers: &HeaderMap) -> Outcome<Option<ProducerSeq>> {
                 })
             };
             Ok(Some(ProducerSeq {
-                id: id.to_owned(),
+                id: call.owner().producer_name(id)?,
                 epoch: number("Producer-Epoch", epoch)?,
                 seq: number("Producer-Seq", seq)?,
             }))

@@ -38,7 +38,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
-    http::{Server, access, call::Call},
+    http::{Server, call::Call},
     served::{Chunk, Cursor, InUse, ServedLog, Start},
 };
 
@@ -324,7 +324,7 @@ impl Turns {
             none => {
                 // Check the right first, so that a refusal does not show whether the stream exists.
                 if let Some(caller) = &self.caller {
-                    access::require(caller, Right::Read, LogName::Stream(&followed.name))?;
+                    caller.require(Right::Read, LogName::Stream(&followed.name))?;
                 }
                 let stream = self.server.streams()?.get(&followed.name)?;
                 let payload = match self.wanted {

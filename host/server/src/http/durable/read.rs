@@ -40,7 +40,10 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     let names = ["offset", "since", "last", "reader", "live", "cursor"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
     let offset = query.take("offset").map(|text| parse_start(&text));
-    let (start, live) = (query.start(offset.transpose()?)?, query.take("live"));
+    let (start, live) = (
+        query.start(offset.transpose()?, &call.owner())?,
+        query.take("live"),
+    );
     let client_cursor = query.take("cursor").and_then(|it| it.parse().ok());
     if start.is_none() && live.is_some() {
         return Err(ServerError::invalid(

@@ -7,7 +7,8 @@ use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::Ski
 
 /// Looks up a producer's records in the log. Callers must request sequences in increasing order.
 pub(super) struct ProducerHistory<'a> {
-    id: &'a [u8],
+    /// The id as the records have it.
+    id: Vec<u8>,
     records: SkipDamaged<'a>,
     /// A record that was already read, but whose sequence was not requested yet.
     next: Option<Record>,
@@ -28,9 +29,9 @@ impl<'a> ProducerHistory<'a> {
         let Some(last) = last.filter(|last| last.sequence >= sequence) else {
             return Ok(None);
         };
-        let mut start = last.offset;
+        let (id, mut start) = (log.stored_producer_id(id)?, last.offset);
         search_back(log, last.offset.next(), stopped, |record| {
-            let Some(found) = sequence_of(record, id) else {
+            let Some(found) = sequence_of(record, &id) else {
                 return false;
             };
             // Within a segment, start at the last record whose sequence is not above the requested one.
@@ -51,7 +52,7 @@ impl<'a> ProducerHistory<'a> {
     pub(super) fn record(&mut self, sequence: u64) -> Result<Option<Record>> {
         while let Some(record) = self.next.take().map(Ok).or_else(|| self.records.next()) {
             let record = record?;
-            match sequence_of(&record, self.id) {
+            match sequence_of(&record, &self.id) {
                 Some(found) if found == sequence => return Ok(Some(record)),
                 Some(found) if found > sequence => {
                     self.next = Some(record);
@@ -75,7 +76,7 @@ pub(super) fn last_of(
     if remembered.is_some() {
         return Ok(remembered);
     }
-    let mut last = None;
+    let (id, mut last) = (&log.stored_producer_id(id)?, None);
     search_back(log, log.next_offset()?, stopped, |record| {
         if let Some(sequence) = sequence_of(record, id) {
             last = Some(ProducerLast::new(sequence, record.offset()));

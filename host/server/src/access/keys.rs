@@ -1,0 +1,128 @@
+//! The keys that verify an identity provider's tokens: a JWKS (RFC 7517), or shared secrets.
+
+use std::sync::Arc;
+
+use jsonwebtoken::{
+    Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind,
+    jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse},
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{caller::Anchor, fingerprint, source::Parsed};
+
+/// RFC 7518 asks for this length. A shorter secret could be guessed by anyone who has a token.
+const SECRET_BYTES_MIN: usize = 32;
+const RSA_BYTES_MIN: usize = 2048 / 8;
+/// A token without a key id is tried with every key.
+const KEYS_MAX: usize = 100;
+
+pub(super) struct Key {
+    pub(super) id: Option<String>,
+    /// The only algorithms that this key verifies, whatever a token's header says.
+    pub(super) algorithms: Vec<Algorithm>,
+    pub(super) decoding: DecodingKey,
+    pub(super) anchor: Arc<Anchor>,
+}
+
+/// Parses keys. Their fingerprints include `settings`, so short-lived tokens end when the provider's settings change.
+pub(super) struct KeyParser {
+    pub(super) settings: [u8; 32],
+}
+
+impl KeyParser {
+    /// Leaves out keys that are not for signatures, or of an unsupported type.
+    pub(super) fn jwks(&self, bytes: &[u8], before: &[Key]) -> Result<Parsed<Vec<Key>>, String> {
+        #[derive(Deserialize)]
+        struct KeySet {
+            keys: Vec<Value>,
+        }
+        // Serde's message might quote a secret from a file that was given by mistake.
+        let set: KeySet = serde_json::from_slice(bytes)
+            .map_err(|_| "this is not a JWKS; give JSON such as {\"keys\":[…]}".to_owned())?;
+        let keys = set.keys.into_iter();
+        let keys = keys.filter_map(|it| self.public_key(serde_json::from_value(it).ok()?));
+        let keys: Vec<_> = keys.take(KEYS_MAX).collect();
+        let flaw = keys.is_empty().then(|| {
+            "no key can verify signatures; give RSA keys of 2,048 bits or more, P-256, P-384 or Ed25519".to_owned()
+        });
+        Ok(replace(before, keys, flaw))
+    }
+
+    /// Parses one secret a line.
+    pub(super) fn secrets(&self, bytes: &[u8], before: &[Key]) -> Parsed<Vec<Key>> {
+        let lines = bytes.split(|&it| it == b'\n').map(<[u8]>::trim_ascii);
+        let (long, short): (Vec<_>, Vec<_>) =
+            (lines.filter(|it| !it.is_empty())).partition(|it| it.len() >= SECRET_BYTES_MIN);
+        let flaw = (long.is_empty() || !short.is_empty()).then(|| {
+            format!(
+                "a secret is missing or too short; give lines of {SECRET_BYTES_MIN} bytes or more"
+            )
+        });
+        let keys = long.into_iter().filter_map(|secret| {
+            let algorithms = AlgorithmFamily::Hmac.algorithms().to_vec();
+            Some(self.key(None, algorithms, DecodingKey::from_secret(secret).ok()?))
+        });
+        replace(before, keys.take(KEYS_MAX).collect(), flaw)
+    }
+
+    fn public_key(&self, jwk: Jwk) -> Option<Key> {
+        let mut algorithms = match &jwk.algorithm {
+            AlgorithmParameters::RSA(_) => AlgorithmFamily::Rsa.algorithms().to_vec(),
+            AlgorithmParameters::EllipticCurve(key) => match key.curve {
+                EllipticCurve::P256 => vec![Algorithm::ES256],
+                EllipticCurve::P384 => vec![Algorithm::ES384],
+                _ => return None,
+            },
+            AlgorithmParameters::OctetKeyPair(key) if key.curve == EllipticCurve::Ed25519 => {
+                vec![Algorithm::EdDSA]
+            }
+            // This includes symmetric keys: a JWKS is public.
+            _ => return None,
+        };
+        let (decoding, common) = (DecodingKey::from_jwk(&jwk).ok()?, jwk.common);
+        algorithms.retain(|&it| (common.key_algorithm).is_none_or(|named| named == it.into()));
+        let is_weak = matches!(decoding.kind(), DecodingKeyKind::RsaModulusExponent { n, .. } if n.len() < RSA_BYTES_MIN);
+        let is_usable = (common.public_key_use).is_none_or(|it| it == PublicKeyUse::Signature)
+            && (common.key_operations).is_none_or(|it| it.contains(&KeyOperations::Verify))
+            && !algorithms.is_empty()
+            && !is_weak;
+        is_usable.then(|| self.key(common.key_id, algorithms, decoding))
+    }
+
+    fn key(&self, id: Option<String>, algorithms: Vec<Algorithm>, decoding: DecodingKey) -> Key {
+        let fingerprint = match decoding.kind() {
+            DecodingKeyKind::SecretOrDer(bytes) => fingerprint(&[&self.settings, bytes]),
+            DecodingKeyKind::RsaModulusExponent { n, e } => fingerprint(&[&self.settings, n, e]),
+        };
+        Key {
+            id,
+            algorithms,
+            decoding,
+            anchor: Anchor::new(fingerprint),
+        }
+    }
+}
+
+/// Lets the tokens of the keys that stay go on, and revokes those of the other keys in `before`.
+fn replace(before: &[Key], mut keys: Vec<Key>, flaw: Option<String>) -> Parsed<Vec<Key>> {
+    for key in &mut keys {
+        let is_same = |old: &&Key| {
+            (key.anchor.fingerprint, &key.id, &key.algorithms)
+                == (old.anchor.fingerprint, &old.id, &old.algorithms)
+        };
+        if let Some(old) = before.iter().find(is_same) {
+            key.anchor = Arc::clone(&old.anchor);
+        }
+    }
+    for old in before {
+        if !keys.iter().any(|it| Arc::ptr_eq(&it.anchor, &old.anchor)) {
+            old.anchor.revoke();
+        }
+    }
+    Parsed {
+        count: keys.len(),
+        content: keys,
+        flaw,
+    }
+}

@@ -1,0 +1,175 @@
+//! Verifies the JWTs (RFC 7519) of an identity provider, and gives them rights.
+
+use std::{path::PathBuf, sync::Arc};
+
+use jsonwebtoken::{Header, Validation, errors::ErrorKind};
+
+use super::{
+    Caller, Rights,
+    caller::{expired, refused},
+    fingerprint,
+    keys::{Key, KeyParser},
+    owner::user_key,
+    rules::{Claims, Rules, text},
+    source::{Place, Source},
+};
+use crate::{Outcome, ServerError};
+
+/// How far the provider's clock may be ahead of the server's. An expiry gets no such allowance.
+const CLOCK_SKEW_SECONDS: u64 = 5;
+/// The limit of OpenID Connect.
+pub(super) const SUBJECT_BYTES_MAX: usize = 255;
+
+/// A service that logs users in and gives them JWTs.
+///
+/// # Example
+///
+/// ```
+/// # mod proglog_host { pub use proglog_server::*; }
+/// use proglog_host::{IdentityProvider, ProviderKeys, Rights, Tokens};
+///
+/// let mut rules = Rights::default();
+/// rules.read = vec!["user/{sub}/*".to_owned(), "team/{org}/*".to_owned()];
+/// let keys = ProviderKeys::JwksUrl("http://127.0.0.1:9000/jwks.json".to_owned());
+/// let tokens = Tokens::of_provider(IdentityProvider::new(keys, "https://id.example", "logs", &rules)?);
+/// # Ok::<(), String>(())
+/// ```
+#[derive(Debug)]
+pub struct IdentityProvider {
+    pub(super) keys: Arc<Source<Vec<Key>>>,
+    issuer: String,
+    audience: String,
+    rules: Rules,
+}
+
+/// Where the keys of an [`IdentityProvider`] are. [`Tokens::reload`](super::Tokens::reload) reads them again.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum ProviderKeys {
+    /// The URL of a JSON Web Key Set with RSA, P-256, P-384 or Ed25519 keys.
+    JwksUrl(String),
+    /// A file with such a set.
+    JwksFile(PathBuf),
+    /// A file with one shared secret of at least 32 bytes on each line, for HS256, HS384 and HS512.
+    SecretFile(PathBuf),
+}
+
+impl IdentityProvider {
+    /// Accepts tokens that are signed with one of `keys`, have an expiry, and name `issuer` and `audience`.
+    ///
+    /// The patterns of `rules` may have claims in braces, such as `user/{sub}/*`. A claim that is missing or empty, or
+    /// has `/` or `*` in it, gives no right. An array gives one for each element.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if a rule or the URL is invalid, or if the file has no usable key. A URL is fetched later.
+    pub fn new(
+        keys: ProviderKeys,
+        issuer: &str,
+        audience: &str,
+        rules: &Rights,
+    ) -> Result<Self, String> {
+        let settings = serde_json::json!([issuer, audience, rules]).to_string();
+        let rules = Rules::parse(rules)?;
+        let parser = KeyParser {
+            settings: fingerprint(&[settings.as_bytes()]),
+        };
+        let (place, is_secret) = match keys {
+            ProviderKeys::JwksUrl(url) => (Place::url(url)?, false),
+            ProviderKeys::JwksFile(file) => (Place::File(file), false),
+            ProviderKeys::SecretFile(file) => (Place::File(file), true),
+        };
+        let parse = move |bytes: &[u8], before: &Vec<Key>| match is_secret {
+            true => Ok(parser.secrets(bytes, before)),
+            false => parser.jwks(bytes, before),
+        };
+        Ok(Self {
+            keys: Source::open(place, "keys", parse)?,
+            issuer: issuer.to_owned(),
+            audience: audience.to_owned(),
+            rules,
+        })
+    }
+
+    /// Returns `None` if the token may be signed with a key that is newer than `keys`. Takes up to some milliseconds.
+    pub(super) fn verify(
+        &self,
+        token: &str,
+        header: &Header,
+        keys: &[Key],
+    ) -> Outcome<Option<Caller>> {
+        let mut validation = Validation::new(header.alg);
+        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
+        validation.set_issuer(&[&self.issuer]);
+        validation.set_audience(&[&self.audience]);
+        (validation.validate_nbf, validation.leeway) = (true, CLOCK_SKEW_SECONDS);
+        let is_named = |key: &Key| key.id.is_some() && key.id == header.kid;
+        let candidates = keys.iter().filter(|key| {
+            key.algorithms.contains(&header.alg)
+                && (is_named(key) || key.id.is_none() || header.kid.is_none())
+        });
+        for key in candidates {
+            match jsonwebtoken::decode::<Claims>(token, &key.decoding, &validation) {
+                Ok(token) => return self.caller(&token.claims, key).map(Some),
+                Err(error) if matches!(error.kind(), ErrorKind::InvalidSignature) => {}
+                Err(error) => return Err(self.refusal(error.kind())),
+            }
+        }
+        match keys.iter().any(is_named) {
+            true => Err(self.unverified()),
+            false => Ok(None),
+        }
+    }
+
+    /// Returns the error for a token that no key verifies.
+    pub(super) fn unverified(&self) -> ServerError {
+        refused("no key of the identity provider verifies the token's signature and algorithm")
+    }
+
+    /// Returns the error for a token whose key is unknown although the keys were just read again.
+    pub(super) fn unknown_key(&self) -> ServerError {
+        let message =
+            "the server could not fetch the identity provider's keys; try again in a few seconds";
+        match self.keys.is_down() {
+            true => ServerError::protocol(503, "unavailable", message),
+            false => self.unverified(),
+        }
+    }
+
+    fn caller(&self, claims: &Claims, key: &Key) -> Outcome<Caller> {
+        let subject = claims.get("sub").and_then(text).unwrap_or_default();
+        if subject.len() > SUBJECT_BYTES_MAX {
+            return Err(refused("the token's `sub` has more than 255 bytes"));
+        }
+        let rights = self.rules.apply(claims);
+        let rights = rights.ok_or_else(|| refused("the token's claims give too many rights"))?;
+        let expiry = claims.get("exp").and_then(|it| it.as_f64());
+        let tenant = format!("jwt:{} {subject}", self.issuer);
+        Ok(Caller {
+            user: Some(user_key(&tenant, &subject)),
+            name: subject.into_owned(),
+            rights,
+            tenant: tenant.into(),
+            #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
+            expires_ms: Some((expiry.unwrap_or_default() * 1000.0) as u64),
+            is_fit_for_url: false,
+            anchor: Arc::clone(&key.anchor),
+        })
+    }
+
+    /// Describes a failed check. Quotes nothing of the token.
+    fn refusal(&self, kind: &ErrorKind) -> ServerError {
+        refused(&match kind {
+            ErrorKind::ExpiredSignature => return expired(),
+            ErrorKind::ImmatureSignature => {
+                "the token is not valid yet by the server's clock".to_owned()
+            }
+            ErrorKind::InvalidIssuer => format!("the token's `iss` is not {}", self.issuer),
+            ErrorKind::InvalidAudience => format!("the token's `aud` is not {}", self.audience),
+            ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => {
+                format!("the token's `{claim}` is missing or has the wrong type")
+            }
+            _ => "the token is not a valid JWT".to_owned(),
+        })
+    }
+}

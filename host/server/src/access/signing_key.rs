@@ -1,0 +1,72 @@
+//! The server's secret key, which signs short-lived tokens. It is created when the first one is made.
+
+use std::sync::{Mutex, OnceLock};
+
+use ring::{
+    hmac,
+    rand::{SecureRandom, SystemRandom},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, ErrorKind, Home, Result, home::sealed, lock};
+
+/// Snapshots and mirrors leave this file out, so that a backup cannot sign tokens.
+const FILE: &str = "signing-key.json";
+
+pub(super) struct SigningKey {
+    /// `None` for a server without streams, which makes no tokens.
+    home: Option<Home>,
+    key: OnceLock<hmac::Key>,
+    /// Whether the file is known to have no key. Held while it is read or written.
+    is_missing: Mutex<bool>,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+struct Stored {
+    key: [u8; 32],
+}
+
+impl SigningKey {
+    pub(super) fn new(home: Option<Home>) -> Self {
+        Self {
+            home,
+            key: OnceLock::new(),
+            is_missing: Mutex::new(false),
+        }
+    }
+
+    /// Returns the key if it is in memory.
+    pub(super) fn get(&self) -> Option<&hmac::Key> {
+        self.key.get()
+    }
+
+    /// Reads the key, if there is one. With `creates`, durably replaces a missing or damaged one. Blocks.
+    pub(super) fn load(&self, creates: bool) -> Result<()> {
+        let is_missing = &mut *lock(&self.is_missing);
+        let is_needed = self.get().is_none() && (creates || !*is_missing);
+        let Some(home) = self.home.as_ref().filter(|_| is_needed) else {
+            return Ok(());
+        };
+        let content = home.backend.read(FILE)?;
+        // The parser's message could quote a part of the key.
+        let mut stored = content.and_then(|content| {
+            let stored = home.parse_json::<Stored>(FILE, &content).ok();
+            if stored.is_none() {
+                tracing::warn!("{FILE} in {home} is damaged, so all short-lived tokens have ended");
+            }
+            stored
+        });
+        if stored.is_none() && creates {
+            let failed = || Error::new(ErrorKind::Io, "could not generate a signing key");
+            let new = stored.insert(Stored::default());
+            (SystemRandom::new().fill(&mut new.key)).map_err(|_| failed())?;
+            (home.backend).write_secret(FILE, &sealed(new).map_err(|_| failed())?)?;
+        }
+        *is_missing = stored.is_none();
+        if let Some(Stored { key }) = stored {
+            self.key
+                .get_or_init(|| hmac::Key::new(hmac::HMAC_SHA256, &key));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,336 @@
+//! A file or URL with tokens or keys. It is read again periodically, and when a request brings an unknown token.
+
+use std::{
+    fmt,
+    fs::{self, File},
+    io::{self, Read},
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Mutex, PoisonError, RwLock,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use proglog_engine::{RemoteAccess, remote};
+use tokio::time::sleep;
+
+use super::fingerprint;
+use crate::{blocking, lock};
+
+const FILE_BYTES_MAX: u64 = 16 << 20;
+/// The least time between two checks of a file for unknown tokens.
+const FILE_PAUSE: Duration = Duration::from_millis(10);
+/// How long a file's modification time may stay the same although the file changes.
+const TIME_RESOLUTION: Duration = Duration::from_secs(2);
+const URL_BYTES_MAX: u64 = 1 << 20;
+const URL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between periodic fetches of a URL that works.
+const URL_PERIOD: Duration = Duration::from_secs(30);
+/// Unknown tokens cause one fetch in this time on average, and up to [`URL_BURST`] at once.
+const URL_PAUSE: Duration = Duration::from_secs(5);
+const URL_BURST: u32 = 3;
+
+pub(super) struct Source<T> {
+    place: Place,
+    /// What the source has, for messages: "tokens" or "keys".
+    noun: &'static str,
+    parse: Box<Parse<T>>,
+    content: RwLock<Arc<T>>,
+    /// Held during a read.
+    last: Mutex<LastRead>,
+    has_failed: AtomicBool,
+    /// Held by the request or the background thread that reads. Other requests wait here, without a thread.
+    pace: Arc<tokio::sync::Mutex<Pace>>,
+}
+
+/// Parses new bytes, and revokes what they have dropped from the content before. After an error that content stays.
+type Parse<T> = dyn Fn(&[u8], &T) -> Result<Parsed<T>, String> + Send + Sync;
+
+pub(super) struct Parsed<T> {
+    pub(super) content: T,
+    pub(super) count: usize,
+    /// Why a part of the source was left out.
+    pub(super) flaw: Option<String>,
+}
+
+pub(super) enum Place {
+    File(PathBuf),
+    Url(String, ureq::Agent),
+}
+
+#[derive(Default)]
+struct LastRead {
+    /// A hash of the bytes, or why they could not be read.
+    outcome: Option<Result<[u8; 32], String>>,
+    stamp: Option<Stamp>,
+}
+
+/// A file's size and modification time.
+type Stamp = (u64, SystemTime);
+
+struct Pace {
+    /// When the last read began.
+    began: Option<Instant>,
+    /// When an unknown token may cause the next read, not counting a burst.
+    next: Instant,
+}
+
+impl<T: Default + Send + Sync + 'static> Source<T> {
+    /// Reads a file at once, and fails if nothing in it is valid. Reads a URL only later, because it may be down.
+    pub(super) fn open(
+        place: Place,
+        noun: &'static str,
+        parse: impl Fn(&[u8], &T) -> Result<Parsed<T>, String> + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, String> {
+        let (mut content, mut last) = (T::default(), LastRead::default());
+        if let Place::File(file) = &place {
+            last.stamp = stamp(file);
+            let bytes = read_file(file, noun)?;
+            last.outcome = Some(Ok(fingerprint(&[&bytes])));
+            let parsed = parse(&bytes, &content).map_err(|error| format!("{place}, {error}"))?;
+            match (parsed.flaw, parsed.count) {
+                (Some(flaw), 0) => return Err(format!("{place}, {flaw}")),
+                (Some(flaw), count) => tracing::warn!("{place}, {flaw}; {count} {noun} are valid"),
+                (None, _) => {}
+            }
+            content = parsed.content;
+        }
+        let (began, next) = (None, Instant::now());
+        Ok(Arc::new(Self {
+            place,
+            noun,
+            parse: Box::new(parse),
+            content: RwLock::new(Arc::new(content)),
+            last: Mutex::new(last),
+            has_failed: AtomicBool::new(false),
+            pace: Arc::new(Pace { began, next }.into()),
+        }))
+    }
+
+    pub(super) fn get(&self) -> Arc<T> {
+        Arc::clone(&self.content.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Returns whether the source is a URL whose last fetch has failed.
+    pub(super) fn is_down(&self) -> bool {
+        matches!(self.place, Place::Url(..)) && self.has_failed.load(SeqCst)
+    }
+
+    /// Reads a file, and returns a message if it has changed. Begins to fetch a URL if that is due.
+    pub(super) fn reload(self: &Arc<Self>) -> Option<String> {
+        if let Place::File(_) = self.place {
+            return self.read();
+        }
+        let mut pace = Arc::clone(&self.pace).try_lock_owned().ok()?;
+        if self.is_down() || pace.began.is_none_or(|it| it.elapsed() >= URL_PERIOD) {
+            let this = Arc::clone(self);
+            // Ignore an error: the next call tries again.
+            let _ = thread::Builder::new().spawn(move || {
+                pace.began = Some(Instant::now());
+                this.read_and_log();
+                drop(pace);
+            });
+        }
+        None
+    }
+
+    /// Waits for a read that begins after this call. Concurrent calls share one. Skips a URL that was fetched too often.
+    pub(super) async fn refresh(self: &Arc<Self>) {
+        let arrived = Instant::now();
+        let mut pace = Arc::clone(&self.pace).lock_owned().await;
+        if pace.began.is_some_and(|it| it > arrived) {
+            return;
+        }
+        let early = pace.next.saturating_duration_since(Instant::now());
+        match self.place {
+            Place::Url(..) if early > URL_PAUSE * (URL_BURST - 1) => return,
+            Place::File(_) if !early.is_zero() => sleep(early).await,
+            _ => {}
+        }
+        let this = Arc::clone(self);
+        // The thread holds the lock, so that the others go on waiting if this request's client leaves.
+        let read = blocking::spawn(move || {
+            let began = Instant::now();
+            pace.began = Some(began);
+            pace.next = match &this.place {
+                Place::Url(..) => {
+                    this.read_and_log();
+                    pace.next.max(began) + URL_PAUSE
+                }
+                Place::File(file) => {
+                    if stamp(file).is_none_or(|it| lock(&this.last).stamp != Some(it)) {
+                        this.read_and_log();
+                    }
+                    // However large the file is, reading it takes at most a quarter of one thread's time.
+                    began + FILE_PAUSE.max(began.elapsed() * 4)
+                }
+            };
+            drop(pace);
+        });
+        // Ignore a panic: it is already printed, and the token stays unknown.
+        let _ = read.await;
+    }
+
+    fn read_and_log(&self) {
+        match self.read() {
+            Some(message) if self.has_failed.load(SeqCst) => tracing::warn!("{message}"),
+            Some(message) => tracing::info!("{message}"),
+            None => {}
+        }
+    }
+
+    /// Returns a message for the operator if the outcome differs from that of the last read.
+    fn read(&self) -> Option<String> {
+        let (Self { place, noun, .. }, last) = (self, &mut *lock(&self.last));
+        let bytes = match place {
+            Place::File(file) => {
+                last.stamp = stamp(file);
+                read_file(file, noun)
+            }
+            Place::Url(url, agent) => fetch(url, agent)
+                .map_err(|error| format!("could not fetch the {noun} at {place}: {error}")),
+        };
+        let outcome = (bytes.as_ref().map(|it| fingerprint(&[it]))).map_err(String::clone);
+        let before = last.outcome.replace(outcome);
+        if before == last.outcome {
+            return None;
+        }
+        let parse = |bytes: Vec<u8>| {
+            (self.parse)(&bytes, &self.get()).map_err(|error| format!("{place}, {error}"))
+        };
+        let parsed = bytes.and_then(parse);
+        self.has_failed.store(parsed.is_err(), SeqCst);
+        let Parsed {
+            content,
+            count,
+            flaw,
+        } = match parsed {
+            Ok(parsed) => parsed,
+            Err(error) => return Some(format!("{error}; the previous {noun} remain valid")),
+        };
+        *self.content.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(content);
+        let again = if before.is_some() { " again" } else { "" };
+        Some(match flaw {
+            None => format!("read {place}{again}: {count} {noun} are valid"),
+            Some(flaw) => format!("{place}, {flaw}; {count} {noun} are valid"),
+        })
+    }
+}
+
+impl<T> fmt::Debug for Source<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the {} in {}", self.noun, self.place)
+    }
+}
+
+impl Place {
+    pub(super) fn url(url: String) -> Result<Self, String> {
+        let agent = remote::agent(&url, &RemoteAccess::default());
+        Ok(Self::Url(url, agent.map_err(|error| error.to_string())?))
+    }
+}
+
+impl fmt::Display for Place {
+    /// Leaves out the login and the query of a URL, which may be secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let url = match self {
+            Self::File(file) => return file.display().fmt(f),
+            Self::Url(url, _) => url.split('?').next().unwrap_or_default(),
+        };
+        match url.split_once("://").zip(url.rsplit_once('@')) {
+            Some(((scheme, _), (_, rest))) => write!(f, "{scheme}://{rest}"),
+            None => f.write_str(url),
+        }
+    }
+}
+
+/// Returns `None` if the file is missing, or so new that its next change might leave the same stamp.
+fn stamp(file: &Path) -> Option<Stamp> {
+    let metadata = fs::metadata(file).ok()?;
+    let modified = metadata.modified().ok()?;
+    let age = modified.elapsed().unwrap_or_else(|ahead| ahead.duration());
+    (age > TIME_RESOLUTION).then_some((metadata.len(), modified))
+}
+
+pub(super) fn read_file(file: &Path, noun: &str) -> Result<Vec<u8>, String> {
+    let (mut bytes, name) = (Vec::new(), file.display());
+    match File::open(file).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)) {
+        Ok(length) if length as u64 > FILE_BYTES_MAX => Err(format!(
+            "{name} is larger than 16 MiB; give a file that has only {noun}"
+        )),
+        // Some editors begin a file with a byte-order mark.
+        Ok(_) if bytes.starts_with("\u{feff}".as_bytes()) => Ok(bytes.split_off(3)),
+        Ok(_) => Ok(bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && noun == "tokens" => Err(format!(
+            "could not read the tokens in {name}: {error}; create the file with `proglog token`"
+        )),
+        Err(error) => Err(format!("could not read the {noun} in {name}: {error}")),
+    }
+}
+
+fn fetch(url: &str, agent: &ureq::Agent) -> Result<Vec<u8>, String> {
+    let request = agent.get(url).config().timeout_global(Some(URL_TIMEOUT));
+    let describe = |error| remote::describe(&error);
+    let mut response = request.build().call().map_err(describe)?;
+    match response.status() {
+        status if status.is_redirection() => Err("it redirects; give the final URL".to_owned()),
+        status if !status.is_success() => Err(format!("it answers with status {status}")),
+        _ => {
+            let body = response.body_mut().with_config().limit(URL_BYTES_MAX);
+            body.read_to_vec().map_err(describe)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn concurrent_requests_share_a_read_and_an_old_file_is_not_read() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, parses) = (directory.path().join("file"), Arc::new(AtomicUsize::new(0)));
+        let write = |text: &str, modified| {
+            fs::write(&file, text).unwrap();
+            let file = File::options().write(true).open(&file).unwrap();
+            file.set_modified(modified).unwrap();
+        };
+        let long_ago = SystemTime::now() - Duration::from_secs(60);
+        write("one", long_ago);
+        let counter = Arc::clone(&parses);
+        let parse = move |bytes: &[u8], _: &Vec<u8>| {
+            counter.fetch_add(1, SeqCst);
+            Ok(Parsed {
+                content: bytes.to_vec(),
+                count: 1,
+                flaw: None,
+            })
+        };
+        let source = Source::open(Place::File(file.clone()), "tokens", parse).unwrap();
+        write("two", long_ago);
+        source.refresh().await;
+        assert_eq!(*source.get(), b"one");
+        assert!(source.reload().is_some());
+        assert_eq!(*source.get(), b"two");
+
+        write("three", SystemTime::now());
+        let seen = join_all((0..1000).map(async |_| {
+            source.refresh().await;
+            source.get()
+        }));
+        assert!(seen.await.iter().all(|it| **it == b"three"));
+        assert_eq!(parses.load(SeqCst), 3);
+    }
+
+    #[test]
+    fn a_url_is_shown_without_its_secrets() {
+        let place = Place::url("http://me:secret@127.0.0.1:1/keys?key=secret".to_owned());
+        assert_eq!(place.unwrap().to_string(), "http://127.0.0.1:1/keys");
+    }
+}
