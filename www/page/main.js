@@ -1,8 +1,5 @@
 // The page. Shows this browser's log and the server's log side by side, the server's streams, and the bytes of records
 // on disk.
-//
-// The server serves this directory at `/`, and the package's files beside it. So `../src/` is `/src/` there, because no
-// path is above `/`.
 
 import { decodeFrame } from "../frame.js";
 import { BrowserLog } from "./browser.js";
@@ -26,7 +23,9 @@ const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in 
 
 const section = (/** @type {string} */ name) => find(document, `section.${name}`);
 const browserLog = new BrowserLog();
-const server = new Server(location.origin);
+// Behind a proxy, the server may be below a path.
+const serverUrl = new URL(".", location.href).href;
+const server = new Server(serverUrl);
 
 const browser = new Panel({
   title: "This browser",
@@ -57,8 +56,8 @@ const remote = new Panel({
     streams.unmark();
     remote.mark(record.offset);
   },
-  appendCommand: (value, key) => `curl ${location.origin} -d '${appendBody(value, key)}'`,
-  readCommand: (offset) => `curl '${location.origin}/?offset=${offset}'`,
+  appendCommand: (value, key) => `curl ${serverUrl === `${location.origin}/` ? location.origin : serverUrl} -d '${appendBody(value, key)}'`,
+  readCommand: (offset) => `curl '${serverUrl}?offset=${offset}'`,
 });
 
 const streams = new Streams(section("streams"), (stream, record) => {
@@ -68,7 +67,7 @@ const streams = new Streams(section("streams"), (stream, record) => {
 const dump = new Dump(section("bytes"));
 const picture = new Picture(section("bytes"), browserLog);
 const latency = new Latency(section("latency"), (value) => browserLog.append({ value }));
-const shipping = new Shipping(section("shipping"), browserLog, location.origin);
+const shipping = new Shipping(section("shipping"), browserLog, serverUrl);
 const storage = new Storage(section("shipping"), browserLog, {
   onDelete: () => shipping.stop(),
   onReopened() {

@@ -346,7 +346,7 @@ async function readRecords(name, start, signal) {
  * @throws {ServerError}
  */
 async function request(path, options) {
-  const response = await fetch(`/v1/${path}`, { cache: "no-store", ...options }).catch(() => {
+  const response = await fetch(`v1/${path}`, { cache: "no-store", ...options }).catch(() => {
     throw new ServerError(0, "the server does not answer");
   });
   if (response.ok) return response;

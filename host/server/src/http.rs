@@ -8,11 +8,16 @@ mod access;
 mod app;
 mod book;
 mod call;
+mod compress;
+mod conditions;
+mod cors;
 mod durable;
 mod error;
+mod forwarded;
 #[cfg(feature = "grpc")]
 mod grpc;
 mod health;
+mod http2;
 mod observe;
 mod openapi;
 mod page;
@@ -26,7 +31,7 @@ mod socket;
 mod tls;
 mod tokens;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::{Arc, atomic::AtomicU32};
 
 use axum::{
     Router,
@@ -39,7 +44,6 @@ use axum::{
 pub use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since};
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
-use tower_http::cors::CorsLayer;
 
 pub use self::{
     app::App,
@@ -62,8 +66,6 @@ const LINES: &str = "application/x-ndjson";
 /// The limit on concurrent blocking calls that are not tied to a particular log, such as creating a stream or parsing a
 /// body.
 const CALLS_MAX: usize = 64;
-/// How long a browser may cache the answer to a CORS preflight request.
-const CORS_AGE_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Options of the REST server.
 #[derive(Clone, Debug)]
@@ -88,16 +90,6 @@ impl HttpOptions {
             body_bytes_max: usize::try_from(bytes).unwrap_or(usize::MAX),
             allowed_origins: Vec::new(),
         }
-    }
-
-    fn cors(&self) -> CorsLayer {
-        CorsLayer::new()
-            .allow_origin(self.allowed_origins.clone())
-            .allow_methods([Method::GET, Method::POST])
-            .allow_headers([header::CONTENT_TYPE])
-            // Allows a page from the internet to reach a server on its user's own machine.
-            .allow_private_network(true)
-            .max_age(CORS_AGE_MAX)
     }
 }
 
@@ -129,12 +121,6 @@ pub fn app_with_streams(
 }
 
 fn router(server: &Arc<Server>, hosts: &[String]) -> Router {
-    let options = &server.options;
-    let cors = match (options.allowed_origins.is_empty(), &server.streams) {
-        (true, _) => None,
-        (false, None) => Some(options.cors()),
-        (false, Some(_)) => Some(durable::cors(options.cors())),
-    };
     let mut app = routes::router(server)
         .merge(page::router())
         .fallback(async || {
@@ -150,8 +136,8 @@ fn router(server: &Arc<Server>, hosts: &[String]) -> Router {
             );
             ServerError::protocol(405, "method_not_allowed", message)
         });
-    if let Some(cors) = cors {
-        app = app.layer(cors);
+    if !server.options.allowed_origins.is_empty() {
+        app = app.layer(from_fn_with_state(Arc::clone(server), cors::layer));
     }
     if !hosts.is_empty() {
         app = app.layer(from_fn_with_state(hosts.into(), access::check_host));
@@ -168,6 +154,8 @@ struct Server {
     tokens: Option<Arc<Verifier>>,
     calls: Arc<Semaphore>,
     groups: durable::Groups,
+    /// See [`App::with_cache_seconds`].
+    cache_seconds: AtomicU32,
     stopping: watch::Receiver<bool>,
 }
 
@@ -190,6 +178,7 @@ impl Server {
             tokens,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             groups: durable::Groups::default(),
+            cache_seconds: AtomicU32::new(0),
         })
     }
 

@@ -33,6 +33,7 @@ mod readme;
 mod remote;
 mod repair;
 mod serve_budgets;
+mod serve_caching;
 mod serve_damage;
 mod serve_durability;
 mod serve_events;

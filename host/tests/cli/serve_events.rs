@@ -318,3 +318,45 @@ fn live_reads_check_each_stream_and_end_with_their_token() {
         );
     }
 }
+
+#[cfg(feature = "tls")]
+#[test]
+fn browsers_are_offered_http2_over_tls() {
+    use std::{
+        io::{Read, Write},
+        net::TcpStream,
+        sync::Arc,
+    };
+
+    let root = tempfile::tempdir().unwrap();
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let [certificate, key, log] = ["cert", "key", "log"].map(|it| root.path().join(it));
+    fs::write(&certificate, made.cert.pem()).unwrap();
+    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    let mut command = crate::program::proglog("native", "serve", &[&"--dir", &log]);
+    command.args(["--listen", "127.0.0.1:0", "--tls-cert"]);
+    command.arg(certificate).arg("--tls-key").arg(key);
+    let mut server = crate::program::Running::start(command);
+    let line = server.line();
+    let address = line.split(' ').find_map(|it| it.strip_prefix("https://"));
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(made.cert.der().clone()).unwrap();
+    let provider = proglog_engine::wire::crypto();
+    let config =
+        rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let mut config = config
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    let client = rustls::ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap());
+    let socket = TcpStream::connect(address.unwrap()).unwrap();
+    let mut stream = rustls::StreamOwned::new(client.unwrap(), socket);
+    stream
+        .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        .unwrap();
+    let mut frame = [0; 9];
+    stream.read_exact(&mut frame).unwrap();
+    assert_eq!(stream.conn.alpn_protocol(), Some(&b"h2"[..]));
+    assert_eq!(frame[3], 4, "the first frame is SETTINGS");
+}

@@ -90,7 +90,9 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (text(&FETCH_SITE), text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
+            // A page of another site cannot send a proxy's headers without a preflight.
             origin.split_once("://").map(|(_, authority)| authority) != text(&header::HOST)
+                && origin != super::forwarded::origin(headers, origin.starts_with("https:"))
         }
         (None, None) => false,
     }

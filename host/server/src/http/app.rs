@@ -1,6 +1,9 @@
 //! Takes the most frequent requests, appends to streams and their reads, past axum's router.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
 use axum::{
     Router,
@@ -8,12 +11,13 @@ use axum::{
     http::{Method, Version},
     response::Response,
 };
-use futures_util::future::Either;
+use futures_util::{TryFutureExt, future::Either};
 use tower::Service;
 
 use super::{
     Guards, HttpOptions, Server, access,
     call::Params,
+    cors::Grant,
     observe, router,
     routes::{REST, Route},
     socket::Lender,
@@ -54,21 +58,33 @@ impl App {
         streams: Arc<Streams>,
         guards: Guards,
     ) -> Self {
-        // Only the router has layers for CORS and for logging requests.
-        let needs_layers = !options.allowed_origins.is_empty() || observe::logs_requests();
+        // Only the router logs requests.
+        let is_allowed = !observe::logs_requests();
         let server = Server::new(engine, options, Some(streams), guards.tokens);
         let is_frequent = |route: &&Route| {
-            route.path == "/v1/stream/{*name}" && matches!(route.method, Method::POST | Method::GET)
+            is_allowed
+                && route.path == "/v1/stream/{*name}"
+                && matches!(route.method, Method::POST | Method::GET)
         };
         Self {
             router: router(&server, &guards.hosts),
             is_foreign: false,
-            shortcut: (!needs_layers).then(|| Shortcut {
+            shortcut: Some(Shortcut {
                 server,
                 hosts: guards.hosts.into(),
                 routes: REST.iter().filter(is_frequent).collect(),
             }),
         }
+    }
+
+    /// Lets caches reuse the messages of a stream for this many seconds without asking the server. Removed messages may
+    /// then be served for that long. The default is 0. If the server needs tokens, only private caches may store them.
+    #[must_use]
+    pub fn with_cache_seconds(self, seconds: u32) -> Self {
+        if let Some(Shortcut { server, .. }) = &self.shortcut {
+            server.cache_seconds.store(seconds, Relaxed);
+        }
+        self
     }
 
     pub(super) fn of(router: Router) -> Self {
@@ -94,7 +110,12 @@ impl App {
         if let Some(shortcut) = &self.shortcut
             && let Some((route, params)) = shortcut.find(&request)
         {
+            let grant = Grant::of(&shortcut.server, request.headers());
             let answer = route.answer(Arc::clone(&shortcut.server), Ok(params), request);
+            let answer = answer.map_ok(|mut response| {
+                grant.add_to(response.headers_mut());
+                response
+            });
             return Either::Left(observe::measure(answer));
         }
         // A router is always ready. Its future is boxed because it is large, and every request would move that much.
@@ -140,7 +161,8 @@ mod tests {
             tokens: None,
             hosts: vec!["here".to_owned()],
         };
-        let options = HttpOptions::for_records(100);
+        let mut options = HttpOptions::for_records(100);
+        options.allowed_origins = vec!["https://app.example".parse().unwrap()];
         let app = App::with_streams(Arc::new(engine), options, Arc::new(streams), guards);
         let routed = App::of(app.router.clone());
         let request = |method: &str, name: &str, host: &str| {
@@ -151,6 +173,7 @@ mod tests {
                 ("producer-id", "p"),
                 ("producer-epoch", "0"),
                 ("producer-seq", "0"),
+                ("origin", "https://app.example"),
             ];
             let request = headers
                 .iter()

@@ -4,6 +4,7 @@
 
 mod append;
 mod broadcast;
+mod cache;
 mod events;
 mod follow;
 mod notice;
@@ -13,12 +14,11 @@ mod request;
 use std::{num::NonZero, sync::Arc};
 
 use axum::{
-    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use proglog::Offset;
 use serde::Serialize;
-use tower_http::cors::CorsLayer;
 
 use self::request::{create_request, cursor_bytes, cursor_text};
 pub(super) use self::{
@@ -28,13 +28,16 @@ pub(super) use self::{
     read::read,
     request::parse_cursor,
 };
-use super::{call::Call, json, records, serve::Encrypted};
+use super::{call::Call, conditions, forwarded, json, records};
 use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
     served::{Bounds, Chunk, Cursor},
     streams::{Stream, media_type},
 };
+
+/// The first segment of the names that the protocol reserves.
+const RESERVED: &str = "__ds";
 
 const NEXT_OFFSET: HeaderName = HeaderName::from_static("stream-next-offset");
 const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
@@ -62,6 +65,7 @@ const TRUE: HeaderValue = HeaderValue::from_static("true");
 
 pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
+    check_reserved(&call)?;
     let mut create = create_request(&call.head.headers)?;
     let source = create.fork.as_ref().map(|fork| &fork.name);
     source
@@ -88,29 +92,37 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     let created = streams.create(name, create, memory, threads);
     let (stream, bounds, is_new) = created.await?;
     let mut headers = describe(&stream, &bounds);
+    if !is_new && conditions::is_known(&call.head.headers, "*") {
+        let message = "the stream exists, and If-None-Match forbids that; choose another name";
+        return Err(ServerError::protocol(412, "exists", message));
+    }
     if !is_new {
         return Ok(headers.into_response());
     }
-    let host = call
-        .head
-        .headers
-        .get(header::HOST)
-        .and_then(|host| host.to_str().ok());
-    let scheme = if call.head.extensions.get::<Encrypted>().is_some() {
-        "https"
-    } else {
-        "http"
-    };
-    let location = format!(
-        "{scheme}://{}{}",
-        host.unwrap_or("localhost"),
-        call.head.uri.path()
-    );
+    let location = forwarded::url(&call.head);
     headers.extend(HeaderValue::from_str(&location).map(|url| (header::LOCATION, url)));
     Ok((StatusCode::CREATED, headers).into_response())
 }
 
+/// Returns the stream that the path names.
+fn stream_of(call: &Call) -> Outcome<Arc<Stream>> {
+    call.stream()
+        .or_else(|error| check_reserved(call).and(Err(error)))
+}
+
+/// Refuses a path that the protocol reserves, unless a stream already has that name.
+fn check_reserved(call: &Call) -> Outcome<()> {
+    let is_reserved = call.param("name").split('/').next() == Some(RESERVED);
+    if is_reserved && matches!(call.stream(), Err(ServerError::NoSuchStream)) {
+        let message = "paths below __ds are reserved for subscriptions, which this server does not have; \
+                       follow streams with /v1/follow, or choose another name for a stream";
+        return Err(ServerError::protocol(501, "unsupported", message));
+    }
+    Ok(())
+}
+
 pub(super) async fn delete(call: Call) -> Outcome<Response> {
+    check_reserved(&call)?;
     let name = call.param("name").to_owned();
     call.with_streams(move |streams| streams.delete(&name))
         .await?;
@@ -118,13 +130,15 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn head(call: Call) -> Outcome<Response> {
-    let stream = call.stream()?;
+    let stream = stream_of(&call)?;
     let bounds = stream.log().bounds().await?;
     let mut headers = describe(&stream, &bounds);
-    headers.insert(
-        header::ETAG,
-        etag(&stream, &bounds, Offset(0), bounds.end()),
-    );
+    let etag = cache::etag(&stream, &bounds, bounds.lowest, bounds.end(), "");
+    let status = match conditions::is_unmodified(&call.head.headers, &etag)? {
+        true => StatusCode::NOT_MODIFIED,
+        false => StatusCode::OK,
+    };
+    headers.extend(HeaderValue::try_from(etag).map(|it| (header::ETAG, it)));
     let (expiry, retention) = (&stream.config.expiry, &stream.config.retention);
     for (name, number) in [
         (TTL, expiry.ttl_seconds),
@@ -139,7 +153,7 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
             .as_ref()
             .and_then(|at| Some((EXPIRES_AT, at.parse().ok()?))),
     );
-    Ok(headers.into_response())
+    Ok((status, headers).into_response())
 }
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
@@ -213,21 +227,6 @@ pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
     headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
 }
 
-/// Returns the ETag for a range of messages. The tag changes when the stream is closed or created again, and when
-/// messages are removed.
-fn etag(stream: &Stream, bounds: &Bounds, from: Offset, to: Offset) -> HeaderValue {
-    let closed = if bounds.closed_at.is_some_and(|end| to >= end) {
-        "-closed"
-    } else {
-        ""
-    };
-    let tag = format!(
-        "\"{:x}-{from}-{to}{closed}\"",
-        stream.config.id ^ bounds.revision
-    );
-    tag.parse().unwrap_or(HeaderValue::from_static("\"\""))
-}
-
 /// Adds the headers that the protocol defines for an error.
 pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
     match *error {
@@ -258,16 +257,11 @@ pub(super) fn add_security_headers(headers: &mut HeaderMap) {
     );
 }
 
-/// Allows the methods and headers that cross-origin pages need to use streams.
-pub(super) fn cors(cors: CorsLayer) -> CorsLayer {
-    cors.allow_methods([
-        Method::GET,
-        Method::HEAD,
-        Method::POST,
-        Method::PUT,
-        Method::DELETE,
-    ])
-    .allow_headers([
+/// Returns the request headers that pages of other origins may send.
+pub(super) fn allowed_headers() -> Vec<HeaderName> {
+    vec![
+        header::CACHE_CONTROL,
+        header::CONTENT_ENCODING,
         header::CONTENT_TYPE,
         header::AUTHORIZATION,
         header::IF_MATCH,
@@ -285,8 +279,16 @@ pub(super) fn cors(cors: CorsLayer) -> CorsLayer {
         PRODUCER_ID,
         PRODUCER_EPOCH,
         PRODUCER_SEQ,
-    ])
-    .expose_headers([
+    ]
+}
+
+/// Returns the response headers that pages of other origins may read.
+pub(super) fn exposed_headers() -> Vec<HeaderName> {
+    vec![
+        header::AGE,
+        header::CONTENT_ENCODING,
+        header::RETRY_AFTER,
+        header::WWW_AUTHENTICATE,
         header::ETAG,
         header::LOCATION,
         NEXT_OFFSET,
@@ -304,5 +306,5 @@ pub(super) fn cors(cors: CorsLayer) -> CorsLayer {
         PRODUCER_SEQ,
         EXPECTED_SEQ,
         RECEIVED_SEQ,
-    ])
+    ]
 }

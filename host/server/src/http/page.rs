@@ -28,7 +28,13 @@ macro_rules! files {
 /// Returns the routes of all files of the page except `/`.
 pub(super) fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, file| {
-        router.route(file.path, get(async |request| file.answer(&request)))
+        let handler = get(async |request| file.answer(&request));
+        // The page loads its scripts from `page/`, so that their `../` stays below a proxy's path prefix.
+        match file.path.rfind('/') {
+            Some(0) => router.route(&format!("/page{}", file.path), handler.clone()),
+            _ => router,
+        }
+        .route(file.path, handler)
     })
 }
 
@@ -86,8 +92,7 @@ impl File {
             (header::REFERRER_POLICY, "no-referrer"),
             (header::ETAG, &self.etag),
         ];
-        let known = request.get(header::IF_NONE_MATCH);
-        if known.is_some_and(|tags| names(tags.to_str().unwrap_or_default(), &self.etag)) {
+        if super::conditions::is_known(request, &self.etag) {
             return (StatusCode::NOT_MODIFIED, headers).into_response();
         }
         let content_type = match self.path.rsplit('.').next() {
@@ -99,11 +104,4 @@ impl File {
         };
         (headers, [(header::CONTENT_TYPE, content_type)], self.bytes).into_response()
     }
-}
-
-/// Returns whether an `If-None-Match` header contains this tag: alone, in a list, marked as weak, or as `*`.
-fn names(tags: &str, etag: &str) -> bool {
-    tags.split(',')
-        .map(str::trim)
-        .any(|tag| tag == "*" || tag.trim_start_matches("W/") == etag)
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{
-    http::{HeaderName, StatusCode, header},
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
@@ -12,6 +12,7 @@ use serde::Serialize;
 use super::{
     LINES, RecordJson,
     call::{Call, RECORDS_MAX},
+    compress::Coding,
     durable, json,
     query::Query,
 };
@@ -79,19 +80,25 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
 }
 
 async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
+    let waits = !read.wait.is_zero();
     let (log, _) = call.log()?;
     let read = log.read(read, &call.server.stopping, format);
-    let (chunk, body) = while_valid(call.caller.as_deref(), read).await?;
+    let (chunk, mut body) = while_valid(call.caller.as_deref(), read).await?;
     let content_type = match format {
         Records::Lines => LINES,
         Records::Frames => "application/octet-stream",
     };
-    let mut response = ([(header::CONTENT_TYPE, content_type)], body).into_response();
-    response
-        .headers_mut()
-        .insert(NEXT_OFFSET, chunk.next.offset.0.into());
-    durable::add_skipped(response.headers_mut(), &chunk);
-    Ok(response)
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(NEXT_OFFSET, chunk.next.offset.0.into());
+    durable::add_skipped(&mut headers, &chunk);
+    // Live readers share a body, and each would compress it again.
+    if (!waits || !chunk.is_at_end())
+        && let Some(coding) = Coding::choose(&call.head.headers, &body, &mut headers)
+    {
+        body = coding.apply(body, &mut headers).await;
+    }
+    Ok((headers, body).into_response())
 }
 
 /// The formats of whole records.

@@ -1,27 +1,35 @@
 //! Accepts connections, and ends them in an orderly way.
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    future::pending,
+    io,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
-use axum::{Router, body::Body, extract::Request};
+use axum::{Router, body::Body, extract::Request, http::Version};
+use futures_util::future::Either;
 use hyper::{body::Incoming, service::service_fn};
-#[cfg(feature = "grpc")]
-use hyper_util::{rt::TokioExecutor, server::conn::auto};
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
-    server::graceful::{GracefulShutdown, Watcher},
+    server::conn::auto,
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     pin, select,
-    sync::Semaphore,
+    sync::{Semaphore, watch},
     task::JoinSet,
     time::{sleep, timeout},
 };
 use tokio_io_timeout::TimeoutStream;
 
 use super::{
-    App,
+    App, http2,
     socket::{Lender, Socket},
 };
 use crate::{
@@ -33,10 +41,6 @@ use crate::{
 /// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
 /// 60-second idle timeout of load balancers, so the load balancer closes first and never reuses a closed connection.
 const HEAD_WAIT: Duration = Duration::from_secs(75);
-/// How long a connection may be silent. It must exceed [`HEAD_WAIT`], after which HTTP/1 closes an idle connection and
-/// HTTP/2 sends a ping.
-#[cfg(feature = "grpc")]
-const READ_WAIT: Duration = Duration::from_secs(100);
 /// How long a TLS handshake may take.
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
@@ -150,7 +154,7 @@ async fn serve_within(
     grace: Duration,
 ) -> bool {
     let slots = Arc::new(Semaphore::new(limits.connections_max));
-    let graceful = GracefulShutdown::new();
+    let stopping = watch::Sender::new(());
     let mut connections = JoinSet::new();
     pin!(stop);
     loop {
@@ -167,9 +171,7 @@ async fn serve_within(
         // Without a write timeout, a client that never reads would hold its connection slot and its response's memory
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
-        #[cfg(feature = "grpc")]
-        stream.set_read_timeout(Some(READ_WAIT));
-        let (watcher, app, security) = (graceful.watcher(), app.clone(), security.clone());
+        let (watcher, app, security) = (stopping.subscribe(), app.clone(), security.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
             security.serve(Box::pin(stream), app, watcher).await;
@@ -179,7 +181,8 @@ async fn serve_within(
     }
     // From here on, new connections are refused.
     drop(listener);
-    let finished = timeout(grace, graceful.shutdown()).await.is_ok();
+    stopping.send_replace(());
+    let finished = timeout(grace, stopping.closed()).await.is_ok();
     connections.shutdown().await;
     finished
 }
@@ -191,7 +194,7 @@ impl Security {
         self,
         stream: Pin<Box<TimeoutStream<Socket>>>,
         app: App,
-        watcher: Watcher,
+        watcher: watch::Receiver<()>,
     ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             #[cfg(feature = "tls")]
@@ -209,36 +212,53 @@ impl Security {
     }
 }
 
+/// Speaks HTTP/2 if the client begins with its preface, and otherwise HTTP/1. Once `watcher` changes, lets the running
+/// requests finish and closes the connection.
 async fn answer(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     lender: Option<Lender>,
     app: App,
-    watcher: Watcher,
+    mut watcher: watch::Receiver<()>,
 ) {
-    #[cfg(feature = "grpc")]
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    #[cfg(feature = "grpc")]
-    let mut http1 = builder.http1();
-    #[cfg(not(feature = "grpc"))]
-    let mut builder = hyper::server::conn::http1::Builder::new();
-    #[cfg(not(feature = "grpc"))]
-    let http1 = &mut builder;
-    http1
+    let write_wait = WRITE_WAIT;
+    let mut builder = auto::Builder::new(http2::Executor { write_wait });
+    builder
+        .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_WAIT)
         // Some clients close their sending side after the request, and still wait for the answer.
         .half_close(true);
-    #[cfg(feature = "grpc")]
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .keep_alive_interval(HEAD_WAIT);
-    let service = service_fn(move |request: Request<Incoming>| {
-        app.answer(request.map(Body::new), lender.as_ref())
+    http2::configure(builder.http2(), HEAD_WAIT);
+    let (requests, is_http1) = (Arc::<http2::Requests>::default(), AtomicBool::new(false));
+    let service = service_fn(|request: Request<Incoming>| {
+        let request = request.map(Body::new);
+        if request.version() == Version::HTTP_2 {
+            return Either::Right(Box::pin(requests.answer(&app, request)));
+        }
+        is_http1.store(true, Relaxed);
+        Either::Left(app.answer(request, lender.as_ref()))
     });
+    let idle = || async {
+        requests.idle(HEAD_WAIT).await;
+        // From its first request on, HTTP/1 closes an idle connection by itself.
+        if is_http1.load(Relaxed) {
+            pending::<()>().await;
+        }
+    };
     let connection = builder.serve_connection(TokioIo::new(stream), service);
+    pin!(connection);
     // Errors do not matter: the requests were answered, or the client left.
-    let _ = watcher.watch(connection).await;
+    select! {
+        biased;
+        _ = &mut connection => return,
+        _ = watcher.changed() => {}
+        () = idle() => {}
+    }
+    connection.as_mut().graceful_shutdown();
+    select! {
+        _ = connection => {}
+        () = idle() => {}
+    }
 }
 
 async fn accept(listener: &TcpListener) -> TcpStream {
@@ -296,6 +316,46 @@ mod tests {
             }
         }
         panic!("the connection is still open");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn http2_resets_only_stalled_requests_and_closes_idle_connections() {
+        const BYTES: usize = 200_000;
+        let room: &Semaphore = Box::leak(Box::new(Semaphore::new(2)));
+        let charged = move |bytes| {
+            let share = room.try_acquire().unwrap();
+            Bytes::from_owner(Charged(vec![7; bytes], Some(share)))
+        };
+        let app = Router::new()
+            .route("/large", get(move || async move { charged(BYTES) }))
+            .route("/small", get(move || async move { charged(5000) }));
+        let (client, server) = tokio::io::duplex(1 << 20);
+        let (_stop, watcher) = tokio::sync::watch::channel(());
+        let server = tokio::spawn(super::answer(server, None, App::of(app), watcher));
+        let mut builder = h2::client::Builder::new();
+        let builder = builder.initial_window_size(2000);
+        let (mut client, connection) = builder.handshake::<_, Bytes>(client).await.unwrap();
+        tokio::spawn(connection);
+        let mut ask = async |path: &str| {
+            let request = axum::http::Request::get(format!("http://test{path}")).body(());
+            let (response, _) = client.send_request(request.unwrap(), true).unwrap();
+            response.await.unwrap().into_body()
+        };
+        for path in ["/large", "/small"] {
+            let (mut stalled, mut slow) = (ask(path).await, ask("/large").await);
+            assert_eq!(room.available_permits(), 0);
+            let mut received = 0;
+            while let Some(data) = slow.data().await {
+                let bytes = data.unwrap().len();
+                received += bytes;
+                tokio::time::sleep(Duration::from_micros(500) * bytes as u32).await;
+                slow.flow_control().release_capacity(bytes).unwrap();
+            }
+            assert_eq!((received, room.available_permits()), (BYTES, 2));
+            while stalled.data().await.unwrap().is_ok() {}
+        }
+        let closed = timeout(3 * super::HEAD_WAIT, server).await;
+        closed.expect("the idle connection is closed").unwrap();
     }
 
     #[tokio::test]

@@ -14,10 +14,7 @@ use rustls::{
 };
 
 /// The ALPN protocols, in order of preference.
-#[cfg(feature = "grpc")]
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
-#[cfg(not(feature = "grpc"))]
-const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 
 /// The PEM files of a server's certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]

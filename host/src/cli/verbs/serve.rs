@@ -101,6 +101,17 @@ pub(crate) struct Serve {
     /// By default only the server's own page may do so. This does not restrict programs other than browsers.
     #[arg(long = "allow-origin", value_name = "ORIGIN", value_parser = parse_origin, value_delimiter = ',')]
     allowed_origins: Vec<HeaderValue>,
+    /// Let caches reuse the messages of streams for this long
+    ///
+    /// Equal reads and long polls then collapse in a proxy's cache. A cache may serve redacted or deleted messages for this
+    /// long. Answers that need a token stay private: only the user's own browser caches them.
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        allow_negative_numbers = true
+    )]
+    cache_seconds: u32,
     /// Answer only requests for this host name; may be repeated
     ///
     /// This prevents DNS rebinding attacks, in which another site's web page accesses the server.
@@ -236,6 +247,7 @@ impl Serve {
         tokio::spawn(repeat(move || tidy(&to_tidy)));
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let app = app.with_cache_seconds(self.cache_seconds);
         let mut signalled = Instant::now();
         let stopped = async {
             // Wait for a signal. The signal task drops the sender, so the error is expected.

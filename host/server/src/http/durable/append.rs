@@ -13,8 +13,10 @@ use serde::{
 use serde_json::value::RawValue;
 
 use super::{
-    CLOSED, PRODUCER_EPOCH, PRODUCER_ID, PRODUCER_SEQ, SEQ, add_next, parse_cursor,
+    CLOSED, PRODUCER_EPOCH, PRODUCER_ID, PRODUCER_SEQ, SEQ, add_next,
+    cache::expected_end,
     request::{is_true, text},
+    stream_of,
 };
 use crate::{
     Outcome, ServerError,
@@ -35,14 +37,13 @@ const SEQ_MAX: u64 = (1 << 53) - 1;
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    let (stream, headers, has_messages) = (call.stream()?, &call.head.headers, !body.0.is_empty());
+    let (stream, headers, has_messages) =
+        (stream_of(&call)?, &call.head.headers, !body.0.is_empty());
     let mut request = Append::default();
     if let Some(query) = call.head.uri.query() {
         request.options.durability = Query::parse_only(query, &["durability"])?.durability()?;
     }
-    request.expected_end = text(headers, &header::IF_MATCH)?
-        .map(|tag| parse_cursor(tag.trim_matches('"')))
-        .transpose()?;
+    request.expected_end = expected_end(headers, &stream)?;
     let effect = Effect {
         producer: producer(&call)?,
         stream_seq: text(headers, &SEQ)?

@@ -9,17 +9,23 @@ use axum::{
 use proglog::Record;
 
 use super::{
-    CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped, etag, events::events, request::parse_start,
+    CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped,
+    cache::{allow_reuse, etag},
+    events::events,
+    request::parse_start,
+    stream_of,
 };
 use crate::{
     Outcome, ServerError,
     access::while_valid,
-    http::{LINES, call::Call, query::Query},
+    http::{LINES, call::Call, compress::Coding, conditions, query::Query},
     served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
 const LONG_POLL: Duration = Duration::from_secs(20);
+/// How long a cache may repeat the answer to a long poll that has timed out: just long enough for those that wait in it.
+const TIMEOUT_CACHE_SECONDS: u32 = 2;
 /// A cache cursor is the number of intervals of this length since 9 October 2024.
 const CURSOR_SECONDS: u64 = 20;
 const CURSORS_SINCE: u64 = 1_728_432_000;
@@ -36,7 +42,7 @@ pub(super) enum Joined {
 }
 
 pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
-    let stream = call.stream()?;
+    let stream = stream_of(&call)?;
     let names = ["offset", "since", "last", "reader", "live", "cursor"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
     let offset = query.take("offset").map(|text| parse_start(&text));
@@ -51,6 +57,8 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         ));
     }
     let is_now = start == Some(Start::End);
+    // Other starts move. A read without one may be a HEAD that a cache has turned into a GET.
+    let is_fixed = matches!(start, Some(Start::Beginning | Start::At(_)));
     let mut read = Read {
         start: start.unwrap_or(Start::Beginning),
         scope: Scope::Messages,
@@ -84,38 +92,46 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
     if live.is_some() {
         headers.insert(CURSOR, cache_cursor(client_cursor).into());
         if chunk.is_empty {
+            // A client that sends cursors continues at another URL, so the cached answer cannot hide messages from it.
+            if is_fixed && client_cursor.is_some() && !chunk.is_last() {
+                allow_reuse(&call, TIMEOUT_CACHE_SECONDS, &mut headers);
+            }
             return Ok((StatusCode::NO_CONTENT, headers).into_response());
         }
     }
-    // Omit the ETag for JSON lines, so that a cache cannot confuse this response with the JSON array form.
-    let etag = (join != Joined::Lines)
-        .then(|| etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset));
-    if let Some(etag) = etag
-        .clone()
-        .filter(|it| call.head.headers.get(header::IF_NONE_MATCH) == Some(it))
-    {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+    if stream.is_json {
+        headers.insert(header::VARY, header::ACCEPT.into());
     }
-    let content_type = if join == Joined::Lines {
-        LINES
-    } else {
-        &stream.config.content_type
+    let request = &call.head.headers;
+    let coding = match live {
+        None => Coding::choose(request, &body, &mut headers),
+        Some(_) => None,
     };
-    headers.extend(
-        content_type
-            .parse()
-            .map(|value| (header::CONTENT_TYPE, value)),
-    );
-    headers.extend(
-        stream
-            .is_json
-            .then_some((header::VARY, HeaderValue::from_static("accept"))),
-    );
+    let (content_type, form) = match join {
+        Joined::Lines => (LINES, "-lines"),
+        Joined::Bytes | Joined::Array => (&*stream.config.content_type, ""),
+    };
     if !is_now {
-        // Make caches revalidate each time: the stream may have grown, or been replaced by another of the same name.
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.extend(etag.map(|etag| (header::ETAG, etag)));
+        // An empty answer is never reused, because its client asks the same again.
+        if !(is_fixed && !chunk.is_empty && allow_reuse(&call, u32::MAX, &mut headers)) {
+            headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        }
+        let mut etag = etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset, form);
+        // A strong tag would promise the same bytes, whether or not they are compressed.
+        if coding.is_some() {
+            etag.insert_str(0, "W/");
+        }
+        let is_unmodified = conditions::is_unmodified(request, &etag)?;
+        headers.extend(HeaderValue::try_from(etag).map(|it| (header::ETAG, it)));
+        if is_unmodified {
+            return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+        }
     }
+    headers.extend(content_type.parse().map(|it| (header::CONTENT_TYPE, it)));
+    let body = match coding {
+        Some(coding) => Box::pin(coding.apply(body, &mut headers)).await,
+        None => body,
+    };
     Ok((headers, body).into_response())
 }
 

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    http::call::STREAM_PATH,
+    http::{call::STREAM_PATH, forwarded},
     served::{Cursor, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
@@ -86,7 +86,10 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         }
         None => None,
         Some(from) => Some(ForkFrom {
-            name: match from.strip_prefix(STREAM_PATH) {
+            name: match (from.strip_prefix(forwarded::prefix(headers)))
+                .and_then(|path| path.strip_prefix(STREAM_PATH))
+                .or(from.strip_prefix(STREAM_PATH))
+            {
                 // In a path, the name is percent-encoded, as in the source's URL.
                 Some(name) => percent_decode_str(name).decode_utf8_lossy().into_owned(),
                 None => from.to_owned(),

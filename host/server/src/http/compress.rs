@@ -1,0 +1,138 @@
+//! Compresses the answers to catch-up reads.
+//!
+//! Compression never makes a request wait: without a free thread or free memory, the answer is sent as it is.
+
+use std::{io::Write as _, sync::LazyLock, thread::available_parallelism};
+
+use axum::{
+    body::Bytes,
+    http::{HeaderMap, HeaderValue, header},
+};
+use flate2::{Compression, write::GzEncoder};
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+use tokio::sync::Semaphore;
+
+use super::cors::add_vary;
+use crate::{
+    blocking,
+    budget::{BUDGET, Charged},
+};
+
+/// A smaller body fits into one packet anyway.
+const BYTES_MIN: usize = 1 << 10;
+/// A large body is compressed only if its beginning of this size shrinks.
+const SAMPLE_BYTES: usize = 16 << 10;
+/// The memory of an encoder, besides its output.
+const ENCODER_BYTES: usize = 1 << 20;
+
+static THREADS: LazyLock<Semaphore> =
+    LazyLock::new(|| Semaphore::new(4 * available_parallelism().map_or(1, usize::from)));
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Coding {
+    Gzip,
+    Zstd,
+}
+
+impl Coding {
+    /// Chooses the coding for a body, and adds `Vary` to the answer's headers.
+    pub(super) fn choose(request: &HeaderMap, body: &[u8], answer: &mut HeaderMap) -> Option<Self> {
+        if body.len() < BYTES_MIN {
+            return None;
+        }
+        add_vary(answer, header::ACCEPT_ENCODING.into());
+        Self::accepted(request)
+    }
+
+    /// Returns the coding with the highest weight in `Accept-Encoding`. Prefers gzip, whose encoder is faster.
+    fn accepted(request: &HeaderMap) -> Option<Self> {
+        let weight_of = |name: &str| {
+            let lists = request.get_all(header::ACCEPT_ENCODING).iter();
+            let mut items = (lists.filter_map(|it| it.to_str().ok())).flat_map(|it| it.split(','));
+            items.find_map(|item| {
+                let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
+                let weight = weight
+                    .split_once('=')
+                    .and_then(|it| it.1.trim().parse().ok());
+                (coding.trim().eq_ignore_ascii_case(name)).then_some(weight.unwrap_or(0.0_f32))
+            })
+        };
+        let others = weight_of("*").unwrap_or(0.0);
+        let [gzip, zstd, identity] =
+            ["gzip", "zstd", "identity"].map(|name| weight_of(name).unwrap_or(others));
+        let (coding, weight) = match zstd > gzip {
+            true => (Self::Zstd, zstd),
+            false => (Self::Gzip, gzip),
+        };
+        (weight > 0.0 && weight >= identity).then_some(coding)
+    }
+
+    /// Returns the body to send. If it is compressed, adds `Content-Encoding` to the answer's headers.
+    pub(super) async fn apply(self, body: Bytes, answer: &mut HeaderMap) -> Bytes {
+        let Some(compressed) = self.compress(body.clone()).await else {
+            return body;
+        };
+        let name = HeaderValue::from_static(match self {
+            Self::Gzip => "gzip",
+            Self::Zstd => "zstd",
+        });
+        answer.insert(header::CONTENT_ENCODING, name);
+        compressed
+    }
+
+    async fn compress(self, body: Bytes) -> Option<Bytes> {
+        let take = |bytes| BUDGET.responses(bytes).try_take(bytes);
+        let held = (
+            THREADS.try_acquire().ok()?,
+            take(body.len() + ENCODER_BYTES)?,
+        );
+        let encode = move || {
+            if body.len() > 4 * SAMPLE_BYTES {
+                self.encode(&body[..SAMPLE_BYTES])?;
+            }
+            Some((self.encode(&body)?, held))
+        };
+        let (bytes, _held) = blocking::spawn(encode).await.ok()??;
+        let share = take(bytes.len())?;
+        Some(Bytes::from_owner(Charged(bytes, Some(share))))
+    }
+
+    /// Compresses at the fastest level. Returns `None` if that saves less than a sixteenth.
+    fn encode(self, plain: &[u8]) -> Option<Vec<u8>> {
+        let mut bytes = match self {
+            Self::Gzip => {
+                let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+                encoder.write_all(plain).ok()?;
+                encoder.finish().ok()?
+            }
+            Self::Zstd => compress_to_vec(plain, CompressionLevel::Fastest),
+        };
+        bytes.shrink_to_fit();
+        (bytes.len() <= plain.len() - plain.len() / 16).then_some(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Coding::*, *};
+
+    #[test]
+    fn the_coding_follows_the_clients_weights() {
+        for (accepted, expected) in [
+            ("", None),
+            ("br", None),
+            ("gzip, deflate, br, zstd", Some(Gzip)),
+            ("ZSTD", Some(Zstd)),
+            ("gzip;q=0.5, zstd ; q=0.6", Some(Zstd)),
+            ("gzip;q=0", None),
+            ("gzip;q=x", None),
+            ("gzip;q=0, *", Some(Zstd)),
+            ("gzip;q=0.5, identity", None),
+            ("*", Some(Gzip)),
+        ] {
+            let header = (header::ACCEPT_ENCODING, accepted.parse().unwrap());
+            let request = HeaderMap::from_iter([header]);
+            assert_eq!(Coding::accepted(&request), expected, "{accepted}");
+        }
+    }
+}

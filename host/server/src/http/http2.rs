@@ -1,0 +1,237 @@
+//! Keeps HTTP/2 connections within the server's limits.
+//!
+//! A client of HTTP/1.1 has one request on a connection, and stalls by not reading its socket. A client of HTTP/2 has many,
+//! and can stall each of them by flow control. So requests are counted here, and each has its own timeout for writing.
+
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    future::poll_fn,
+    pin::{Pin, pin},
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use axum::{
+    body::{Body, Bytes, HttpBody},
+    extract::Request,
+    response::{IntoResponse, Response},
+};
+use hyper::body::{Frame, SizeHint};
+use hyper_util::{rt::TokioTimer, server::conn::auto::Http2Builder};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, sleep},
+};
+
+use super::App;
+use crate::{ServerError, budget::BUDGET};
+
+/// The most requests on a connection at the same time. Chromium sends no more.
+const REQUESTS_MAX: u32 = 256;
+/// This many requests of a connection need no place in [`PLACES`], like those on a browser's six HTTP/1.1 connections.
+const OWN_REQUESTS: usize = 6;
+/// The bytes of request bodies that a client may send before they are read, and so charged to the budget. An HTTP/1.1
+/// connection buffers about as much.
+const CONNECTION_WINDOW_BYTES: u32 = 512 << 10;
+/// The same for one request, so that it cannot block the others.
+const REQUEST_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 2;
+/// A response is passed to the connection in pieces of this size, which shows its progress.
+const PIECE_BYTES: usize = 16 << 10;
+/// A piece of up to this size is copied.
+const COPIED_BYTES: usize = 1 << 10;
+
+/// Places for the further requests of all connections: one for each 64 KiB of the memory budget.
+static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(BUDGET.bodies.size >> 14));
+
+tokio::task_local! {
+    /// When the connection took the last piece of this task's response, unless it has asked for the next one.
+    static TAKEN: Cell<Option<Instant>>;
+}
+
+/// Sets the limits, and makes the connection send a ping after `silence`.
+pub(super) fn configure(mut builder: Http2Builder<'_, Executor>, silence: Duration) {
+    builder
+        .timer(TokioTimer::new())
+        .keep_alive_interval(silence)
+        .max_concurrent_streams(REQUESTS_MAX)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(REQUEST_WINDOW_BYTES);
+}
+
+/// Runs each request as a task. Resets a request whose client takes nothing of its response for `write_wait`.
+#[derive(Clone)]
+pub(super) struct Executor {
+    pub(super) write_wait: Duration,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, request: F) {
+        let write_wait = self.write_wait;
+        tokio::spawn(TAKEN.scope(Cell::new(None), async move {
+            let (mut request, mut timer) = (pin!(request), pin!(sleep(write_wait)));
+            let watched = poll_fn(
+                |cx| match (request.as_mut().poll(cx), TAKEN.with(Cell::get)) {
+                    (Poll::Pending, Some(taken)) => {
+                        timer.as_mut().reset(taken + write_wait);
+                        timer.as_mut().poll(cx)
+                    }
+                    (polled, _) => polled,
+                },
+            );
+            watched.await;
+        }));
+    }
+}
+
+/// The HTTP/2 requests of one connection.
+#[derive(Default)]
+pub(super) struct Requests {
+    begun: AtomicUsize,
+    ended: AtomicUsize,
+}
+
+/// A guard that counts a request until its response has been passed on.
+struct Running {
+    requests: Arc<Requests>,
+    _place: Option<SemaphorePermit<'static>>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.requests.ended.fetch_add(1, Relaxed);
+    }
+}
+
+impl Requests {
+    /// Answers a request, or refuses it with status 503 if the server has too many.
+    pub(super) fn answer(
+        self: &Arc<Self>,
+        app: &App,
+        request: Request,
+    ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
+        // A consumer of gRPC may pause for any time.
+        let may_pause = cfg!(feature = "grpc") && request.uri().path().starts_with("/log.v1.Log/");
+        let admitted = self
+            .begin(&PLACES)
+            .map(|it| (it, app.answer(request, None)));
+        async move {
+            let Some((running, answer)) = admitted else {
+                return Ok(ServerError::Busy.into_response());
+            };
+            Ok(answer.await?.map(|body| {
+                Body::new(Pieces {
+                    body,
+                    rest: Bytes::new(),
+                    may_pause,
+                    _running: running,
+                })
+            }))
+        }
+    }
+
+    /// Only the connection's task calls this.
+    fn begin(self: &Arc<Self>, places: &'static Semaphore) -> Option<Running> {
+        let _place = match self.begun.load(Relaxed) - self.ended.load(Relaxed) {
+            ..OWN_REQUESTS => None,
+            _ => Some(places.try_acquire().ok()?),
+        };
+        self.begun.fetch_add(1, Relaxed);
+        let requests = Arc::clone(self);
+        Some(Running { requests, _place })
+    }
+
+    /// Waits until no request has run for `period`. May take up to twice as long.
+    pub(super) async fn idle(&self, period: Duration) {
+        loop {
+            let ended = self.ended.load(Relaxed);
+            sleep(period).await;
+            if self.begun.load(Relaxed) == ended {
+                return;
+            }
+        }
+    }
+}
+
+/// A response's body, in pieces.
+///
+/// The connection queues a piece as soon as the client has room for all earlier ones, and keeps the last even after the
+/// request's task has ended. That piece is always a small copy, so it holds no share of the budget.
+struct Pieces {
+    body: Body,
+    rest: Bytes,
+    may_pause: bool,
+    _running: Running,
+}
+
+impl Pieces {
+    fn poll_piece(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if self.rest.is_empty() {
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)?);
+            match frame.map(Frame::into_data) {
+                Some(Ok(data)) => self.rest = data,
+                Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
+                None => return Poll::Ready(None),
+            }
+        }
+        let piece = match self.rest.len() {
+            ..=COPIED_BYTES => Bytes::copy_from_slice(&std::mem::take(&mut self.rest)),
+            bytes => self.rest.split_to(PIECE_BYTES.min(bytes - 1)),
+        };
+        Poll::Ready(Some(Ok(Frame::data(piece))))
+    }
+}
+
+impl HttpBody for Pieces {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let polled = self.poll_piece(cx);
+        let taken = (polled.is_ready() && !self.may_pause).then(Instant::now);
+        // Ignore an error: outside the executor's tasks, nothing watches the response.
+        let _ = TAKEN.try_with(|it| it.set(taken));
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let exact = self.body.size_hint().exact();
+        exact.map_or_else(SizeHint::new, |it| {
+            SizeHint::with_exact(it + self.rest.len() as u64)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use super::*;
+
+    #[test]
+    fn a_connection_has_some_requests_of_its_own_and_shares_places_for_more() {
+        let places = Box::leak(Box::new(Semaphore::new(10)));
+        let fill = || {
+            let requests = Arc::<Requests>::default();
+            iter::from_fn(|| requests.begin(places)).collect::<Vec<_>>()
+        };
+        let first = fill();
+        assert_eq!((first.len(), fill().len()), (16, 6));
+        drop(first);
+        assert_eq!(fill().len(), 16);
+    }
+}

@@ -1,0 +1,237 @@
+// The server as browsers and proxies use it: behind nginx, HAProxy and Varnish, through their caches, and over HTTP/2.
+
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { once } from "node:events";
+import { get } from "node:http";
+import { connect } from "node:http2";
+import { join } from "node:path";
+import { text } from "node:stream/consumers";
+import { describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { PROGRAM, Scratch, Server } from "./program.js";
+import { BARE, documented, startProxy } from "./proxy.js";
+import { launch, originOf, serve } from "./site.js";
+
+/** @typedef {import("node:test").TestContext} Context */
+
+const JSON_TYPE = { "content-type": "application/json" };
+const CACHED = ["--cache-seconds", "60"];
+
+/**
+ * @param {Context} t
+ * @param {string[]} args
+ */
+async function startServer(t, args, scratch = new Scratch()) {
+  const start = (/** @type {string | undefined} */ address) =>
+    Server.start(join(scratch.path, "log"), ["--engine", "native", "--disk-reserve", "0", ...args], address);
+  let server = await start(undefined);
+  t.after(() => server.kill().then(() => scratch.remove()));
+  const restart = async () => {
+    await server.kill();
+    server = await start(new URL(server.url).host);
+  };
+  return { url: server.url, restart };
+}
+
+/**
+ * Starts a proxy, and returns the server's URL through it.
+ *
+ * @param {Context} t
+ * @param {import("./proxy.js").Kind} kind
+ * @param {string} config
+ * @param {{ url: string }} server
+ */
+async function through(t, kind, config, server) {
+  const proxy = await startProxy(kind, config, server.url);
+  t.after(proxy.stop);
+  return `${proxy.origin}${config.includes("/logs") ? "/logs" : ""}/`;
+}
+
+/**
+ * Sends JSON in a request that must succeed.
+ *
+ * @param {string} method
+ * @param {string} url
+ * @param {unknown} [body]
+ * @param {Record<string, string>} [headers]
+ */
+async function send(method, url, body, headers) {
+  const response = await fetch(url, { method, headers: { ...JSON_TYPE, ...headers }, body: JSON.stringify(body) });
+  ok(response.ok, `${method} ${url}: ${response.status}`);
+  return response;
+}
+
+/**
+ * Returns a function that reads events until they match a pattern, and returns the match.
+ *
+ * @param {Response} response
+ */
+function eventsOf(response) {
+  const reader = /** @type {ReadableStream} */ (response.body).pipeThrough(new TextDecoderStream()).getReader();
+  let received = "";
+  return async (/** @type {RegExp} */ pattern) => {
+    while (!pattern.test(received)) {
+      const { done, value } = await reader.read();
+      ok(!done, `the events ended without ${pattern}: ${received}`);
+      received += value;
+    }
+    return /** @type {RegExpMatchArray} */ (received.match(pattern));
+  };
+}
+
+/**
+ * Waits until requests wait for the server's first stream.
+ *
+ * @param {{ url: string }} server
+ */
+async function untilWaiting({ url }) {
+  while ((await (await fetch(`${url}v1/streams`)).json()).streams[0].waiting === 0) await sleep(10);
+}
+
+describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
+  for (const kind of /** @type {const} */ (["nginx", "haproxy", "varnish"])) {
+    for (const [name, config] of Object.entries({ "its defaults": BARE[kind], "the manual's settings": documented(kind) })) {
+      test(`streams work behind ${kind} with ${name}`, async (t) => {
+        const server = await startServer(t, []);
+        const url = await through(t, kind, config, server);
+        const stream = `${url}v1/stream/a`;
+        const created = await send("PUT", stream, ["first"]);
+        equal(created.headers.get("location"), stream);
+        await send("PUT", `${url}v1/stream/fork`, undefined, { "stream-forked-from": new URL(stream).pathname });
+
+        const poll = fetch(`${stream}?live=long-poll&offset=${created.headers.get("stream-next-offset")}`);
+        await untilWaiting(server);
+        const one = eventsOf(await fetch(`${stream}?offset=-1&live=sse`));
+        const many = eventsOf(await send("POST", `${url}v1/follow`, { streams: { a: "-1", fork: "now" } }));
+        const [, id = ""] = await one(/"first".\nid: (.+)\n/);
+        await many(/"first"/);
+        await send("POST", stream, ["second"]);
+        await Promise.all([one(/"second"/), many(/"second"/)]);
+        deepEqual(await (await poll).json(), ["second"]);
+
+        const long = "x".repeat(5000);
+        await send("POST", stream, [long], { "stream-closed": "true" });
+        const [, last = ""] = await one(/"streamClosed":true}\nid: (.+)\n/);
+        const resume = (/** @type {string} */ id) => fetch(`${stream}?offset=-1&live=sse`, { headers: { "last-event-id": id } });
+        match(await (await resume(id)).text(), /^event: data\ndata:\["second",/);
+        equal((await resume(last)).status, 204);
+
+        const read = await fetch(`${stream}?offset=-1`);
+        equal(read.headers.get("content-encoding"), "gzip");
+        deepEqual(await read.json(), ["first", "second", long]);
+        const again = await fetch(`${stream}?offset=-1`, { headers: { "if-none-match": read.headers.get("etag") ?? "" } });
+        // A cache that has not stored the answer may fetch and send all of it.
+        ok(again.status === 304 || (config.includes("proxy_cache") && again.ok), `${again.status}`);
+        if (config === BARE[kind]) return;
+
+        await send("PUT", `${url}v1/stream/large`, Array(3).fill("x".repeat(600_000)));
+        match((await send("HEAD", `${url}v1/stream/large`)).headers.get("stream-next-offset") ?? "", /_0+3$/);
+      });
+    }
+  }
+
+  for (const [kind, readers] of /** @type {const} */ ([["nginx", 1000], ["varnish", 100]])) {
+    test(`${readers} long polls collapse in the cache of ${kind}`, async (t) => {
+      const server = await startServer(t, CACHED);
+      const stream = `${await through(t, kind, documented(kind), server)}v1/stream/a`;
+      const end = (await send("PUT", stream)).headers.get("stream-next-offset");
+      const counts = async () => {
+        const metrics = await (await fetch(`${server.url}metrics`)).text();
+        return Number(metrics.match(/^proglog_request_seconds_count (\d+)/m)?.[1]);
+      };
+      const polls = Array.from({ length: readers }, () => get(`${stream}?cursor=1&live=long-poll&offset=${end}`, { agent: false }));
+      const bodies = Promise.all(polls.map(async (it) => text((await once(it, "response"))[0])));
+      await Promise.all(polls.map((it) => once(it, "finish")));
+      await untilWaiting(server);
+      const before = await counts();
+      await send("POST", stream, ["news"]);
+      deepEqual(new Set(await bodies), new Set(['["news"]']));
+      // The append and the first request for metrics count too.
+      const reached = (await counts()) - before - 2;
+      t.diagnostic(`${reached} of ${readers} long polls reached the server`);
+      equal(reached, 1);
+    });
+  }
+
+  // Without its bypass, nginx has only the server's headers to go by.
+  const trusting = documented("nginx").replace("$http_authorization", "");
+  for (const [kind, config] of /** @type {const} */ ([["nginx", trusting], ["varnish", documented("varnish")]])) {
+    test(`a second user gets nothing of a guarded stream from the cache of ${kind}`, async (t) => {
+      const scratch = new Scratch();
+      const file = join(scratch.path, "tokens");
+      const [ann, bob] = ["ann", "bob"].map((name) => ({
+        authorization: `Bearer ${execFileSync(PROGRAM, ["token", file, name, "--admin", `${name}/*`], { encoding: "utf8" }).trim()}`,
+      }));
+      const server = await startServer(t, [...CACHED, "--tokens", file], scratch);
+      const stream = `${await through(t, kind, config, server)}v1/stream/ann/a`;
+      await send("PUT", stream, ["secret"], ann);
+      for (const url of [`${stream}?offset=-1`, `${stream}?offset=-1&live=long-poll`]) {
+        const own = await send("GET", url, undefined, ann);
+        deepEqual(await own.json(), ["secret"]);
+        equal(own.headers.get("cache-control"), "private, max-age=60");
+        match(own.headers.get("vary") ?? "", /authorization/);
+        equal((await fetch(url, { headers: { ...bob } })).status, 403);
+        equal((await fetch(url)).status, 401);
+      }
+    });
+  }
+
+  test("one HTTP/2 connection follows many streams and appends", async (t) => {
+    const server = await startServer(t, []);
+    const session = connect(server.url).on("error", () => {});
+    t.after(() => session.destroy());
+    const path = "/v1/stream/a";
+    await send("PUT", new URL(path, server.url).href);
+    const readers = Array.from({ length: 200 }, () => session.request({ ":path": `${path}?offset=-1&live=sse` }));
+    await Promise.all(readers.map((it) => once(it, "response")));
+    const message = JSON.stringify("x".repeat(20_000));
+    const received = Promise.all(readers.map(text));
+    const append = session.request({ ":path": path, ":method": "POST", "stream-closed": "true", ...JSON_TYPE }).end(message);
+    equal((await once(append, "response"))[0][":status"], 204);
+    ok((await received).every((it) => it.includes(`data:[${message}]\n`)));
+  });
+
+  test("in Chromium", async (t) => {
+    const [browser, site] = await Promise.all([launch(), serve()]);
+    t.after(() => browser.close().then(() => site.close()));
+    const server = await startServer(t, ["--allow-origin", originOf(site)]);
+
+    await t.test("EventSource gets each message once across a kill, and stops after the closure", async () => {
+      const [page, stream] = [await browser.newPage(), `${server.url}v1/stream/a`];
+      await send("PUT", stream, [1, 2]);
+      await page.goto(originOf(site));
+      await page.evaluate((url) => {
+        const one = Object.assign(new EventSource(`${url}v1/stream/a?offset=-1&live=sse`), { got: /** @type {number[]} */ ([]) });
+        const many = Object.assign(new EventSource(`${url}v1/follow?stream=missing&stream=a`), { got: /** @type {number[]} */ ([]) });
+        one.addEventListener("data", ({ data }) => one.got.push(...JSON.parse(data)));
+        many.addEventListener("stream", ({ data }) => many.got.push(...(JSON.parse(data).messages ?? [])));
+        Object.assign(globalThis, { sources: [one, many] });
+      }, server.url);
+      await page.waitForFunction("sources.every((it) => it.got.length === 2)", undefined, { timeout: 0 });
+      await server.restart();
+      await send("POST", stream, 3, { "stream-closed": "true" });
+      await page.waitForFunction("sources.every((it) => it.readyState === EventSource.CLOSED)", undefined, { timeout: 0 });
+      deepEqual(await page.evaluate("sources.map((it) => it.got)"), [[1, 2, 3], [1, 2, 3]]);
+    });
+
+    await t.test("the server's page works below a path", async (t) => {
+      const [page, url] = [await browser.newPage(), await through(t, "nginx", documented("nginx"), server)];
+      /** @type {string[]} */
+      const outside = [];
+      page.context().on("request", (it) => it.url().startsWith(url) || outside.push(it.url()));
+      page.setDefaultTimeout(0);
+      await page.goto(url);
+      await page.locator(".create [name=name]").fill("below");
+      await page.locator(".create [type=submit]").click();
+      await page.locator(".streams .listed").getByText("below").waitFor();
+      const log = page.locator(".logs .log").last();
+      await log.locator(".append [name=value]").fill("hello");
+      const appended = page.waitForResponse((it) => it.request().method() === "POST" && it.url() === url);
+      await log.locator(".append [type=submit]").click();
+      equal((await appended).status(), 200);
+      deepEqual(outside, []);
+    });
+  });
+});
