@@ -279,13 +279,21 @@ impl Simulation {
         let (base, rest) = match route {
             Route::CatchUp => ("stream", ""),
             Route::LongPoll => ("stream", "&live=long-poll"),
-            Route::Events => ("stream", "&live=sse"),
+            Route::Events | Route::Follow => ("stream", "&live=sse"),
             Route::Records { waits: true } => ("records", "&wait_ms=5000"),
             Route::Records { waits: false } => ("records", pick(random, &["", "&bytes_max=100"])),
         };
         let call = Call::new("GET", format!("{}?{start}{rest}", path(base, name)));
         let call = call.header("accept", is_of_records.then_some(LINES));
         let is_slow = route == Route::Events && random.bool();
+        // A followed stream is first read when its response is, so only an offset says where it begins.
+        let (route, call) = match route {
+            Route::Events if !is_slow && start.starts_with("offset=0") && random.bool() => {
+                let uri = format!("/v1/follow?stream={}&{start}", super::request::letter(name));
+                (Route::Follow, Call::new("GET", uri))
+            }
+            _ => (route, call),
+        };
         if waits || races {
             self.note(format_args!(
                 "begin {call}{}",

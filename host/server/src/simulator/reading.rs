@@ -29,7 +29,11 @@ pub(super) enum Route {
     CatchUp,
     LongPoll,
     Events,
-    Records { waits: bool },
+    /// Its client leaves after a minute.
+    Follow,
+    Records {
+        waits: bool,
+    },
 }
 
 impl Route {
@@ -39,7 +43,7 @@ impl Route {
             Self::CatchUp | Self::Records { waits: false } => 0,
             Self::Records { waits: true } => 5 * SECOND_MS,
             Self::LongPoll => 20 * SECOND_MS,
-            Self::Events => 60 * SECOND_MS,
+            Self::Events | Self::Follow => 60 * SECOND_MS,
         }
     }
 }
@@ -109,6 +113,21 @@ impl Chunk {
         }
     }
 
+    /// Parses the data of an event of `/v1/follow`.
+    fn of_notice(json: &str) -> Self {
+        let data: Value = serde_json::from_str(json).unwrap();
+        let field = |name: &str| data[name].as_str().map(str::to_owned);
+        let messages = json.split_once(r#","messages":"#);
+        let messages = messages.and_then(|(_, rest)| rest.strip_suffix('}'));
+        Self {
+            error: field("kind"),
+            body: field("text").or(messages.map(str::to_owned)),
+            next: field("streamNextOffset"),
+            is_up_to_date: data["upToDate"] == true,
+            is_closed: data["streamClosed"] == true,
+        }
+    }
+
     /// Takes the first chunk from the text of events, if it is complete.
     fn of_events(text: &mut String) -> Option<Self> {
         let (mut chunk, mut rest) = (Self::default(), text.as_str());
@@ -116,7 +135,15 @@ impl Chunk {
         loop {
             let (event, after) = rest.split_once("\n\n")?;
             rest = after;
+            if event == ":" {
+                continue;
+            }
             let (kind, data) = event.split_once("\ndata:")?;
+            if kind == "event: stream" {
+                let chunk = Self::of_notice(data.lines().next()?);
+                *text = rest.to_owned();
+                return Some(chunk);
+            }
             let (data, id) = data.split_once("\nid: ").unwrap_or((data, ""));
             ids.push(id.trim_end_matches(".closed"));
             if kind == "event: data" {
@@ -366,7 +393,10 @@ impl Simulation {
             return reader.check_silence(false, self.time.now_ms);
         };
         let response = match response {
-            Ok(response) if reader.route == Route::Events && response.status() == 200 => {
+            Ok(response)
+                if matches!(reader.route, Route::Events | Route::Follow)
+                    && response.status() == 200 =>
+            {
                 reader.progress = Progress::Listening(response.into_body(), String::new());
                 return Ok(());
             }
@@ -406,7 +436,13 @@ impl Simulation {
                     reader.progress = Progress::Done;
                     return reader.check_silence(true, self.time.now_ms);
                 }
-                None => return reader.check_silence(false, self.time.now_ms),
+                None => {
+                    let is_due = self.time.now_ms - reader.began_ms >= reader.route.wait_ms();
+                    if is_due && reader.route == Route::Follow {
+                        reader.progress = Progress::Done;
+                    }
+                    return reader.check_silence(false, self.time.now_ms);
+                }
             }
         }
         violation("events never end", &reader.call)
