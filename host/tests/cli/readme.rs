@@ -125,6 +125,8 @@ fn every_block_is_tried() {
         for block in page.blocks() {
             let is_tried = match &*block.language {
                 "text" | "sh" | "toml" | "rust" | "console" => true,
+                // www/test/users.test.js runs these blocks.
+                "js" | "nginx" if page.name == "docs/tokens.md" => true,
                 // www/test/package.test.js runs these blocks in a browser.
                 "js" => page.name == "README.md",
                 _ => false,
