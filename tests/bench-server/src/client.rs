@@ -19,11 +19,11 @@ pub enum Client {
 impl Client {
     pub async fn open_many(server: &Server, count: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
-        for _ in 0..count {
+        for user in 0..count {
             clients.push(match server.subject {
                 Subject::Redis => Self::Redis(Connection::open(server.port).await?),
                 Subject::Nats(replicas) => Self::open_nats(server.nats_port(), replicas).await?,
-                _ => Self::Http(Connection::open(server.port).await?),
+                _ => Self::Http(server.connect(user).await?),
             });
         }
         Ok(clients)

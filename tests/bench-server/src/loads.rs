@@ -254,7 +254,9 @@ impl Load<'_> {
         );
         let batches = CATCH_UP_BATCHES / streams;
         for at in 0..batches * streams {
-            writer.append(at / batches, (JSON, batch.as_bytes())).await?;
+            writer
+                .append(at / batches, (JSON, batch.as_bytes()))
+                .await?;
         }
         self.settle().await?;
         let mut readers = Vec::new();

@@ -4,6 +4,7 @@
 
 mod arguments;
 mod client;
+mod jwt;
 mod loads;
 mod report;
 mod rows;
@@ -84,10 +85,7 @@ async fn run() -> Result<()> {
 /// Puts a row's load on a new server.
 async fn measure(arguments: &Arguments, row: &Row, subject: Subject) -> Result<Figures> {
     let deadline = Instant::now() + TIME_MAX;
-    let started = timeout_at(
-        deadline,
-        Server::start(arguments, subject, row.descriptors_max),
-    );
+    let started = timeout_at(deadline, Server::start(arguments, subject, row));
     let mut server = started.await.context("the server did not start")??;
     let mut load = Load {
         server: &mut server,

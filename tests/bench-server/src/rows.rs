@@ -14,6 +14,8 @@ pub struct Row {
     pub subjects: Vec<Subject>,
     /// The server's limit of file descriptors, if it is lower than the system's.
     pub descriptors_max: Option<u32>,
+    /// Whether each client is a user, and sends her JWT with each request.
+    pub has_jwts: bool,
     pub lines: Vec<Line>,
 }
 
@@ -46,6 +48,10 @@ pub fn of_server() -> Vec<Row> {
         row("1-stream", 64, append(1), all, &[("appends a second: 64 clients, 1 stream", Rate, Ratio(1.1))]),
         row("64-streams", 64, append(64), all, &[("appends a second: 64 clients, 64 streams", Rate, Ratio(1.1))]),
         row("1k-streams", 64, append(1000), all, &[("appends a second: 64 clients, 1,000 streams", Rate, Ratio(1.1))]),
+        Row {
+            has_jwts: true,
+            ..row("jwt", 64, append(1000), &[Wasm, Native], &[("appends a second: the same, with a JWT in each request", Rate, RatioToRow(0.9, "1k-streams"))])
+        },
         row("10k-streams", 64, append(10_000), all, &[
             ("appends a second: 64 clients, 10,000 streams", Rate, Ratio(1.1)),
             ("p99 of an append, ms: 64 clients, 10,000 streams", P99Ms, Ratio(1.0)),
@@ -109,6 +115,7 @@ fn row(
         work,
         subjects: subjects.to_vec(),
         descriptors_max: None,
+        has_jwts: false,
         lines: lines.iter().map(line).collect(),
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::sleep;
 
-use crate::{arguments::Arguments, wire::Connection};
+use crate::{arguments::Arguments, jwt, rows::Row, wire::Connection};
 
 /// The time between two requests for a server's metrics.
 pub const POLL: Duration = Duration::from_millis(50);
@@ -58,6 +58,7 @@ pub struct Server {
     pub port: u16,
     program: PathBuf,
     descriptors_max: Option<u32>,
+    has_jwts: bool,
     /// `None` for NATS alone, and after a stop.
     process: Option<Process>,
     pub nodes: Vec<Process>,
@@ -66,11 +67,7 @@ pub struct Server {
 
 impl Server {
     /// Starts a subject in an empty directory.
-    pub async fn start(
-        arguments: &Arguments,
-        subject: Subject,
-        descriptors_max: Option<u32>,
-    ) -> Result<Self> {
+    pub async fn start(arguments: &Arguments, subject: Subject, row: &Row) -> Result<Self> {
         let port = arguments.port;
         let mut server = Self {
             subject,
@@ -80,7 +77,8 @@ impl Server {
                 Subject::Redis => "redis-server".into(),
                 _ => arguments.proglog.clone(),
             },
-            descriptors_max,
+            descriptors_max: row.descriptors_max,
+            has_jwts: row.has_jwts,
             process: None,
             nodes: Vec::new(),
             directory: Directory::create(arguments.directory.join(format!("bench-server-{port}")))?,
@@ -129,8 +127,23 @@ impl Server {
             }
             _ => &mut command,
         };
+        if self.has_jwts {
+            let file = self.directory.0.join("secret");
+            fs::write(&file, jwt::SECRET)?;
+            command.args(jwt::OPTIONS.split(' '));
+            command.arg("--jwt-secret-file").arg(file);
+        }
         self.process = Some(Process::start(&mut command, port, &self.directory.0).await?);
         Ok(())
+    }
+
+    /// Opens a connection for HTTP, as this user if the server needs tokens.
+    pub async fn connect(&self, user: usize) -> Result<Connection> {
+        let mut connection = Connection::open(self.port).await?;
+        if self.has_jwts {
+            connection.send_token(&jwt::of_user(user));
+        }
+        Ok(connection)
     }
 
     /// Starts nodes that sync each write. Each has three ports: for clients, for monitoring, and between nodes.
@@ -198,7 +211,7 @@ impl Server {
         if !self.subject.is_proglog() {
             return Ok(None);
         }
-        let mut http = Connection::open(self.port).await?;
+        let mut http = self.connect(0).await?;
         http.begin("GET /metrics", None).await?;
         let text = http.text().await?;
         let mut lines = text.lines();

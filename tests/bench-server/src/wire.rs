@@ -15,6 +15,8 @@ const BUFFER_BYTES_MAX: usize = 256 << 10;
 pub struct Connection {
     socket: TcpStream,
     request: Vec<u8>,
+    /// The header line with a token, if there is one.
+    authorization: String,
     /// Holds received bytes. Those in `start..end` are not consumed yet.
     buffer: Vec<u8>,
     start: usize,
@@ -42,11 +44,16 @@ impl Connection {
         Ok(Self {
             socket,
             request: Vec::new(),
+            authorization: String::new(),
             buffer: vec![0; BUFFER_BYTES_MIN],
             start: 0,
             end: 0,
             head: Head::default(),
         })
+    }
+
+    pub fn send_token(&mut self, token: &str) {
+        self.authorization = format!("Authorization: Bearer {token}\r\n");
     }
 
     /// Sends an HTTP request such as `GET /healthz`, which must succeed. Returns the length of the answer's body.
@@ -61,6 +68,7 @@ impl Connection {
     pub async fn begin(&mut self, request: &str, body: Option<Body<'_>>) -> Result<()> {
         self.request.clear();
         write!(self.request, "{request} HTTP/1.1\r\nHost: 127.0.0.1\r\n")?;
+        self.request.extend(self.authorization.as_bytes());
         if let Some((content_type, bytes)) = body {
             write!(self.request, "Content-Type: {content_type}\r\n")?;
             write!(self.request, "Content-Length: {}\r\n", bytes.len())?;
