@@ -156,6 +156,7 @@ struct Server {
     groups: durable::Groups,
     /// See [`App::with_cache_seconds`].
     cache_seconds: AtomicU32,
+    uploads: book::Uploads,
     stopping: watch::Receiver<bool>,
 }
 
@@ -179,6 +180,7 @@ impl Server {
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             groups: durable::Groups::default(),
             cache_seconds: AtomicU32::new(0),
+            uploads: book::Uploads::default(),
         })
     }
 

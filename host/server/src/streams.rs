@@ -32,7 +32,7 @@ use self::{clock::ServerClock, settings::Settings, stream::Origin};
 pub(crate) use self::{
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
-    state::{Effect, ProducerSeq, is_reserved},
+    state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,
 };
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};

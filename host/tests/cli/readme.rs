@@ -142,7 +142,13 @@ fn every_block_is_tried() {
 
 #[test]
 fn links_lead_to_files_and_headings() {
-    let others = ["BENCHMARKS.md", "CHANGELOG.md", "SECURITY.md", "core/FORMAT.md"].map(Page::read);
+    let others = [
+        "BENCHMARKS.md",
+        "CHANGELOG.md",
+        "SECURITY.md",
+        "core/FORMAT.md",
+    ]
+    .map(Page::read);
     for page in pages().into_iter().chain(others) {
         let (directory, own_name) = page
             .name

@@ -35,7 +35,10 @@ fn a_jwt_has_the_rights_that_its_claims_give_on_each_route() {
     for right in RIGHTS.into_iter().chain(["create"]) {
         let server = guarded_by(&provider, right);
         let creator = key.token(json!({"creates": "mine"}));
-        assert_eq!(server.ask("PUT", "/v1/stream/mine/a", &creator, &[], ""), 201);
+        assert_eq!(
+            server.ask("PUT", "/v1/stream/mine/a", &creator, &[], ""),
+            201
+        );
         for (claims, is_member) in [
             (json!({"org": "mine"}), true),
             (

@@ -39,6 +39,7 @@ const ROUTES: &[Route] = &[
     ("GET", "/producers/YQ", "", &RIGHTS),
     ("POST", "/producers/YQ/records", "", &["append", "admin"]),
     ("PUT", "/v1/stream/mine/a", "", &["create", "admin"]),
+    ("POST", "/v1/producers/YQ/mine/a", "", &["append", "admin"]),
     ("POST", "/v1/stream/mine/a", "hi", &["append", "admin"]),
     ("GET", "/v1/stream/mine/a?offset=-1", "", &["read", "admin"]),
     (

@@ -22,6 +22,7 @@ on_both_engines!(
     batches_stay_whole,
     records_come_as_they_stand_in_the_stores,
     one_that_the_log_forgot_is_found,
+    a_receipt_tells_a_loss_from_a_removal,
 );
 
 const LATE: &str = "source-timestamp-ms";
@@ -271,6 +272,74 @@ fn one_that_the_log_forgot_is_found(engine: &str) {
         server.get("/producers/YQ?search=", "").0,
         StatusCode::BAD_REQUEST
     );
+}
+
+fn a_receipt_tells_a_loss_from_a_removal(engine: &str) {
+    let (server, source) = (serving(engine), source());
+    source.append_batch(["a", "b", "c"]).unwrap();
+    assert_eq!(ship(&server, "YQ", frames(&source, 0)).0, StatusCode::OK);
+    source.append("d").unwrap();
+    let after = |id: &str, frames| {
+        let path = format!("/producers/{id}/records?after=YQ.2.2");
+        server.call_json(request("POST", &path, &[], frames))
+    };
+    // The log forgets a redacted record, but it must not be sent again.
+    server.engine.redact(Offset(2)).unwrap();
+    assert_eq!(after("YQ", frames(&source, 2)).1["known"], 1);
+    assert_eq!(records(&server).len(), 3);
+
+    server.engine.truncate_after(Offset(0)).unwrap();
+    for _ in 0..3 {
+        for id in ["YQ", "Yg"] {
+            let (status, answer) = after(id, frames(&source, 3));
+            assert_eq!(status, StatusCode::CONFLICT);
+            assert_eq!(answer["kind"], "producer_gap");
+        }
+        // In the end another record has the offset.
+        server.post(r#"{"record":{"value":""}}"#);
+    }
+    // The cut has left the first record of the batch.
+    let expected = json!({ "sequence": 3, "offset": 6, "appended": 3, "known": 1 });
+    assert_eq!(ship(&server, "YQ", frames(&source, 0)).1, expected);
+}
+
+#[test]
+fn a_batch_arrives_in_parts_and_is_appended_whole() {
+    let (server, source) = (with("native", HttpOptions::for_records(1000)), source());
+    let value = vec![b'x'; 50_000];
+    source.append_batch([&value, &value, &value]).unwrap();
+    let all = frames(&source, 0);
+    assert_eq!(ship(&server, "YQ", all.clone()).0, 413);
+    let post = |part: String, body: &[u8]| {
+        let path = format!("/producers/YQ/records?part={part}");
+        server.call_json(request("POST", &path, &[], body.to_vec()))
+    };
+    let part = |last: u64, position: usize| {
+        let body = &all[position..all.len().min(position + 60_000)];
+        post(format!("{last}.{position}.{}", all.len()), body)
+    };
+    for (last, position, received) in [
+        (2, 60_000, 0),
+        (2, 0, 60_000),
+        (2, 120_000, 60_000),
+        (2, 60_000, 120_000),
+        (2, 0, 120_000),
+        // Parts of other frames are not mixed in.
+        (7, 120_000, 0),
+    ] {
+        let expected = (StatusCode::ACCEPTED, json!({ "received": received }));
+        assert_eq!(part(last, position), expected);
+        assert_eq!(records(&server).len(), 0);
+    }
+    assert_eq!(part(2, 120_000).1["appended"], 3);
+    assert_eq!(records(&server)[0].batch_remaining(), 2);
+    assert_eq!(part(2, 120_000).1, json!({ "received": 0 }));
+
+    let beyond = format!("2.{}.5000", usize::MAX);
+    for wrong in ["", "2.0", "2.0.x", "2.0.5000", "2.0.10", &beyond] {
+        assert_eq!(post(wrong.to_owned(), &all[..100]).0, 400, "{wrong}");
+    }
+    assert_eq!(post("2.0.4000000000".to_owned(), &all[..2000]).0, 413);
 }
 
 #[test]

@@ -11,7 +11,10 @@ use proglog::{Offset, ProducerLast, Record};
 use serde::Serialize;
 
 use self::request::{AppendRequest, parse_offset};
-pub(super) use self::{request::parse_producer_id, ship::ship};
+pub(super) use self::{
+    request::parse_producer_id,
+    ship::{Uploads, ship},
+};
 use super::{RecordJson, call::Call, json, json_line, json_response, page};
 use crate::{
     Engine, Outcome, ServerError,
@@ -81,7 +84,7 @@ pub(super) fn one_record(offset: Offset) -> Read {
 }
 
 pub(super) async fn producer(call: Call) -> Outcome<Response> {
-    let id = parse_producer_id(call.param("id"))?;
+    let id = (call.owner()).producer_id(parse_producer_id(call.param("id"))?)?;
     let searches = match call.head.uri.query().unwrap_or_default() {
         "" => false,
         "search=log" => true,

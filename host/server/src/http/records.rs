@@ -234,26 +234,32 @@ fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<Post
             ))
         })?;
         record.appended_ms.take_if(|_| !are_copies);
-        if let Some(header) = record
-            .headers
-            .iter()
-            .find(|it| !are_copies && is_reserved(&it.name))
-        {
-            return Err(ServerError::invalid(format!(
-                "the header {:?} is reserved for the server; choose a name that does not begin with a colon",
-                header.name
-            )));
-        }
-        // Do not check an empty value: it is a tombstone, not a message.
-        if is_json && !record.value.is_empty() {
-            let text = str::from_utf8(&record.value)
-                .map_err(|error| ServerError::NotJson(error.to_string()))?;
-            serde_json::from_str::<serde::de::IgnoredAny>(text)
-                .map_err(|error| ServerError::NotJson(error.to_string()))?;
-        }
+        let names = record.headers.iter().filter(|_| !are_copies);
+        check_record(names.map(|it| &*it.name), &record.value, is_json)?;
         records.push(record);
     }
     Ok(records)
+}
+
+/// Refuses a record with a reserved header name, or with a value that its stream's type does not allow.
+pub(super) fn check_record<'a>(
+    mut names: impl Iterator<Item = &'a str>,
+    value: &[u8],
+    is_json: bool,
+) -> Outcome<()> {
+    if let Some(name) = names.find(|it| is_reserved(it)) {
+        return Err(ServerError::invalid(format!(
+            "the header {name:?} is reserved for the server; choose a name that does not begin with a colon"
+        )));
+    }
+    // Do not check an empty value: it is a tombstone, not a message.
+    if is_json && !value.is_empty() {
+        let text =
+            str::from_utf8(value).map_err(|error| ServerError::NotJson(error.to_string()))?;
+        serde_json::from_str::<serde::de::IgnoredAny>(text)
+            .map_err(|error| ServerError::NotJson(error.to_string()))?;
+    }
+    Ok(())
 }
 
 pub(super) async fn remove(call: Call) -> Outcome<Response> {

@@ -77,6 +77,7 @@ pub(super) const REST: &[Route] = routes! {
     POST   "/v1/records[/{*name}]"           APPEND         records::append,   "Append records, all or none";
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
+    POST   "/v1/producers/{id}/{*name}"      APPEND         book::ship,        "Append the records of another log to a stream";
     GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
     POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";

@@ -2,7 +2,7 @@
 
 use std::{io, ops::Range, sync::Arc};
 
-use proglog::{Durability, Offset, Options};
+use proglog::{Durability, Offset, Options, ProducerLast};
 
 use super::{Append, Appended, Bounds, Tail};
 use crate::{Engine, Outcome, ServerError};
@@ -61,6 +61,11 @@ pub(crate) trait Policy: Send {
     /// Updates the state after a request was appended, and returns the request's answer.
     fn apply(&mut self, _request: &Append, offsets: Range<Offset>) -> Appended {
         Appended::at(offsets)
+    }
+
+    /// Returns the last record that was shipped from the source with this name, even if it was removed since.
+    fn source_last(&self, _name: &str) -> Option<ProducerLast> {
+        None
     }
 
     /// Stores the state that must survive a change. Returns `false` if the change must be skipped.

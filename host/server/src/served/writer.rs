@@ -211,8 +211,18 @@ impl Commit<'_> {
         Ok(self.writer.policy.apply(request, offsets))
     }
 
+    /// Returns what `look` finds in the log, and has the commit make that durable.
+    pub(crate) fn confirm<T>(
+        &mut self,
+        look: impl FnOnce(&dyn Engine, &dyn Policy) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let open = self.log.ready(self.writer)?;
+        self.owe(Durability::Synced, open.engine());
+        look(open.engine(), &*self.writer.policy)
+    }
+
     /// Requires all records in the log to have at least this durability when the commit finishes.
-    pub(crate) fn owe(&mut self, durability: Durability, engine: &dyn Engine) {
+    fn owe(&mut self, durability: Durability, engine: &dyn Engine) {
         let (owed, _) = self.owed.get_or_insert((durability, engine.generation()));
         if durability == Durability::Synced {
             *owed = durability;

@@ -8,7 +8,7 @@ use super::{
     log::{Condition, Log, Marks, PRODUCERS, READERS},
     model::{Model, NAMES, NEXT},
     reading::{LINES, records},
-    request::{Name, ROOT, path},
+    request::{Name, ROOT, SHIP, path},
     simulation::{Checked, Simulation, violation},
 };
 
@@ -179,6 +179,9 @@ impl Audit<'_> {
             if depth == Depth::Records && name != ROOT && !log.is_closed() {
                 self.writers(name, &mut log)?;
             }
+            if depth == Depth::Records && name != ROOT && self.simulation.plan.ships {
+                self.source(name, &mut log)?;
+            }
             if depth >= Depth::Bounds {
                 self.bounds(name, &mut log, depth == Depth::Sizes)?;
             }
@@ -347,6 +350,17 @@ impl Audit<'_> {
                 }
             };
             require(is_right, || "a named reader's position is wrong")?;
+        }
+        Ok(())
+    }
+
+    /// Compares the last record that was shipped, through a request without records.
+    fn source(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
+        let answer = self.ask(Call::new("POST", path(SHIP, name))).json();
+        let last = answer["sequence"].as_u64().zip(answer["offset"].as_u64());
+        while log.shipped().map(|it| (it.0, it.1 as u64)) != last {
+            let is_forgotten = log.forget(|it| it.shipped.is_some(), |it| it.shipped = None);
+            require(is_forgotten, || "a source's last record is wrong")?;
         }
         Ok(())
     }

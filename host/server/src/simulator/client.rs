@@ -15,7 +15,7 @@ pub(super) struct Call {
     pub(super) method: &'static str,
     uri: String,
     headers: Vec<(&'static str, String)>,
-    body: String,
+    body: Vec<u8>,
 }
 
 impl Call {
@@ -24,7 +24,7 @@ impl Call {
             method,
             uri,
             headers: Vec::new(),
-            body: String::new(),
+            body: Vec::new(),
         }
     }
 
@@ -34,6 +34,10 @@ impl Call {
     }
 
     pub(super) fn body(self, body: String) -> Self {
+        self.bytes(body.into())
+    }
+
+    pub(super) fn bytes(self, body: Vec<u8>) -> Self {
         Self { body, ..self }
     }
 
@@ -52,7 +56,8 @@ impl fmt::Display for Call {
         for (name, value) in self.headers.iter().filter(|it| it.0 != "content-type") {
             write!(f, " {name}:{value}")?;
         }
-        write!(f, " {}", self.body.replace('\n', " "))
+        let body = String::from_utf8_lossy(&self.body);
+        write!(f, " {}", body.replace(char::is_control, " "))
     }
 }
 
@@ -88,6 +93,7 @@ impl Answer {
     pub(super) fn is_as(&self, expected: &Expected) -> bool {
         let has = |&(name, number): &(&str, u64)| match self.number(name) {
             None if name == NEXT => self.json()["next_offset"] == number,
+            None if matches!(name, "sequence" | "offset") => self.json()[name] == number,
             found => found.is_some_and(|found| found as u64 == number),
         };
         expected.statuses.contains(&self.status)

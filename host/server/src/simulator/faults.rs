@@ -219,6 +219,7 @@ impl Simulation {
                 if_match: None,
                 as_records: name == ROOT,
                 is_copied: false,
+                after: None,
             });
             if self.send(&[Request { name, change }])?[0].status != 409 {
                 break;

@@ -130,6 +130,9 @@ impl Simulation {
             },
             // Few requests can do anything with a closed stream.
             _ if self.log(name).is_closed() && one_in(random, 4) => Change::Delete,
+            _ if name != ROOT && action != Action::Close && self.plan.ships && random.bool() => {
+                Change::Append(self.shipment(random, name))
+            }
             _ => Change::Append(self.append(random, name, action == Action::Close)),
         };
         Request { name, change }
@@ -232,6 +235,25 @@ impl Simulation {
             }),
             as_records,
             is_copied,
+            after: None,
+        }
+    }
+
+    /// Returns a batch from another log. It may repeat sequences or skip some, or rely on a lost record.
+    fn shipment(&mut self, random: &mut Rng, name: Name) -> Append {
+        let next = self.log(name).shipped().map_or(0, |it| it.0 + 1);
+        let first = (next + pick(random, &[0, 1, 2, 2, 2, 2, 5])).saturating_sub(2);
+        let mut slots = self.slots(random.usize(1..=2), Marks::default(), Durability::Synced);
+        for (slot, sequence) in slots.iter_mut().zip(first..) {
+            slot.marks.shipped = Some(sequence);
+            slot.key = random.bool().then(|| random.u8(..2));
+        }
+        Append {
+            slots,
+            if_match: None,
+            as_records: true,
+            is_copied: false,
+            after: next.checked_sub(pick(random, &[0, 1, 1, 1, 2, u64::MAX])),
         }
     }
 

@@ -23,7 +23,7 @@ pub(super) struct Slot {
     pub(super) value_bytes: usize,
     pub(super) key: Option<u8>,
     pub(super) condition: Condition,
-    /// Only the last record of a request has any.
+    /// Only the last record of a request has any, unless the request was shipped.
     pub(super) marks: Marks,
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
@@ -44,6 +44,8 @@ pub(super) enum Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Marks {
     pub(super) producer: Option<Producer>,
+    /// The record's sequence, if it was shipped from the one source of a run. Each record of such a request has one.
+    pub(super) shipped: Option<u64>,
     pub(super) stream_seq: Option<u32>,
     pub(super) closes: bool,
 }
@@ -153,6 +155,12 @@ impl Log {
     pub(super) fn producer(&self, id: u8) -> Option<Producer> {
         let mut producers = self.slots.iter().filter_map(|slot| slot.marks.producer);
         producers.rfind(|producer| producer.id == id)
+    }
+
+    /// Returns the sequence and the offset of the last record that was shipped.
+    pub(super) fn shipped(&self) -> Option<(u64, usize)> {
+        let mut slots = self.slots.iter().enumerate().rev();
+        slots.find_map(|(offset, slot)| Some((slot.marks.shipped?, offset)))
     }
 
     pub(super) fn stream_seq(&self) -> Option<u32> {

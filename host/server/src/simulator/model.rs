@@ -217,6 +217,22 @@ impl Model {
 
     fn append(&self, name: Name, log: &Log, append: &Append) -> Vec<Outcome> {
         let refused = |expected| (expected, self.clone());
+        if let Some(sequence) = append.marks().shipped {
+            let last = log.shipped().map(|it| it.0);
+            let new = append.slots.iter().filter(|it| it.marks.shipped > last);
+            let mut model = self.changed(name, |log| log.slots.extend(new));
+            let (highest, offset) = model.log(name).shipped().unwrap();
+            let shipped = status(&[200])
+                .with("sequence", highest)
+                .with("offset", offset);
+            return vec![match append.after > last {
+                true => refused(error(&[409], "producer_gap")),
+                false if log.is_closed() && Some(sequence) > last => {
+                    refused(error(&[409], "closed"))
+                }
+                false => (shipped, model),
+            }];
+        }
         if let Some(expected) = verdict(log, append) {
             return vec![refused(expected)];
         }

@@ -103,6 +103,8 @@ pub(super) struct Plan {
     pub(super) unsynced_percent: u8,
     pub(super) has_expiry: bool,
     pub(super) has_retention: bool,
+    /// Whether half of the appends to streams are shipped from another log.
+    pub(super) ships: bool,
     /// `None` if the journal is never used.
     pub(super) journal: Option<JournalLimits>,
     /// Whether one call can sync the whole file system.
@@ -122,6 +124,7 @@ impl Plan {
             unsynced_percent: pick(random, &[0, 20, 70]),
             has_expiry: random.u8(..3) == 0,
             has_retention: random.u8(..3) == 0,
+            ships: random.clone().fork().u8(..4) == 0,
             journal: None,
             has_shared_sync: false,
             actions,

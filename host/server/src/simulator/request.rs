@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use proglog::Durability;
+use proglog::{AppendOptions, Clock, Durability, NewRecord, Offset, Options, Sequencer};
 use serde_json::json;
 
 use super::{
@@ -16,6 +16,8 @@ use super::{
 pub(super) type Name = usize;
 /// The log at `/`.
 pub(super) const ROOT: Name = 0;
+/// The route for the records of the one source of a run.
+pub(super) const SHIP: &str = "producers/YQ";
 
 #[derive(Clone, Debug)]
 pub(super) struct Request {
@@ -68,6 +70,8 @@ pub(super) struct Append {
     pub(super) as_records: bool,
     /// Whether the records are copies that keep their time of arrival.
     pub(super) is_copied: bool,
+    /// For shipped records: the sequence that the stream must have already.
+    pub(super) after: Option<u64>,
 }
 
 impl Append {
@@ -199,7 +203,24 @@ impl Create {
 }
 
 impl Append {
+    fn ship(&self, name: Name, format: Format, first: u64) -> Call {
+        let values: Vec<_> = self.slots.iter().map(|it| format.value(it)).collect();
+        let records = self.slots.iter().zip(&values);
+        let records = records.map(|(slot, value)| NewRecord::new(value).key(slot.key.as_slice()));
+        // The source's clock is far behind, which must not age its records.
+        let records: Vec<_> = records.map(|it| it.timestamp_ms(1000)).collect();
+        let options = AppendOptions::new();
+        let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));
+        let (_, frames) = (sequencer.encode(&records, options, Offset(first), 0)).unwrap();
+        let query = self.after.map(|it| format!("?after=YQ.{it}.99999"));
+        Call::new("POST", path(SHIP, name) + &query.unwrap_or_default())
+            .bytes(frames.as_bytes().to_vec())
+    }
+
     fn call(&self, name: Name, format: Format) -> Call {
+        if let Some(first) = self.slots[0].marks.shipped {
+            return self.ship(name, format, first);
+        }
         let mut query = Vec::new();
         match self.slots[0].durability {
             Durability::Synced => {}

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use proglog::{Durability, GapCause, Offset, Options, Retention};
+use proglog::{Durability, GapCause, Offset, Options, ProducerLast, Retention};
 
 use super::{
     Settings,
@@ -352,6 +352,10 @@ impl Policy for StreamPolicy {
             offsets.start..if is_marker { last.offset } else { offsets.end },
             &last,
         )
+    }
+
+    fn source_last(&self, name: &str) -> Option<ProducerLast> {
+        self.checkpoint.state.source_last(name)
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {

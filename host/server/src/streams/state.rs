@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use proglog::{Header, Offset, Record};
+use proglog::{Header, Offset, ProducerLast, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::{Outcome, ServerError, posted::PostedRecord};
@@ -16,12 +16,17 @@ const RESERVED: char = ':';
 const PRODUCER_ID: &str = ":producer";
 const PRODUCER_EPOCH: &str = ":epoch";
 const PRODUCER_SEQ: &str = ":seq";
+/// Takes the place of [`PRODUCER_ID`] and [`PRODUCER_EPOCH`] in a record that was shipped from another log.
+const SOURCE: &str = ":source";
+/// Precedes a source's name among the ids of producers. No header of a request can have this character.
+const SOURCE_PREFIX: char = '\0';
 const STREAM_SEQ: &str = ":stream-seq";
 const STREAM_CLOSED: &str = ":closed";
-pub(super) const HEADERS: [&str; 5] = [
+pub(super) const HEADERS: [&str; 6] = [
     PRODUCER_ID,
     PRODUCER_EPOCH,
     PRODUCER_SEQ,
+    SOURCE,
     STREAM_SEQ,
     STREAM_CLOSED,
 ];
@@ -77,6 +82,27 @@ struct Progress {
     offset: Offset,
 }
 
+impl ProducerSeq {
+    fn of_source(name: &str, seq: u64) -> Self {
+        let id = format!("{SOURCE_PREFIX}{name}");
+        Self { id, epoch: 0, seq }
+    }
+}
+
+/// Returns the headers of a record that was shipped from the source with this name. Each such record has them, so that
+/// the state is exact after a cut anywhere.
+pub(crate) fn source_headers(name: &str, sequence: u64) -> [Header; 2] {
+    [
+        Header::new(SOURCE, name),
+        Header::new(PRODUCER_SEQ, sequence.to_string()),
+    ]
+}
+
+/// Returns whether a record has these [`source_headers`].
+pub(crate) fn is_of_source(record: &Record, name: &str, sequence: u64) -> bool {
+    Effect::of(record).producer == Some(ProducerSeq::of_source(name, sequence))
+}
+
 impl Effect {
     pub(super) fn of(record: &Record) -> Self {
         Self::parse(record.offset(), record.value(), record.headers())
@@ -109,6 +135,9 @@ impl Effect {
                         epoch: 0,
                         seq: 0,
                     })
+                }
+                (SOURCE, producer) => {
+                    *producer = Some(ProducerSeq::of_source(&text(header), 0));
                 }
                 (PRODUCER_EPOCH, Some(producer)) => producer.epoch = number(header),
                 (PRODUCER_SEQ, Some(producer)) => producer.seq = number(header),
@@ -173,7 +202,10 @@ impl State {
             };
             return if is_retry { Ok(true) } else { Err(closed()) };
         }
-        if let Some(ProducerSeq { id, epoch, seq }) = &effect.producer {
+        // The sequences of a source may skip. Its known records were left out before the append.
+        if let Some(ProducerSeq { id, epoch, seq }) = &effect.producer
+            && !id.starts_with(SOURCE_PREFIX)
+        {
             let expected = match self.producers.get(id) {
                 None => 0,
                 Some(last) if *epoch < last.epoch => {
@@ -273,6 +305,11 @@ impl State {
 
     pub(super) fn last_seq(&self, producer: &str) -> Option<u64> {
         self.producers.get(producer).map(|last| last.seq)
+    }
+
+    pub(super) fn source_last(&self, name: &str) -> Option<ProducerLast> {
+        let last = self.producers.get(&ProducerSeq::of_source(name, 0).id)?;
+        Some(ProducerLast::new(last.seq, last.offset))
     }
 
     /// Returns the offset after the last message, if the stream is closed.

@@ -1,15 +1,32 @@
-//! Appends records shipped from another log. They arrive as frames in the store file format.
+//! Appends records that are shipped from another log, their *source*, to a stream or to the log at `/`.
+//!
+//! They arrive as frames in the store file format. A record's offset in its source is its *sequence*. The log knows
+//! each source's highest sequence, so a sender may repeat records, group them otherwise, and skip sequences.
 
-use axum::{body::Bytes, response::Response};
-use proglog::{Clock, Damaged, Durability, Frame, Frames, Header, Offset, ProducerLast, Record};
+mod batches;
+mod source;
+mod uploads;
+
+use std::str::FromStr;
+
+use axum::{body::Bytes, http::StatusCode, response::Response};
+use proglog::{Clock, Durability, Header, Offset, ProducerLast, Record};
 use serde::Serialize;
 
-use super::parse_producer_id;
+pub(in crate::http) use self::uploads::Uploads;
+use self::{
+    batches::Batches,
+    source::{Receipt, Source},
+    uploads::{Part, Upload},
+};
 use crate::{
     Outcome, ServerError,
+    budget::Charged,
     http::{
         call::{Call, append_memory},
         json,
+        query::Query,
+        records::check_record,
     },
     posted::PostedRecord,
     served::{Append, ServedLog},
@@ -36,84 +53,143 @@ pub(super) struct Shipped {
     known: u64,
 }
 
+/// The answer to a part that does not complete its frames.
+#[derive(Serialize)]
+struct Received {
+    /// The position of the next part.
+    received: usize,
+}
+
 pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
-    let source = parse_producer_id(call.param("id"))?;
+    // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    let memory = append_memory(body.0.len(), body.0.len() / FRAME_BYTES_MIN).await?;
-    let shipped = call.server.root.call(move |log| {
-        let _memory = memory;
-        append_new(log, &source, &Bytes::from_owner(body))
+    let source = Source::new(&call, call.param("id"))?;
+    let query = call.head.uri.query().unwrap_or_default();
+    let mut query = Query::parse_only(query, &["after", "part"])?;
+    let after = query.take("after").map(|it| Receipt::parse(&call, &it));
+    let part = query.take("part").map(|it| Part::parse(&it));
+    let (after, part, (log, stream)) = (after.transpose()?, part.transpose()?, call.log()?);
+    let parts = match part {
+        None => vec![body],
+        Some(part) => match call.server.uploads.add(&call, &source, part, body)? {
+            Upload::Complete(parts) => parts,
+            Upload::Incomplete(received) => {
+                let mut response = json(&Received { received })?;
+                *response.status_mut() = StatusCode::ACCEPTED;
+                return Ok(response);
+            }
+        },
+    };
+    let bytes = parts.iter().map(|it| it.0.len()).sum();
+    let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
+    let (in_use, is_json) = (log.in_use(), stream.map(|it| it.is_json));
+    let shipped = log.call(move |log| {
+        let (_held, frames) = ((memory, in_use), join(parts));
+        check(&frames, is_json)?;
+        let shipped = append_new(log, &source, after.as_ref(), frames);
+        log.maintain(false);
+        shipped
     });
     json(&shipped.await?)
 }
 
-/// Appends the records of `frames` that this log does not have yet. `source` is the id of the sending log, and becomes
-/// each record's producer id. The record's offset in the sending log becomes its sequence. All records counted in the
-/// result are durable.
+fn join(parts: Vec<Charged>) -> Bytes {
+    match <[Charged; 1]>::try_from(parts) {
+        Ok([body]) => Bytes::from_owner(body),
+        Err(parts) => {
+            let slices: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
+            slices.concat().into()
+        }
+    }
+}
+
+/// Checks all frames, so that an invalid request changes nothing. `is_json` is `None` for the log at `/`.
+fn check(frames: &Bytes, is_json: Option<bool>) -> Outcome<()> {
+    let (mut batches, mut has_whole) = (Batches::of(frames.clone()), false);
+    while let Some(batch) = batches.next()? {
+        has_whole |= batch.is_whole;
+        if let Some(is_json) = is_json {
+            for record in &batch.records {
+                check_record(record.headers().map(|it| it.0), record.value(), is_json)?;
+            }
+        }
+    }
+    match has_whole || frames.is_empty() {
+        true => Ok(()),
+        false => Err(ServerError::invalid(
+            "the body contains no complete batch; send at least one batch with all its records",
+        )),
+    }
+}
+
+/// Appends the records of `frames` that this log does not have yet, unless it has lost the record of `after`. All
+/// records counted in the result are durable.
 ///
 /// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
-fn append_new(log: &ServedLog, source: &[u8], frames: &Bytes) -> Outcome<Shipped> {
-    let mut batches = Batches::of(frames.clone());
-    // Check all frames before appending anything, so that an invalid request changes nothing.
-    let mut whole = 0;
-    while let Some(batch) = batches.next()? {
-        whole += u64::from(batch.is_whole);
-    }
-    if whole == 0 && !frames.is_empty() {
-        return Err(ServerError::invalid(
-            "the body contains no complete batch; send at least one batch with all its records",
-        ));
-    }
+fn append_new(
+    log: &ServedLog,
+    source: &Source,
+    after: Option<&Receipt>,
+    frames: Bytes,
+) -> Outcome<Shipped> {
     let (mut batches, now_ms) = (
-        Batches::of(frames.clone()),
+        Batches::of(frames),
         Clock::default().now_ms().unwrap_or_default(),
     );
     log.commit(0, |commit| {
-        let last = log.inspect(|engine, _| {
-            let last = engine.producer_last(source)?;
-            // Sync even if nothing is appended: records from an earlier request may not be durable yet.
-            commit.owe(Durability::Synced, engine);
-            Ok(last)
-        })?;
+        // Sync even if nothing is appended: records from an earlier request may not be durable yet.
+        let last = commit.confirm(|engine, policy| source.last_after(after, engine, policy))?;
         let mut shipped = Shipped {
             last,
             ..Shipped::default()
         };
         while let Some(batch) = batches.next()?.filter(|batch| batch.is_whole) {
-            let (count, sequence) = (batch.records.len() as u64, batch.last.0);
-            if shipped.last.is_some_and(|last| sequence <= last.sequence) {
-                shipped.known += count;
+            // A cut may have left the first records of a batch here.
+            let is_known = |it: &Record| shipped.last.is_some_and(|l| it.offset().0 <= l.sequence);
+            let known = batch.records.partition_point(is_known);
+            let new = &batch.records[known..];
+            shipped.known += known as u64;
+            if new.is_empty() {
                 continue;
             }
-            let records = batch
-                .records
-                .iter()
-                .map(|record| posted(record, source, now_ms))
-                .collect();
             let appended = commit.append(&Append {
-                records,
+                records: new.iter().map(|it| posted(it, source, now_ms)).collect(),
                 options: Durability::Synced.into(),
                 expected_end: None,
             })?;
-            shipped.last = Some(ProducerLast::new(
-                sequence,
-                Offset(appended.next.offset.0 - 1),
-            ));
-            shipped.appended += count;
+            let sequence = new.last().map_or(0, |it| it.offset().0);
+            let offset = Offset(appended.next.offset.0 - 1);
+            shipped.last = Some(ProducerLast::new(sequence, offset));
+            shipped.appended += new.len() as u64;
         }
         Ok(shipped)
     })?
 }
 
-fn posted(record: &Record, source: &[u8], now_ms: u64) -> PostedRecord {
-    PostedRecord {
+fn posted(record: &Record, source: &Source, now_ms: u64) -> PostedRecord {
+    let mut posted = PostedRecord {
         value: record.value().to_vec(),
         key: record.key().unwrap_or_default().to_vec(),
         headers: headers(record, now_ms),
         timestamp_ms: Some(record.timestamp_ms().unwrap_or_default()),
-        producer: Some((source.to_vec(), record.offset().0)),
         ..PostedRecord::default()
-    }
+    };
+    source.sign(&mut posted, record.offset().0);
+    posted
+}
+
+/// Splits a query parameter at its dots into three fields, and parses them. `form` is for the error message.
+fn fields<A: FromStr, B: FromStr>(text: &str, form: &str) -> Outcome<(A, B, B)> {
+    let parse = || {
+        let (first, rest) = text.split_once('.')?;
+        let (second, third) = rest.split_once('.')?;
+        Some((
+            first.parse().ok()?,
+            second.parse().ok()?,
+            third.parse().ok()?,
+        ))
+    };
+    parse().ok_or_else(|| ServerError::invalid(format!("{text:?} is invalid; give {form}")))
 }
 
 fn headers(record: &Record, now_ms: u64) -> Vec<Header> {
@@ -128,98 +204,4 @@ fn headers(record: &Record, now_ms: u64) -> Vec<Header> {
         .filter(|_| !has)
         .map(|ms| Header::new(SOURCE_TIMESTAMP_HEADER, ms.to_string()));
     headers.chain(source).collect()
-}
-
-/// Records that were appended together.
-struct Batch {
-    records: Vec<Record>,
-    /// The last offset of the batch, even if its record was removed.
-    last: Offset,
-    /// Whether the batch is known to be complete.
-    is_whole: bool,
-}
-
-/// Splits the frames of a store into batches.
-struct Batches {
-    rest: Frames,
-    /// The first record of the next batch, if it was read already.
-    first: Option<Record>,
-    /// The lowest offset that the next frame may have.
-    next: Offset,
-}
-
-impl Batches {
-    fn of(frames: Bytes) -> Self {
-        Self {
-            rest: Frames::new(frames),
-            first: None,
-            next: Offset(0),
-        }
-    }
-
-    fn next(&mut self) -> Outcome<Option<Batch>> {
-        let mut batch: Option<Batch> = None;
-        loop {
-            let frame = match self.first.take() {
-                Some(record) => Frame::Record(record),
-                None => match self.frame()? {
-                    Some(frame) => frame,
-                    None => return Ok(batch),
-                },
-            };
-            match (frame, &mut batch) {
-                (Frame::Record(record), None) => {
-                    let last = record.batch_last();
-                    batch = Some(Batch {
-                        is_whole: record.offset() == last,
-                        records: vec![record],
-                        last,
-                    });
-                }
-                (Frame::Record(record), Some(before)) if record.offset() <= before.last => {
-                    before.is_whole = record.offset() == before.last;
-                    before.records.push(record);
-                }
-                (Frame::Record(record), Some(before)) => {
-                    before.is_whole = true;
-                    self.first = Some(record);
-                    return Ok(batch);
-                }
-                (Frame::Gap(_), None) => {}
-                (Frame::Gap(gap), Some(before)) => before.is_whole |= gap.last >= before.last,
-            }
-            if batch.as_ref().is_some_and(|batch| batch.is_whole) {
-                return Ok(batch);
-            }
-        }
-    }
-
-    fn frame(&mut self) -> Outcome<Option<Frame>> {
-        let Some(frame) = self.rest.next_frame() else {
-            return Ok(None);
-        };
-        let bad = |what: String| {
-            ServerError::invalid(format!("{what}; send frames as they are stored in the log"))
-        };
-        let frame = frame.map_err(|reason| match reason {
-            Damaged::Length => {
-                ServerError::invalid("the body ends within a frame; send whole frames")
-            }
-            _ => bad(format!(
-                "the frame at or after offset {} is damaged: {reason}",
-                self.next
-            )),
-        })?;
-        let (first, last) = match &frame {
-            Frame::Record(record) => (record.offset(), record.offset()),
-            Frame::Gap(gap) => (gap.first, gap.last),
-        };
-        if last < self.next || last.0 == u64::MAX {
-            return Err(bad(format!(
-                "offset {first} does not come after the preceding offsets in the body"
-            )));
-        }
-        self.next = last.next();
-        Ok(Some(frame))
-    }
 }

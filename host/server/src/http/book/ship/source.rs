@@ -1,0 +1,129 @@
+//! Identifies the records of a source in the log that receives them.
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use proglog::{GapCause, Offset, Producer, ProducerLast};
+
+use super::fields;
+use crate::{
+    Engine, ErrorKind, Outcome, ServerError,
+    access::LogName,
+    http::{book::parse_producer_id, call::Call},
+    posted::PostedRecord,
+    served::Policy,
+    streams::{is_of_source, source_headers},
+};
+
+/// A log that ships its records.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) enum Source {
+    /// In the log at `/`, a source is the producer with this id. The engine knows it only by records that are left.
+    Producer(Vec<u8>),
+    /// A stream's state has the last sequence of the source with this name, whatever is removed.
+    Named(String),
+}
+
+/// The last record that a sender saw acknowledged. It may be of an earlier source of the same sender.
+pub(super) struct Receipt {
+    source: Source,
+    last: ProducerLast,
+}
+
+impl Source {
+    /// Takes the id in base64.
+    pub(super) fn new(call: &Call, id: &str) -> Outcome<Self> {
+        let id = parse_producer_id(id)?;
+        if !(1..=Producer::ID_BYTES_MAX).contains(&id.len()) {
+            return Err(ServerError::invalid(format!(
+                "the producer id has {} bytes; give 1 to {}",
+                id.len(),
+                Producer::ID_BYTES_MAX
+            )));
+        }
+        // Readers see the id. Without its owner, one of them could raise the sequence of another's source.
+        let owner = call.owner();
+        Ok(match call.log_name() {
+            LogName::Root => Self::Producer(owner.producer_id(id)?),
+            LogName::Stream(_) => {
+                Self::Named(owner.producer_name(&BASE64_URL_SAFE_NO_PAD.encode(id))?)
+            }
+        })
+    }
+
+    /// Marks a record as that of this source.
+    pub(super) fn sign(&self, record: &mut PostedRecord, sequence: u64) {
+        match self {
+            Self::Producer(id) => record.producer = Some((id.clone(), sequence)),
+            Self::Named(name) => record.headers.extend(source_headers(name, sequence)),
+        }
+    }
+
+    /// Returns the source's last record. Fails if the log has lost the record of `after`.
+    pub(super) fn last_after(
+        &self,
+        after: Option<&Receipt>,
+        engine: &dyn Engine,
+        policy: &dyn Policy,
+    ) -> Outcome<Option<ProducerLast>> {
+        let last = self.last(engine, policy)?;
+        let Some(after) = after.filter(|it| it.source != *self || !it.is_within(last)) else {
+            return Ok(last);
+        };
+        if !after.is_within(after.source.last(engine, policy)?) && !after.is_in(engine)? {
+            let message = format!(
+                "the log no longer has the record with the sequence {}: it was cut, restored from a backup or created \
+                 again; ask for the last sequence, and send the later records again",
+                after.last.sequence
+            );
+            return Err(ServerError::protocol(409, "producer_gap", message));
+        }
+        Ok(match after.source == *self {
+            true => Some(after.last),
+            false => last,
+        })
+    }
+
+    fn last(&self, engine: &dyn Engine, policy: &dyn Policy) -> Outcome<Option<ProducerLast>> {
+        match self {
+            Self::Producer(id) => Ok(engine.producer_last(id)?),
+            Self::Named(name) => Ok(policy.source_last(name)),
+        }
+    }
+}
+
+impl Receipt {
+    pub(super) fn parse(call: &Call, text: &str) -> Outcome<Self> {
+        let (id, sequence, offset): (String, _, _) = fields(text, "after=ID.SEQUENCE.OFFSET")?;
+        Ok(Self {
+            source: Source::new(call, &id)?,
+            last: ProducerLast::new(sequence, Offset(offset)),
+        })
+    }
+
+    fn is_within(&self, last: Option<ProducerLast>) -> bool {
+        last.is_some_and(|it| it.sequence >= self.last.sequence)
+    }
+
+    /// Looks for the record at its offset, because the log may have forgotten its source. In the log at `/`, a record
+    /// that was removed on purpose counts too.
+    fn is_in(&self, engine: &dyn Engine) -> Outcome<bool> {
+        let (sequence, offset) = (self.last.sequence, self.last.offset);
+        let read = engine.read(offset);
+        let is_deliberate = |cause| matches!(cause, GapCause::Redacted | GapCause::Compacted);
+        Ok(match (&self.source, read) {
+            (Source::Producer(id), Ok(record)) => record
+                .producer()
+                .is_some_and(|it| it.id == id && it.sequence == sequence),
+            (Source::Named(name), Ok(record)) => is_of_source(&record, name, sequence),
+            (source, Err(error)) => match (source, error.kind()) {
+                (Source::Producer(_), ErrorKind::OffsetOutOfRange) => {
+                    offset < engine.lowest_offset()?
+                }
+                (Source::Producer(_), ErrorKind::Gap) => {
+                    (engine.locate(offset)?.gap).is_some_and(|it| is_deliberate(it.cause))
+                }
+                (_, ErrorKind::OffsetOutOfRange | ErrorKind::Gap | ErrorKind::Corrupt) => false,
+                _ => return Err(error.into()),
+            },
+        })
+    }
+}

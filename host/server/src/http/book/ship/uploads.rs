@@ -1,0 +1,145 @@
+//! Collects the parts of frames that are too large for one request.
+//!
+//! The parts stay in memory, each with its share of the budget for bodies. Nothing is promised about them: if they are
+//! gone, the answer makes the sender begin again.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, Weak},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep_until};
+
+use super::{Source, fields};
+use crate::{
+    Outcome, ServerError,
+    budget::{BUDGET, Charged},
+    http::call::Call,
+    lock,
+};
+
+/// Parts are dropped if the next one does not arrive within this time.
+const PAUSE_MAX: Duration = Duration::from_secs(120);
+/// The least size of each part but the last. It bounds the memory that the budget does not count.
+const PART_BYTES_MIN: usize = 1024;
+
+/// The incomplete uploads of a server: at most one for each log, tenant and source.
+#[derive(Default)]
+pub(in crate::http) struct Uploads(Arc<Mutex<HashMap<Key, Parts>>>);
+
+type Key = (String, Option<Arc<str>>, Source);
+
+/// The place of a request's body in the frames.
+#[derive(Clone, Copy)]
+pub(super) struct Part {
+    /// The sequence of the last record. Together with `bytes`, it identifies the frames.
+    last: u64,
+    position: usize,
+    bytes: usize,
+}
+
+pub(super) enum Upload {
+    Complete(Vec<Charged>),
+    /// Holds the position of the next part.
+    Incomplete(usize),
+}
+
+struct Parts {
+    next: Part,
+    bodies: Vec<Charged>,
+    expires: Instant,
+    /// The task that drops the parts when they expire.
+    expiry: tokio::task::AbortHandle,
+}
+
+impl Drop for Parts {
+    fn drop(&mut self) {
+        self.expiry.abort();
+    }
+}
+
+impl Part {
+    pub(super) fn parse(text: &str) -> Outcome<Self> {
+        let (last, position, bytes) = fields(text, "part=LAST.POSITION.BYTES")?;
+        Ok(Self {
+            last,
+            position,
+            bytes,
+        })
+    }
+
+    /// Returns the position after this part.
+    fn end(self, body: &Charged) -> Outcome<usize> {
+        // Leave room for the requests of others.
+        let (bytes, bytes_max) = (self.bytes, BUDGET.bodies.size / 2);
+        if bytes > bytes_max {
+            let message = format!(
+                "the batch has {bytes} bytes, more than the {bytes_max} that this server accepts in parts; raise \
+                 `proglog serve --memory-max`"
+            );
+            return Err(ServerError::protocol(413, "too_large", message));
+        }
+        let end = self.position.saturating_add(body.0.len());
+        match end == bytes || end < bytes && body.0.len() >= PART_BYTES_MIN {
+            true => Ok(end),
+            false => Err(ServerError::invalid(format!(
+                "invalid part; send at least {PART_BYTES_MIN} bytes in each but the last, and {bytes} in all"
+            ))),
+        }
+    }
+}
+
+impl Uploads {
+    /// Adds a part if it is the next one. The first part of other frames replaces the upload.
+    pub(super) fn add(
+        &self,
+        call: &Call,
+        source: &Source,
+        part: Part,
+        mut body: Charged,
+    ) -> Outcome<Upload> {
+        let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| it.tenant()));
+        let key = (call.param("name").into(), tenant.cloned(), source.clone());
+        body.0.shrink_to_fit();
+        let (mut uploads, expires) = (lock(&self.0), Instant::now() + PAUSE_MAX);
+        let is_same = |it: &Parts| (it.next.last, it.next.bytes) == (part.last, part.bytes);
+        if part.position == 0 && !uploads.get(&key).is_some_and(is_same) {
+            let expiry = tokio::spawn(expire(Arc::downgrade(&self.0), key.clone(), expires));
+            let parts = Parts {
+                next: part,
+                bodies: Vec::new(),
+                expires,
+                expiry: expiry.abort_handle(),
+            };
+            uploads.insert(key.clone(), parts);
+        }
+        let Some(parts) = uploads.get_mut(&key).filter(|it| is_same(it)) else {
+            return Ok(Upload::Incomplete(0));
+        };
+        if part.position == parts.next.position {
+            parts.bodies.push(body);
+            (parts.next.position, parts.expires) = (end, expires);
+        }
+        if parts.next.position < part.bytes {
+            return Ok(Upload::Incomplete(parts.next.position));
+        }
+        let bodies = std::mem::take(&mut parts.bodies);
+        uploads.remove(&key);
+        Ok(Upload::Complete(bodies))
+    }
+}
+
+async fn expire(uploads: Weak<Mutex<HashMap<Key, Parts>>>, key: Key, mut expires: Instant) {
+    loop {
+        sleep_until(expires).await;
+        let Some(uploads) = uploads.upgrade() else {
+            return;
+        };
+        let mut uploads = lock(&uploads);
+        match uploads.get(&key).filter(|it| it.expires > expires) {
+            Some(parts) => expires = parts.expires,
+            None => return drop(uploads.remove(&key)),
+        }
+    }
+}
