@@ -153,6 +153,15 @@ impl Directory {
         self.files.finish_import().map_err(|e| self.failed(&e))
     }
 
+    /// Durably overwrites the bytes of removed records with zeros.
+    ///
+    /// # Errors
+    ///
+    /// Throws if the browser fails.
+    pub fn erase(&self) -> Result<()> {
+        self.files.erase().map_err(|e| self.failed(&e))
+    }
+
     /// Closes all files. Close the log first.
     pub fn close(&self) {
         with_session(|session| session.storage().remove(&self.name));

@@ -157,6 +157,7 @@ impl<H: Handle> Opfs<H> {
             importing: Vec::new(),
             left_unsynced: Vec::new(),
             left: Vec::new(),
+            is_erased: false,
             unneeded: numbers.iter().copied().filter(is_unneeded).collect(),
             numbered,
         };
@@ -266,6 +267,17 @@ impl<H: Handle> Opfs<H> {
             Ok(None)
         })?;
         state.sync()
+    }
+
+    /// Durably overwrites the bytes of removed and shortened files with zeros. Otherwise they stay in the data file
+    /// until their blocks are used again. Reads all unused blocks, unless none was freed since the last call. Leaves
+    /// out removed files that are still open.
+    ///
+    /// # Errors
+    ///
+    /// The browser returns an error.
+    pub fn erase(&self) -> io::Result<()> {
+        self.state().erase()
     }
 
     /// Closes all files. Every later call fails, because the browser does not use closed files.

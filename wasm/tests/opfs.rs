@@ -2,7 +2,10 @@
 
 mod browser;
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use proglog::{
     Access, Backend, BackendFile, Compaction, Error, Fault, FaultBackend, FsBackend, Log,
@@ -109,6 +112,11 @@ const SKIP: Step = (
     },
     |_, next| next + 10,
 );
+const REDACT: Step = (
+    "redact",
+    |log| log.redact(Offset(log.next_offset().0 - 2)).map(drop),
+    |_, next| next,
+);
 const SYNC: Step = ("sync", |log| log.sync(), |_, next| next);
 
 trait SegmentsToKeep {
@@ -133,6 +141,7 @@ fn script() -> Vec<Step> {
     ]);
     script.extend([APPEND, APPEND, BATCH, COMPACT, APPEND, SKIP, APPEND, BATCH]);
     script.extend([TRUNCATE_BEFORE, APPEND, SYNC, TRUNCATE_AFTER, APPEND]);
+    script.extend([BATCH, REDACT, APPEND]);
     script
 }
 
@@ -150,7 +159,7 @@ fn run(browser: &Browser) -> (Option<&'static str>, [(Held, u64); 2]) {
     for (name, change, hold) in script() {
         let mut after = before.clone();
         after.1 = hold(&mut after.0, before.1);
-        if let Err(e) = change(&log) {
+        if let Err(e) = change(&log).and_then(|()| browser.files.erase().map_err(refused)) {
             assert!(is_io(&e), "{name}: {e}");
             drop(log);
             return (Some(name), [before, after]);
@@ -446,6 +455,53 @@ fn old_bytes_do_not_come_back_under_another_name() {
             assert!(made.is_empty().unwrap());
         }
         browser.files.sync_directory().unwrap();
+    }
+}
+
+#[test]
+fn the_bytes_of_removed_records_are_erased() {
+    let secret = |n: u64| format!("secret {n:04} {}", "x".repeat(700));
+    let mut random = 1_u64;
+    let mut below = move |end: u64| {
+        random = random.wrapping_mul(6_364_136_223_846_793_005) | 1;
+        (random >> 33) % end
+    };
+    let options = without_clock().segment_bytes_max(6000);
+    let mut browser = Browser::on(FaultBackend::new()).unwrap();
+    let (mut log, mut appended) = (browser.log(&options).unwrap(), 0);
+    for round in 0..60 {
+        for _ in 0..6 {
+            let (value, key) = (secret(appended), below(40).to_string());
+            log.append(NewRecord::new(&value).key(&key)).unwrap();
+            appended += 1;
+        }
+        let recent = Offset(log.next_offset().0 - 2 - below(4));
+        match round % 6 {
+            0 | 1 => drop(log.redact(recent).unwrap()),
+            2 => log.truncate_after(recent).unwrap(),
+            3 => drop(log.compact(&Compaction::new()).unwrap()),
+            4 if round % 4 == 0 => log.reset().unwrap(),
+            _ => log.truncate_before(log.segments_to_keep()).unwrap(),
+        }
+        if below(3) == 0 {
+            // The next opening erases what a killed worker has left.
+            browser = Browser::on(browser.disk.killed()).unwrap();
+            log = browser.log(&options).unwrap();
+        }
+        browser.files.erase().unwrap();
+        let numbers_in = |bytes: &[u8]| -> BTreeSet<String> {
+            let text = String::from_utf8_lossy(bytes);
+            let after = text.split("secret ").skip(1);
+            after.map(|it| it.chars().take(4).collect()).collect()
+        };
+        let records = log.scan(..).map(Result::unwrap);
+        let held: BTreeSet<_> = records.flat_map(|it| numbers_in(it.value())).collect();
+        for disk in browser.disk.power_cuts(3, round) {
+            let mut stored = numbers_in(&disk.get("0").unwrap());
+            // A number may be torn apart by the end of a block.
+            stored.retain(|it| it.parse::<u64>().is_ok() && !held.contains(it));
+            assert_eq!(stored, BTreeSet::new(), "round {round}");
+        }
     }
 }
 

@@ -12,6 +12,7 @@ export class Directory {
   readFile(name: string, position: number, bytes: number): Uint8Array<ArrayBuffer>;
   importFile(name: string, bytes: Uint8Array, position: number): void;
   finishImport(): void;
+  erase(): void;
   close(): void;
   free(): void;
 }

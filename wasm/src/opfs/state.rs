@@ -48,6 +48,8 @@ pub(super) struct State<H: Handle> {
     pub(super) left_unsynced: Vec<Rc<Stored>>,
     /// Files, or parts of files, that were removed before that. Their blocks are free once no one reads them.
     pub(super) left: Vec<Rc<Stored>>,
+    /// Whether the free blocks are known to have only zeros.
+    pub(super) is_erased: bool,
     /// Numbers of the browser's files that can be deleted.
     pub(super) unneeded: Vec<u32>,
 }
@@ -144,11 +146,7 @@ impl<H: Handle> State<H> {
         if end <= saved {
             return Ok(());
         }
-        // If the file was shortened, its last block may still contain old bytes after the end of the file.
-        let in_block = saved % BLOCK_BYTES;
-        if in_block > 0 {
-            self.clear(file.find(saved).0, BLOCK_BYTES - in_block)?;
-        }
+        self.clear_last_block(file)?;
         let capacity = file.capacity();
         if end > capacity || !capacity.is_multiple_of(GROWN_TO_BYTES) {
             let grown = capacity + capacity.clamp(GROWTH_BYTES_MIN, GROWTH_BYTES_MAX);
@@ -209,7 +207,42 @@ impl<H: Handle> State<H> {
 
     /// Frees the blocks of files that have no name in the durable manifest, unless someone still reads them.
     fn free_left(&mut self) {
+        let files = self.left.len();
         self.left.retain(|file| Rc::strong_count(file) > 1);
+        self.is_erased &= self.left.len() == files;
+    }
+
+    /// Durably overwrites all bytes that belong to no file with zeros.
+    pub(super) fn erase(&mut self) -> io::Result<()> {
+        // Until the manifest is durable, a power cut can bring removed files back.
+        self.sync()?;
+        self.free_left();
+        if self.is_erased {
+            return Ok(());
+        }
+        let mut start = 0;
+        for used in self.used() {
+            let end = u64::from(used.start) * BLOCK_BYTES;
+            self.clear(start, end.saturating_sub(start))?;
+            start = u64::from(used.end()) * BLOCK_BYTES;
+        }
+        self.clear(start, self.data.len()?.saturating_sub(start))?;
+        for (_, file) in &self.files {
+            self.clear_last_block(file)?;
+        }
+        // An earlier attempt may have written zeros without flushing them, or have shortened the data file.
+        self.data.flush()?;
+        self.is_erased = true;
+        Ok(())
+    }
+
+    /// Clears the rest of a file's last block, which has old bytes if the file was shortened.
+    fn clear_last_block(&self, file: &Stored) -> io::Result<()> {
+        let saved = file.saved_bytes.get();
+        match saved % BLOCK_BYTES {
+            0 => Ok(()),
+            in_block => self.clear(file.find(saved).0, BLOCK_BYTES - in_block),
+        }
     }
 
     /// Makes sure that a part of the data file has only zeros on the disk. Old bytes must not reappear in another file.
