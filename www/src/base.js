@@ -3,7 +3,8 @@
 
 import { decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
 import { checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
-import { ProglogError, receiveError } from "./error.js";
+import { ProglogError } from "./error.js";
+import { Queue } from "./queue.js";
 import { SHIP_OPTIONS, ship } from "./ship.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
@@ -62,21 +63,17 @@ import { SHIP_OPTIONS, ship } from "./ship.js";
  * @property {boolean} isShared whether appends may have to be sent again, and therefore need a producer
  * @property {AbortSignal} connection aborted when another tab has to take over the tasks that this tab does for all
  *   tabs, such as shipping
- * @property {(call: string, args: any[]) => Promise<any>} call
+ * @property {(call: string, args: any[], sinceMs?: number) => Promise<any>} call `sinceMs` is when the call began to wait
+ *   for earlier ones, by `performance.now()`
  * @property {Set<import("./appended.js").AppendCall>} [unanswered] the appends that have no answer yet
  * @property {() => void} [keep] called after each change of `unanswered`, so that they outlast a page that is closed
  * @property {(offsets: Offsets, signal?: AbortSignal) => Promise<void>} changed waits until the offsets differ from
  *   these
  * @property {(lock: string, signal: AbortSignal, run: () => Promise<void>) => Promise<void>} alone runs a task while no
  *   other tab runs it
+ * @property {(name: string, signal: AbortSignal, heard: (message: any) => void) => (message: object) => void} channel
+ *   joins a channel until the signal is aborted, and returns a function that posts to its other members
  * @property {() => void} end
- */
-
-/**
- * @typedef {object} Appending
- * @property {import("./appended.js").AppendCall} call
- * @property {(offset: bigint) => void} resolve
- * @property {(error: Error) => void} reject
  */
 
 /** The names of the {@link AppendOptions} and the {@link RecordOptions}. */
@@ -87,10 +84,6 @@ const RECORD_FIELDS = [
   ...["value", "key", "headers", "timestampMs", "appendedMs", "producer"],
   ...["offset", "batchRemaining", "isGap", "checksum", "frame", "parts"],
 ];
-/**
- * Largest number of appends in one message to the worker. Later ones wait for the answer, and are then sent together.
- */
-const APPENDS_SENT_MAX = 1024;
 /** Size of the producer id that a tab gives to its appends once they may have to be sent twice. */
 const PRODUCER_BYTES = 8;
 /** The buffer of a batch is kept for the next batch if its size is between these two. */
@@ -101,18 +94,18 @@ const SCANNED_BYTES = 256 << 10;
 /** The largest `bytesMax` that the module accepts. */
 const READ_BYTES_MAX = 2 ** 31 - 1;
 
-/** An open log. `Log` in index.js and in node.js extends this class. */
+/**
+ * An open log. Calls take effect in the order in which they are made, whether or not they are awaited. `Log` in index.js
+ * and in node.js extends this class.
+ */
 export class LogBase {
   #calls;
   #durability;
   /** The result of closing the log, once `close` was called. @type {Promise<void> | undefined} */
   #closed;
   #persisted;
-  /** @type {Appending[]} */
-  #appends = [];
+  #queue;
   #producer = { id: crypto.getRandomValues(new Uint8Array(PRODUCER_BYTES)), sequence: 0n };
-  /** @type {Promise<void> | undefined} */
-  #appending;
   /**
    * The buffer of an earlier batch, for the next one. Writing to a new buffer took longer than the encoding itself,
    * because the system first has to provide the memory.
@@ -128,6 +121,7 @@ export class LogBase {
    */
   constructor(calls, durability, persisted) {
     this.#calls = calls;
+    this.#queue = new Queue(calls);
     this.#durability = durability;
     this.#persisted = persisted;
   }
@@ -208,13 +202,15 @@ export class LogBase {
    */
   async read(offset) {
     checkOffset(offset);
-    try {
-      return decodeFrame(await this.#call("read", offset));
-    } catch (error) {
-      const isPast = error instanceof ProglogError && error.kind === "OffsetOutOfRange" && offset >= this.nextOffset;
-      if (isPast) return undefined;
-      throw error;
-    }
+    return this.#queue.read(async (call) => {
+      try {
+        return decodeFrame(await call("read", offset));
+      } catch (error) {
+        const isPast = error instanceof ProglogError && error.kind === "OffsetOutOfRange" && offset >= this.nextOffset;
+        if (isPast) return undefined;
+        throw error;
+      }
+    });
   }
 
   /**
@@ -229,7 +225,7 @@ export class LogBase {
   async readBatch(from, bytesMax = SCANNED_BYTES) {
     checkOffset(from);
     checkNumber(bytesMax, "bytesMax");
-    return decodeFrames(await this.#call("readBatch", from, Math.min(bytesMax, READ_BYTES_MAX)));
+    return decodeFrames(await this.#read("readBatch", from, Math.min(bytesMax, READ_BYTES_MAX)));
   }
 
   /**
@@ -244,9 +240,10 @@ export class LogBase {
     checkOptions(range, "a scan", ["from", "to"]);
     const { from, to } = range;
     if (to !== undefined) checkOffset(to);
-    let next = from ?? this.lowestOffset;
-    while (to === undefined || next < to) {
-      const records = await this.readBatch(next);
+    checkOffset(from ?? 0n);
+    let next = from ?? undefined;
+    while (to === undefined || next === undefined || next < to) {
+      const records = decodeFrames(await this.#queue.read((call) => call("readBatch", next ?? this.lowestOffset, SCANNED_BYTES)));
       if (records.length === 0) return;
       for (const record of records) {
         if (to !== undefined && record.offset >= to) return;
@@ -269,18 +266,25 @@ export class LogBase {
     checkOptions(options, "a subscription", ["from", "signal"]);
     const { from, signal } = options;
     checkSignal(signal);
-    // Ask for the current end of the log: the known offsets are only as new as the last answer.
-    if (from === "end") await this.#after("look");
-    let next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
+    if (from !== "end") checkOffset(from ?? 0n);
     const { ends } = this.#calls;
-    let seen = ends.length;
+    let next = 0n;
+    /** How many of `ends` were applied to `next`, once the subscription has begun. @type {number | undefined} */
+    let seen;
     while (!signal?.aborted) {
-      // Take the offsets before reading, so that an append during the read counts as a change.
-      const { offsets } = this.#calls;
-      // After a truncation, the next records get offsets that this subscription may have passed.
-      for (const end of ends.slice(seen)) if (next > end) next = end;
-      seen = ends.length;
-      const records = next !== offsets.nextOffset ? await this.readBatch(next) : [];
+      const { offsets, records } = await this.#queue.read(async (call) => {
+        if (seen === undefined) {
+          // Ask for the current end of the log: the known offsets are only as new as the last answer.
+          if (from === "end") await call("look");
+          next = from === "end" ? this.nextOffset : (from ?? this.lowestOffset);
+        }
+        // After a truncation, the next records get offsets that this subscription may have passed.
+        for (const end of ends.slice(seen ?? ends.length)) if (next > end) next = end;
+        seen = ends.length;
+        // Take the offsets before reading, so that an append during the read counts as a change.
+        const { offsets } = this.#calls;
+        return { offsets, records: next === offsets.nextOffset ? [] : decodeFrames(await call("readBatch", next, SCANNED_BYTES)) };
+      });
       for (const record of records) {
         if (signal?.aborted) return;
         yield record;
@@ -300,7 +304,7 @@ export class LogBase {
    */
   async producerLast(id) {
     checkBytes(id);
-    const [sequence, offset] = await this.#after("producerLast", copied(id));
+    const [sequence, offset] = await this.#read("producerLast", copied(id));
     return sequence === undefined ? undefined : { sequence, offset };
   }
 
@@ -312,7 +316,7 @@ export class LogBase {
    */
   async locate(offset) {
     checkOffset(offset);
-    const [segment, position] = await this.#call("locate", offset);
+    const [segment, position] = await this.#read("locate", offset);
     return { segment, position };
   }
 
@@ -322,7 +326,7 @@ export class LogBase {
    * @returns {Promise<void>}
    */
   sync() {
-    return this.#after("sync");
+    return this.#change("sync");
   }
 
   /**
@@ -333,7 +337,7 @@ export class LogBase {
    */
   async truncateBefore(offset) {
     checkOffset(offset);
-    return this.#after("truncateBefore", offset);
+    return this.#change("truncateBefore", offset);
   }
 
   /**
@@ -345,7 +349,7 @@ export class LogBase {
    */
   async redact(offset) {
     checkOffset(offset);
-    return this.#after("redact", offset);
+    return this.#change("redact", offset);
   }
 
   /**
@@ -358,7 +362,7 @@ export class LogBase {
   async offsetSince(time) {
     const ms = Math.ceil(Number(time));
     if (!Number.isSafeInteger(ms) || ms < 0) throw invalid("the time must be a Date or milliseconds since 1970");
-    return this.#after("offsetSince", BigInt(ms));
+    return this.#read("offsetSince", BigInt(ms));
   }
 
   /**
@@ -369,7 +373,7 @@ export class LogBase {
    */
   async truncateAfter(offset) {
     checkOffset(offset);
-    return this.#after("truncateAfter", offset);
+    return this.#change("truncateAfter", offset);
   }
 
   /**
@@ -378,7 +382,7 @@ export class LogBase {
    * @returns {Promise<void>}
    */
   reset() {
-    return this.#after("reset");
+    return this.#change("reset");
   }
 
   /**
@@ -390,7 +394,8 @@ export class LogBase {
    */
   async compact(compaction = {}) {
     checkOptions(compaction, "a compaction", ["memoryBytesMax", "tombstonesKeptMs", "nowMs"]);
-    return this.#after("compact", compaction);
+    const { memoryBytesMax, tombstonesKeptMs, nowMs } = compaction;
+    return this.#change("compact", { memoryBytesMax, tombstonesKeptMs, nowMs });
   }
 
   /**
@@ -401,12 +406,12 @@ export class LogBase {
    */
   async enforceRetention(retention) {
     checkOptions(retention, "enforceRetention", ["bytesMax", "ageMaxMs", "nowMs"]);
-    const { bytesMax, ageMaxMs } = retention;
+    const { bytesMax, ageMaxMs, nowMs } = retention;
     for (const [limit, number] of Object.entries({ bytesMax, ageMaxMs })) {
       // The module takes 0 for no limit.
       if (number === 0) throw invalid(`${limit} is 0; give 1 or more, or leave it out for no limit`);
     }
-    return this.#after("enforceRetention", retention);
+    return this.#change("enforceRetention", { bytesMax, ageMaxMs, nowMs });
   }
 
   /**
@@ -415,7 +420,7 @@ export class LogBase {
    * @returns {Promise<import("./report.js").Report>}
    */
   recoveryReport() {
-    return this.#call("recoveryReport");
+    return this.#read("recoveryReport");
   }
 
   /**
@@ -424,7 +429,7 @@ export class LogBase {
    * @returns {Promise<import("./report.js").Report>}
    */
   verify() {
-    return this.#after("verify");
+    return this.#read("verify");
   }
 
   /**
@@ -433,7 +438,7 @@ export class LogBase {
    * @returns {Promise<import("./report.js").SegmentSummary[]>}
    */
   segments() {
-    return this.#after("segments");
+    return this.#read("segments");
   }
 
   /**
@@ -449,7 +454,7 @@ export class LogBase {
     if (typeof name !== "string" || /^\.{0,2}$|[/\\\0]/.test(name)) throw invalid("invalid file name; give one of the log's files, such as 0.store");
     checkNumber(position, "position");
     checkNumber(bytes, "bytes");
-    return this.#after("readFile", name, position, bytes);
+    return this.#read("readFile", name, position, bytes);
   }
 
   /**
@@ -458,7 +463,7 @@ export class LogBase {
    * @returns {Promise<Blob>}
    */
   export() {
-    return this.#after("export");
+    return this.#change("export");
   }
 
   /**
@@ -467,17 +472,20 @@ export class LogBase {
    * they are durable on the server. One tab at a time sends. Without a network or a server it tries again, at intervals
    * of up to 30 s.
    *
-   * On the server a record has another `producer`, by which the server knows which records it has. If the record
-   * arrives more than a second after its timestamp, it also gets the header `source-timestamp-ms`.
+   * If the server loses records, because it was restored from a backup for example, they are sent again.
    *
-   * @param {string | URL} url the server's URL
+   * On the server a record loses its `producer`, and is marked with its origin. If it arrives more than a second after
+   * its timestamp, it also gets the header `source-timestamp-ms`.
+   *
+   * @param {string | URL} url the URL of a stream, or the server's own for its log at `/`
    * @param {ShipOptions} [options]
    * @returns {Promise<void>}
-   * @throws {ProglogError} "Refused" if the server refuses the records for good, "Corrupt" at a damaged record
+   * @throws {ProglogError} "Refused" if the server refuses the records for good, "Corrupt" at a damaged record, "Gap" if
+   *   the server has lost records that this log no longer has
    */
   async syncTo(url, options = {}) {
     checkOptions(options, "syncTo", SHIP_OPTIONS);
-    return ship(this.#calls, url, options);
+    return ship(this.#calls, url, options, () => this.#queue.read(async () => {}));
   }
 
   /**
@@ -486,16 +494,8 @@ export class LogBase {
    * @returns {Promise<void>}
    */
   close() {
-    this.#closed ??= this.#close();
+    this.#closed ??= this.#queue.change((call) => call("close").finally(() => this.#calls.end()));
     return this.#closed;
-  }
-
-  async #close() {
-    try {
-      await this.#after("close");
-    } finally {
-      this.#calls.end();
-    }
   }
 
   /**
@@ -503,7 +503,7 @@ export class LogBase {
    * @param {AppendOptions} options
    * @returns {Promise<bigint>}
    */
-  #append(records, { durability = this.#durability, expectedNextOffset }) {
+  async #append(records, { durability = this.#durability, expectedNextOffset }) {
     const promise = checkDurability(durability);
     if (expectedNextOffset !== undefined) checkOffset(expectedNextOffset);
     const isShared = this.#calls.isShared && records.every((record) => !record?.producer);
@@ -520,63 +520,27 @@ export class LogBase {
     const first = whole[0]?.producer;
     // Copy the id, because the caller may change its bytes while the append waits.
     const producer = first && { id: copied(first.id), sequence: first.sequence };
-    return new Promise((resolve, reject) => {
-      const call = { entries, promise, expected: expectedNextOffset ?? -1n, producer };
-      this.#appends.push({ call, resolve, reject });
-      this.#calls.unanswered?.add(call);
-      this.#calls.keep?.();
-      this.#appending ??= this.#sendAppends();
-    });
-  }
-
-  /** Sends the waiting appends. After the answer, sends those that were made in the meantime. */
-  async #sendAppends() {
-    // Wait for a moment, so that appends that are made together are sent together.
-    await undefined;
-    while (this.#appends.length > 0) {
-      const sent = this.#appends.splice(0, APPENDS_SENT_MAX);
-      try {
-        const results = await this.#calls.call("append", [sent.map(({ call }) => call)]);
-        this.#keepSpare(sent);
-        sent.forEach(({ resolve, reject }, n) => {
-          const { offset, error } = results[n];
-          if (error) reject(receiveError(error));
-          else resolve(offset);
-        });
-      } catch (error) {
-        sent.forEach(({ reject }) => reject(/** @type {Error} */ (error)));
-      }
-      sent.forEach(({ call }) => this.#calls.unanswered?.delete(call));
-      this.#calls.keep?.();
-    }
-    this.#appending = undefined;
-  }
-
-  /** Keeps the largest buffer for the next batch. @param {Appending[]} sent appends whose bytes are no longer needed */
-  #keepSpare(sent) {
-    for (const { buffer } of sent.map(({ call }) => call.entries)) {
-      const isLargest = buffer.byteLength > (this.#spare?.byteLength ?? SPARE_BYTES_MIN);
-      if (isLargest && buffer.byteLength <= SPARE_BYTES_MAX) this.#spare = buffer;
-    }
+    const offset = await this.#queue.append({ entries, promise, expected: expectedNextOffset ?? -1n, producer });
+    // Keep the largest buffer for the next batch.
+    const { buffer } = entries;
+    if (buffer.byteLength > (this.#spare?.byteLength ?? SPARE_BYTES_MIN) && buffer.byteLength <= SPARE_BYTES_MAX) this.#spare = buffer;
+    return offset;
   }
 
   /**
-   * @param {string} call
+   * @param {string} name
    * @param {any[]} args
    */
-  #call(call, ...args) {
-    return this.#calls.call(call, args);
+  #read(name, ...args) {
+    return this.#queue.read((call) => call(name, ...args));
   }
 
   /**
-   * Makes a call after all earlier appends were answered.
-   *
-   * @param {string} call
+   * @param {string} name
    * @param {any[]} args
    */
-  async #after(call, ...args) {
-    while (this.#appending) await this.#appending;
-    return this.#call(call, ...args);
+  #change(name, ...args) {
+    return this.#queue.change((call) => call(name, ...args));
   }
 }
 

@@ -318,16 +318,16 @@ function notDone({ post, id }) {
   post({ id, isNotDone: true });
 }
 
-const { port1, port2 } = new MessageChannel();
+const turning = new MessageChannel();
 /** @type {(() => void)[]} */
 const turns = [];
-port1.addEventListener("message", () => turns.shift()?.());
-port1.start();
+turning.port1.addEventListener("message", () => turns.shift()?.());
+turning.port1.start();
 
 /** Waits until this worker has received the messages that were already sent to it. */
 function turn() {
   return new Promise((/** @type {(value: void) => void} */ resolve) => {
     turns.push(resolve);
-    port2.postMessage(undefined);
+    turning.port2.postMessage(undefined);
   });
 }

@@ -33,6 +33,8 @@ import { hold, newId, scope } from "./scope.js";
 
 /** A call fails after this time if the leader has not answered it, and has given no other sign either. */
 const UNAVAILABLE_MS = 10_000;
+/** The same for a tab that knows no leader, and whose own worker has not started. */
+const STARTED_MS_MAX = 120_000;
 const ASKED_AGAIN_MS = 500;
 /**
  * How many times the leader must have been asked before a call fails. The time alone is not enough, because this page
@@ -86,6 +88,7 @@ export class Tab {
   #watchers = new Set();
   #isWatching = false;
   #isLeaving = false;
+  #wasOpen = false;
   #keptId = newId();
   /** The last buffer that the worker handed back. Its length is 0 while the worker has it again. */
   #handed = new ArrayBuffer(0);
@@ -164,14 +167,17 @@ export class Tab {
   /**
    * @param {string} call
    * @param {any[]} args
+   * @param {number} [sinceMs] when the call began to wait for earlier ones
    * @returns {Promise<any>}
    */
-  call(call, args) {
+  call(call, args, sinceMs = performance.now()) {
     if (this.#ended) return Promise.reject(this.#ended);
+    // Otherwise each of many queued calls would wait for a silent leader anew.
+    if (this.#isSilent(sinceMs)) return Promise.reject(new ProglogError("Unavailable", `${this.#silence()}; nothing was done`));
     const id = this.#calls++;
     return new Promise((resolve, reject) => {
       /** @type {Waiting} */
-      const waiting = { call, args, sentTo: undefined, nextOffset: 0n, sinceMs: performance.now(), resolve, reject };
+      const waiting = { call, args, sentTo: undefined, nextOffset: 0n, sinceMs, resolve, reject };
       this.#waiting.set(id, waiting);
       this.#wait();
       if (this.#leader) this.#send(id, waiting);
@@ -217,6 +223,20 @@ export class Tab {
    */
   async alone(lock, signal, run) {
     await navigator.locks.request(lock, { signal }, run);
+  }
+
+  /**
+   * Joins a channel between the tabs until the signal is aborted. Returns a function that posts to the other members.
+   *
+   * @param {string} name
+   * @param {AbortSignal} signal
+   * @param {(message: any) => void} heard
+   */
+  channel(name, signal, heard) {
+    const channel = new BroadcastChannel(name);
+    channel.addEventListener("message", ({ data }) => heard(data));
+    signal.addEventListener("abort", () => channel.close());
+    return (/** @type {object} */ message) => void (signal.aborted || channel.postMessage(message));
   }
 
   /** If the page is being closed, keeps the appends that have no answer for the next page. */
@@ -357,6 +377,7 @@ export class Tab {
     });
     const { name, options, wasmUrl, tar } = this.#opening;
     worker.postMessage({ call: "open", args: [{ name, options, wasmUrl, tar }] });
+    if (this.#wasOpen) worker.postMessage({ call: "watch", args: [name] });
     this.#show();
   }
 
@@ -374,6 +395,7 @@ export class Tab {
       });
       ended.catch(() => {});
       this.#canLead = true;
+      if (!this.#leader) this.#live();
       this.#hello();
     } else if (said.failed) {
       this.end(receiveError(said.failed));
@@ -414,6 +436,7 @@ export class Tab {
       this.#leader = "";
       this.#isOwn = false;
     }
+    this.#canLead = false;
     this.isShared = true;
     this.#startWorker(signal);
     this.#hello();
@@ -441,13 +464,16 @@ export class Tab {
    * @property {any} [result]
    * @property {import("./error.js").SentError} [error]
    * @property {boolean} [isNotDone]
+   * @property {string} [leader] missing in the answers of this tab's own worker
    *
    * @param {Answer} answer
    */
-  #answered({ id, result, error, isNotDone }) {
+  #answered({ id, result, error, isNotDone, leader }) {
     const waiting = this.#waiting.get(id);
     if (!waiting) return;
     if (isNotDone) {
+      // The next leader may have got the call before this answer arrived.
+      if (leader !== undefined && leader !== waiting.sentTo) return;
       // This leader is closing the log. The next leader performs the call.
       waiting.sentTo = undefined;
       this.#leader = "";
@@ -472,6 +498,9 @@ export class Tab {
     }
     // The import is done. Do not repeat it if the worker has to be started again.
     this.#opening.tar = undefined;
+    // Only now do missing files mean that the site's data was deleted.
+    if (!this.#wasOpen) this.#worker?.postMessage({ call: "watch", args: [this.name] });
+    this.#wasOpen = true;
     for (const [id, waiting] of this.#waiting) {
       const isNew = waiting.sentTo === undefined;
       if (!isNew && waiting.call === "append") {
@@ -575,16 +604,32 @@ export class Tab {
       if (nowMs - this.#heardMs < ASKED_AGAIN_MS) return;
       this.#asked += 1;
       this.#hello();
-      if (this.#asked < ASKED_MIN || nowMs - this.#heardMs < UNAVAILABLE_MS) return;
-      const seconds = UNAVAILABLE_MS / 1000;
-      const reason = `the tab that has the log "${this.#opening.name}" has not answered for ${seconds} s: it is suspended or busy`;
+      if (!this.#isSilent()) return;
+      const reason = this.#silence();
       const error = new ProglogError("Unavailable", `${reason}; close it, or try again later`);
       this.#opened(error);
       this.#watchers.forEach((wake) => wake(error));
       for (const [id, waiting] of this.#waiting) {
-        if (nowMs - waiting.sinceMs >= UNAVAILABLE_MS) this.#giveUp(id, waiting, reason);
+        if (this.#isSilent(waiting.sinceMs)) this.#giveUp(id, waiting, reason);
       }
     }, ASKED_AGAIN_MS);
+  }
+
+  /**
+   * Returns whether the leader has given no sign for too long.
+   *
+   * @param {number} [sinceMs] counts only the time from then on
+   */
+  #isSilent(sinceMs = 0) {
+    // Without a leader, this tab's worker is the one to wait for. It may have to be fetched over a slow network.
+    const msMax = this.#canLead || this.#leader ? UNAVAILABLE_MS : STARTED_MS_MAX;
+    return this.#asked >= ASKED_MIN && performance.now() - Math.max(this.#heardMs, sinceMs) >= msMax;
+  }
+
+  #silence() {
+    const { name } = this.#opening;
+    if (!this.#canLead && !this.#leader) return `the worker of the log "${name}" has not started within ${STARTED_MS_MAX / 1000} s`;
+    return `the tab that has the log "${name}" has not answered for ${UNAVAILABLE_MS / 1000} s: it is suspended or busy`;
   }
 }
 

@@ -119,7 +119,11 @@ async function deleteLog(name) {
     await navigator.locks.request(scope(name), { signal }, () => deleteFiles(name));
   } catch (error) {
     if (!(error instanceof DOMException && error.name === "TimeoutError")) throw error;
-    throw new ProglogError("Locked", `the log "${name}" is open in a tab or worker; close it there, then delete it`);
+    // A busy browser may need longer than that even for a lock that is free.
+    await navigator.locks.request(scope(name), { ifAvailable: true }, (lock) => {
+      if (lock) return deleteFiles(name);
+      throw new ProglogError("Locked", `the log "${name}" is open in a tab or worker; close it there, then delete it`);
+    });
   }
 }
 
@@ -129,13 +133,13 @@ async function open(call) {
   // The browser releases this lock when the worker ends for any reason. That tells the tab.
   await hold(scope(call.name, "worker", id));
   self.postMessage({ started: id });
-  setTimeout(watchSiteData, WATCHED_AFTER_MS, call.name);
   await led;
 }
 
 self.addEventListener("message", async ({ data }) => {
   const { id, call, args } = data;
   if (call === "open") return open(args[0]);
+  if (call === "watch") return void setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);
   if (call === "show") {
     [isVisible] = args;
     return leader?.show(isVisible);

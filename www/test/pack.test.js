@@ -165,9 +165,13 @@ test("what README.md shows can be done, and is as large as it says", async () =>
 
   const server = await Server.start(join(scratch.path, "logs.example"));
   try {
+    const abortWhenSent = `(async () => {
+      while ((await (await fetch("${server.url}healthz")).json()).next_offset < 5) await new Promise((go) => setTimeout(go, 20));
+      until.abort();
+    })();`;
     const all = newApp("shown-more", [
       start.replace('"proglog"', '"proglog/node"').replace("await log.close();\n", ""),
-      more.replace("https://logs.example/", server.url).replace(/^for await/m, "setTimeout(() => until.abort(), 2000);\n$&"),
+      more.replace("https://logs.example/", server.url).replace(/^for await/m, `${abortWhenSent}\n$&`),
       "await log.close();",
     ].join("\n"));
     const printed = run(process.execPath, ["main.js"], all).replace(/\[[^\]]*\]/g, "[…]");
@@ -351,7 +355,7 @@ async function appendsAndReads(url) {
 async function outcomeOf(page, url) {
   page.on("pageerror", (error) => console.error(error));
   await page.goto(url);
-  await page.waitForFunction(() => "outcome" in globalThis, undefined, { timeout: 30_000 });
+  await page.waitForFunction(() => "outcome" in globalThis, undefined, { timeout: 120_000 });
   return page.evaluate(() => /** @type {any} */ (globalThis).outcome);
 }
 

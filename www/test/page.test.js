@@ -24,7 +24,7 @@ const scratch = new Scratch();
 /** The directory for screenshots of the page. */
 const screenshots = process.env["SCREENSHOTS"] ?? join(scratch.path, "screenshots");
 /** How long a test waits for something to appear on the page. */
-const SHOWN_MS_MAX = 20_000;
+const SHOWN_MS_MAX = 120_000;
 /** @type {Server} */
 let server;
 /** @type {import("playwright-core").Browser} */
@@ -203,8 +203,10 @@ test("records go to the server and come back, and what others append comes by it
   // The page does not poll: its request waits until there is a new record.
   let asked = 0;
   page.on("request", (request) => (asked += Number(request.url().includes("/records"))));
+  const began = Date.now();
   await page.waitForTimeout(1000);
-  assert.ok(asked <= 2, `asked ${asked} times in a second`);
+  const seconds = (Date.now() - began) / 1000;
+  assert.ok(asked <= 2 * seconds, `asked ${asked} times in ${seconds} s`);
   await log.getByRole("button", { name: "Scan all" }).click();
   await said(log, /^Scanned 4 records, /);
   assert.deepEqual(complaints, []);

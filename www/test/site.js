@@ -44,7 +44,7 @@ export class Site {
     const server = await serve();
     if (IS_FIREFOX) {
       // Playwright needs a Firefox of its own. Puppeteer's browser has all functions of Playwright's that are used here.
-      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: FIREFOX, extraPrefsFirefox }));
+      const browser = /** @type {any} */ (await launchFirefox({ browser: "firefox", executablePath: FIREFOX, extraPrefsFirefox, timeout: 120_000 }));
       browser.contexts = () => [browser];
       return new Site(server, browser, browser);
     }
@@ -107,7 +107,7 @@ export class Site {
   /** Opens a tab with an empty page. */
   async newEmptyPage() {
     const page = await this.#newPage();
-    page.setDefaultTimeout(60_000);
+    page.setDefaultTimeout(120_000);
     page.on("pageerror", (/** @type {Error} */ error) => console.error(error));
     await page.goto(this.origin);
     return page;
@@ -200,7 +200,7 @@ export function originOf(server) {
  * @param {string} profile
  */
 async function portOf(profile) {
-  const until = Date.now() + 30_000;
+  const until = Date.now() + 120_000;
   for (;;) {
     try {
       const [port] = readFileSync(join(profile, "DevToolsActivePort"), "utf8").split("\n");

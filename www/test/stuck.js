@@ -3,6 +3,7 @@
 import "../src/worker.js";
 
 self.addEventListener("message", ({ data: { stuckMs = 0 } }) => {
+  if (stuckMs > 0) self.postMessage({ isStuck: true });
   const until = performance.now() + stuckMs;
   while (performance.now() < until);
 });

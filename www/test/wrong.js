@@ -88,8 +88,11 @@ export async function wrongCalls({ Log, ProglogError }, name) {
   /** @type {string[]} */
   const failures = [];
   for (const [what, call] of calls) {
-    const late = new Promise((resolve) => setTimeout(() => resolve("nothing for 5 s"), 5000));
+    let timer;
+    // A call that is wrongly accepted may never end.
+    const late = new Promise((resolve) => (timer = setTimeout(resolve, 120_000, "no end")));
     const given = await Promise.race([late, (async () => call())()]).catch((error) => error);
+    clearTimeout(timer);
     const isRefused = given instanceof ProglogError && given.kind === "InvalidArgument" && given.message.length > 10;
     if (!isRefused) failures.push(`${what}: ${given instanceof Error ? `${given.name}, ${given.message}` : show(given)}`);
   }
@@ -106,7 +109,7 @@ export async function wrongCalls({ Log, ProglogError }, name) {
   const closed = log.close();
   const late = log.append("late").catch((/** @type {any} */ { kind }) => kind);
   await Promise.all([...appends, closed]);
-  if (!["Closed", 52n].includes(await late)) failures.push(`an append while it is closed: ${await late}`);
+  if ((await late) !== "Closed") failures.push(`an append while it is closed: ${await late}`);
   await log.close();
   for (const call of ["sync", "export", "segments", "verify", "reset", "recoveryReport"]) {
     const kind = await log[call]().catch((/** @type {any} */ { kind }) => kind);

@@ -1,0 +1,107 @@
+// Makes the calls on one log take effect in the order in which they were made, awaited or not.
+//
+// Calls run in turns. A turn is a row of appends, a row of reads, or one other call, and begins when the turn before it
+// is answered. So the order also holds if a new leader gets the unanswered calls again. A row ends when its turn begins
+// or another kind of call is made, so no call waits for later ones.
+
+import { receiveError } from "./error.js";
+
+/** @typedef {import("./appended.js").AppendCall} AppendCall */
+
+/**
+ * Does the work of a call in its turn. `call` asks the log.
+ *
+ * @template T
+ * @typedef {(call: (call: string, ...args: any[]) => Promise<any>) => Promise<T>} Task
+ */
+
+/** @typedef {{ work: any, resolve: (result: any) => void, reject: (error: unknown) => void }} Queued */
+/** @typedef {{ kind: "append" | "read" | "change", row: Queued[], sinceMs: number }} Turn */
+
+/** Largest number of calls in a turn, and so of appends in one message to the worker. */
+const ROW_MAX = 1024;
+
+export class Queue {
+  #calls;
+  /** Resolves when all turns so far are over. */
+  #over = Promise.resolve();
+  /** The last turn, while calls can join it. @type {Turn | undefined} */
+  #joinable;
+
+  /** @param {import("./base.js").Calls} calls */
+  constructor(calls) {
+    this.#calls = calls;
+  }
+
+  /**
+   * Appends a batch, and returns its first offset.
+   *
+   * @param {AppendCall} append
+   * @returns {Promise<bigint>}
+   */
+  append(append) {
+    this.#calls.unanswered?.add(append);
+    this.#calls.keep?.();
+    return this.#add("append", append);
+  }
+
+  /**
+   * Runs a task that changes nothing.
+   *
+   * @template T
+   * @param {Task<T>} task
+   * @returns {Promise<T>}
+   */
+  read(task) {
+    return this.#add("read", task);
+  }
+
+  /**
+   * Runs a task by itself.
+   *
+   * @template T
+   * @param {Task<T>} task
+   * @returns {Promise<T>}
+   */
+  change(task) {
+    return this.#add("change", task);
+  }
+
+  /**
+   * @param {Turn["kind"]} kind
+   * @param {unknown} work
+   * @returns {Promise<any>}
+   */
+  #add(kind, work) {
+    let turn = this.#joinable;
+    if (turn?.kind !== kind || kind === "change" || turn.row.length === ROW_MAX) {
+      const next = (turn = this.#joinable = { kind, row: [], sinceMs: performance.now() });
+      this.#over = this.#over.then(() => this.#run(next));
+    }
+    const { row } = turn;
+    return new Promise((resolve, reject) => row.push({ work, resolve, reject }));
+  }
+
+  /** Never rejects. @param {Turn} turn */
+  async #run(turn) {
+    if (this.#joinable === turn) this.#joinable = undefined;
+    const { kind, row, sinceMs } = turn;
+    const call = (/** @type {string} */ call, /** @type {any[]} */ ...args) => this.#calls.call(call, args, sinceMs);
+    if (kind !== "append") {
+      await Promise.all(row.map(({ work, resolve, reject }) => work(call).then(resolve, reject)));
+      return;
+    }
+    try {
+      const results = await call("append", row.map(({ work }) => work));
+      row.forEach(({ resolve, reject }, n) => {
+        const { offset, error } = results[n];
+        if (error) reject(receiveError(error));
+        else resolve(offset);
+      });
+    } catch (error) {
+      row.forEach(({ reject }) => reject(error));
+    }
+    row.forEach(({ work }) => this.#calls.unanswered?.delete(work));
+    this.#calls.keep?.();
+  }
+}
