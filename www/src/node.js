@@ -158,6 +158,8 @@ class OwnCalls {
   #watchers = new Set();
   /** The latest task of each lock; see `alone`. @type {Map<string, Promise<void>>} */
   #turns = new Map();
+  /** The members of all channels. @type {Set<{ name: string, heard: (message: any) => void }>} */
+  #members = new Set();
 
   name;
   /** @type {Role} */
@@ -260,6 +262,24 @@ class OwnCalls {
     } finally {
       if (this.#turns.get(lock) === ended) this.#turns.delete(lock);
     }
+  }
+
+  /**
+   * Joins a channel until the signal is aborted. Returns a function that posts to the other members.
+   *
+   * @param {string} name
+   * @param {AbortSignal} signal
+   * @param {(message: any) => void} heard
+   */
+  channel(name, signal, heard) {
+    const own = { name, heard };
+    this.#members.add(own);
+    signal.addEventListener("abort", () => this.#members.delete(own));
+    return (/** @type {object} */ message) => {
+      for (const member of this.#members) {
+        if (member !== own && member.name === name) queueMicrotask(() => member.heard(message));
+      }
+    };
   }
 
   end() {

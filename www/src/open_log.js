@@ -20,7 +20,7 @@ import * as tar from "./tar.js";
  * A log's files: `Files` of files.js in a browser, `DiskFiles` of node/files.js in Node.js.
  *
  * @typedef {object} LogFiles
- * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport">} directory
+ * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase">} directory
  * @property {FileSystemDirectoryHandle} handle
  * @property {() => Promise<string>} room
  * @property {() => Promise<void>} close
@@ -62,6 +62,8 @@ export class OpenLog {
       const sources = await Sources.open(files.handle);
       const log = open();
       await sources.settle(log);
+      // A worker may have ended in the middle of a removal, and earlier versions of the package erased nothing.
+      tryErase(files);
       return new OpenLog(name, files, open, log, sources, options);
     } catch (error) {
       await files.close();
@@ -169,12 +171,19 @@ export class OpenLog {
 
   /** @param {bigint} offset */
   truncateBefore(offset) {
-    return this.#change(() => this.#log.truncateBefore(offset));
+    return this.#remove(() => this.#log.truncateBefore(offset));
   }
 
   /** @param {bigint} offset */
   redact(offset) {
-    return this.#change(() => this.#log.redact(offset));
+    return this.#change(() => {
+      try {
+        this.#log.redact(offset);
+      } finally {
+        // Also after the error "Gap": an earlier attempt may have failed here.
+        this.#files.directory.erase();
+      }
+    });
   }
 
   /** @param {bigint} timestampMs */
@@ -193,12 +202,12 @@ export class OpenLog {
 
   /** @param {object} options */
   async compact(options) {
-    return reported(await this.#change(() => this.#log.compact(options)));
+    return reported(await this.#remove(() => this.#log.compact(options)));
   }
 
   /** @param {object} options */
   enforceRetention(options) {
-    return this.#change(() => this.#log.enforceRetention(options));
+    return this.#remove(() => this.#log.enforceRetention(options));
   }
 
   recoveryReport() {
@@ -292,7 +301,7 @@ export class OpenLog {
     if (first >= end) return nothing;
     let frames = this.readBatch(first, bytesMax);
     for (;;) {
-      const { reached, ...shipment } = wholeBatches(frames, first, end);
+      const { reached, ...shipment } = wholeBatches(frames, first, end, bytesMax);
       if (shipment.next > first) return { ...shipment, isLast: false };
       // A truncation may have removed the end of the batch. Read on, because the batch then ends where the next one
       // begins.
@@ -309,12 +318,30 @@ export class OpenLog {
     return this.#sources.renew(this.#log);
   }
 
+  /** @param {string} target */
+  receipts(target) {
+    return this.#sources.receipts(target);
+  }
+
   /**
-   * Removes the segments before the one that has this offset.
+   * @param {string} target
+   * @param {import("./sources.js").Receipt[]} receipts
+   */
+  keepReceipts(target, receipts) {
+    return this.#sources.keepReceipts(target, receipts);
+  }
+
+  /**
+   * Removes the segments before the one that has this record of a source.
    *
    * @param {bigint} offset
+   * @param {Uint8Array} [id] missing in the calls of earlier versions of the package
    */
-  async removeSegmentsBelow(offset) {
+  async removeSegmentsBelow(offset, id) {
+    const sources = await this.#sources.list();
+    const n = id ? sources.findIndex((source) => `${source.id}` === `${id}`) : sources.length - 1;
+    // After a truncation the offset may have another record, which was not sent yet.
+    if (n < 0 || offset < this.#log.lowestOffset || offset >= (sources[n + 1]?.from ?? this.#log.nextOffset)) return;
     const [base = 0n] = await this.locate(offset);
     if (base > this.#log.lowestOffset) await this.truncateBefore(base);
   }
@@ -324,13 +351,25 @@ export class OpenLog {
    * @param {() => T} call a call that may remove records at the end of the log
    */
   async #cut(call) {
-    if (!this.#sources.isUsed) return this.#change(call);
+    if (!this.#sources.isUsed) return this.#remove(call);
     await this.sync();
     await this.#sources.cutting(this.#log.nextOffset);
     // If this fails, `Sources.settle` finds out what was removed when the log is opened again.
-    const result = await this.#change(call);
+    const result = await this.#remove(call);
     await this.#sources.settle(this.#log);
     return result;
+  }
+
+  /**
+   * @template T
+   * @param {() => T} call a call that may remove records
+   */
+  #remove(call) {
+    return this.#change(() => {
+      const result = call();
+      tryErase(this.#files);
+      return result;
+    });
   }
 
   /**
@@ -358,6 +397,15 @@ export class OpenLog {
       `${message}; ${await this.#files.room()}. All acknowledged records of "${this.#name}" can be read; free some space ` +
         "and open the log again before appending",
     );
+  }
+}
+
+/** Overwrites the bytes of removed records. @param {LogFiles} files */
+function tryErase(files) {
+  try {
+    files.directory.erase();
+  } catch {
+    // Only a redaction promises this. The next removal or opening tries again.
   }
 }
 

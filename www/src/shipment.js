@@ -7,23 +7,26 @@ import { decodeFrame, LENGTH_BYTES } from "../frame.js";
  * @property {Uint8Array} frames whole batches; empty if there is nothing to send yet
  * @property {number} batches number of batches
  * @property {bigint} next the offset after these batches
+ * @property {bigint | undefined} [first] the offset of the first record
  * @property {bigint | undefined} last the offset of the last record, if there is one
  * @property {boolean} isLast whether the source is complete and was sent to its end
  */
 
 /**
- * Returns the whole batches at the beginning of these frames. Leaves out the last batch if it may have more records
- * after these frames.
+ * Returns the whole batches at the beginning of these frames: as many as fit into `bytesMax`, but at least one. Leaves
+ * out the last batch if it may have more records after these frames.
  *
  * @param {import("../frame.js").Bytes} frames
  * @param {bigint} from the offset of the first frame
  * @param {bigint} end the source's end: frames from this offset on are ignored
+ * @param {number} bytesMax
  * @returns {Omit<Shipment, "isLast"> & { reached: bigint }} with `reached`, the offset after all of the frames
  */
-export function wholeBatches(frames, from, end) {
+export function wholeBatches(frames, from, end, bytesMax) {
   let whole = { bytes: 0, batches: 0, next: from, last: /** @type {bigint | undefined} */ (undefined) };
   let batches = 0;
   let reached = from;
+  let first = whole.last;
   let last = whole.last;
   // The last offset of the current batch.
   let batchLast = -1n;
@@ -43,11 +46,13 @@ export function wholeBatches(frames, from, end) {
         batches += 1;
         batchLast = offset + BigInt(batchRemaining);
       }
+      first ??= offset;
       last = offset;
     }
+    if (whole.batches > 0 && at + bytes > bytesMax) break;
     at += bytes;
     if (offset >= batchLast) whole = { bytes: at, batches, next: offset + 1n, last };
   }
   const { bytes, ...rest } = whole;
-  return { frames: frames.slice(0, bytes), ...rest, reached };
+  return { frames: frames.slice(0, bytes), ...rest, first, reached };
 }

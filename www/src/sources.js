@@ -1,6 +1,7 @@
 // Identifies a log to the servers that it is shipped to. A server knows each record by its offset and by the id of its
-// source. If a truncation lets the log use offsets again, a new source begins there. The sources are kept in two files
-// beside the log's own, which are written in turn. An export leaves these files out, because a copy is another log.
+// source. If a truncation lets the log use offsets again, a new source begins there. The sources, and the receipts for what
+// servers have acknowledged, are kept in two files beside the log's own, which are written in turn. An export leaves
+// these files out, because a copy is another log.
 
 import { ProglogError } from "./error.js";
 import { openFile } from "./open_file.js";
@@ -12,23 +13,37 @@ import { openFile } from "./open_file.js";
  */
 
 /**
+ * Says that a server has acknowledged the records of a source from the offset `first` to the offset `sequence`.
+ * `offset` is that of the last one on the server.
+ *
+ * @typedef {{ id: Uint8Array, first: bigint, sequence: bigint, offset: bigint }} Receipt
+ */
+
+/**
  * @typedef {object} State
  * @property {number} generation
  * @property {Source[]} sources
  * @property {bigint | undefined} cutBelow set during a truncation: the log's next offset before it
  */
 
+/** @typedef {State & { receipts: (Receipt & { target: string })[] }} Stored */
+
 export const SOURCE_FILES = ["sources-0", "sources-1"];
 const ID_BYTES = 16;
 const DIGEST_DIGITS = 64;
 /** Largest number of sources. If a log is truncated more often, some of its records are sent again. */
 const SOURCES_MAX = 1000;
+/** Largest number of receipts for one target, and in all. Without its receipt, a loss on the server is not reported. */
+const TARGET_RECEIPTS_MAX = 16;
+const RECEIPTS_MAX = 256;
 
 /** A log's sources, in the order of their offsets. */
 export class Sources {
   #directory;
   /** @type {State | undefined} */
   #state;
+  /** The receipts, oldest first, each with the server's log that it is from. @type {(Receipt & { target: string })[]} */
+  #receipts;
 
   /** Reads the sources of a log. @param {FileSystemDirectoryHandle} directory the directory with the log's files */
   static async open(directory) {
@@ -54,9 +69,10 @@ export class Sources {
    * Use {@link Sources.open}.
    *
    * @param {FileSystemDirectoryHandle} directory
-   * @param {State | undefined} state
+   * @param {Stored | undefined} state
    */
   constructor(directory, state) {
+    this.#receipts = state?.receipts ?? [];
     this.#directory = directory;
     this.#state = state;
   }
@@ -70,6 +86,28 @@ export class Sources {
   async list() {
     if (!this.#state) await this.#write([{ from: 0n, id: newId() }], undefined);
     return /** @type {State} */ (this.#state).sources;
+  }
+
+  /**
+   * Returns the receipts from a server's log, oldest first.
+   *
+   * @param {string} target
+   * @returns {Receipt[]}
+   */
+  receipts(target) {
+    return this.#receipts.filter((receipt) => receipt.target === target);
+  }
+
+  /**
+   * Replaces the receipts from a server's log. If they cannot be written, they are kept in memory all the same.
+   *
+   * @param {string} target
+   * @param {Receipt[]} receipts
+   */
+  async keepReceipts(target, receipts) {
+    const own = receipts.slice(-TARGET_RECEIPTS_MAX).map((receipt) => ({ ...receipt, target }));
+    this.#receipts = [...this.#receipts.filter((receipt) => receipt.target !== target), ...own].slice(-RECEIPTS_MAX);
+    await this.#write(await this.list(), this.#state?.cutBelow);
   }
 
   /**
@@ -115,6 +153,7 @@ export class Sources {
     const text = JSON.stringify({
       generation: state.generation,
       sources: sources.map(({ from, id }) => ({ from: `${from}`, id: toHex(id) })),
+      receipts: this.#receipts.map(({ target, id, first, sequence, offset }) => [target, toHex(id), `${first}`, `${sequence}`, `${offset}`]),
       ...(cutBelow !== undefined && { cutBelow: `${cutBelow}` }),
     });
     const bytes = new TextEncoder().encode((await digest(text)) + text);
@@ -149,7 +188,7 @@ async function write(file, bytes) {
  *
  * @param {FileSystemDirectoryHandle} directory
  * @param {string} name
- * @returns {Promise<State | undefined>}
+ * @returns {Promise<Stored | undefined>}
  */
 async function read(directory, name) {
   const file = await directory.getFileHandle(name).catch(ignoreMissing);
@@ -157,10 +196,13 @@ async function read(directory, name) {
   const text = await (await file.getFile()).text();
   const json = text.slice(DIGEST_DIGITS);
   if ((await digest(json)) !== text.slice(0, DIGEST_DIGITS)) return undefined;
-  const { generation, sources, cutBelow } = JSON.parse(json);
+  const { generation, sources, receipts = [], cutBelow } = JSON.parse(json);
   return {
     generation,
     sources: sources.map((/** @type {any} */ { from, id }) => ({ from: BigInt(from), id: fromHex(id) })),
+    receipts: receipts.map((/** @type {any} */ [target, id, first, sequence, offset]) => {
+      return { target, id: fromHex(id), first: BigInt(first), sequence: BigInt(sequence), offset: BigInt(offset) };
+    }),
     cutBelow: cutBelow === undefined ? undefined : BigInt(cutBelow),
   };
 }

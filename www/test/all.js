@@ -9,8 +9,8 @@ import { spec } from "node:test/reporters";
 import { fileURLToPath } from "node:url";
 
 // The first files wait most of the time, and leave the processor to Firefox.
-const ALL = ["node", "liars", "wrong", "log", "ship", "tabs", "moments", "package", "pack", "page", "proxies", "users", "bench"];
-const IN_FIREFOX = ["package", "tabs", "ship", "private"];
+const ALL = ["node", "pushing", "sync", "liars", "wrong", "log", "order", "ship", "tabs", "moments", "package", "pack", "page", "proxies", "users", "bench"];
+const IN_FIREFOX = ["package", "tabs", "order", "ship", "private"];
 
 /** @param {string[]} names */
 async function runFiles(names) {

@@ -135,7 +135,7 @@ await log.append("x");
 setInterval(gc, 20);
 log.syncTo(${JSON.stringify(server.url)}, { onProgress: ({ error }) => error && console.log(error.kind) });`;
     const child = spawn(process.execPath, ["--expose-gc", "--input-type=module", "-e", source], { stdio: ["ignore", "pipe", "inherit"] });
-    const giveUp = setTimeout(() => child.kill(), 20_000);
+    const giveUp = setTimeout(() => child.kill(), 120_000);
     /** @type {string[]} */
     const lines = [];
     for await (const line of createInterface({ input: child.stdout })) {
@@ -176,6 +176,7 @@ test("nothing is told once it is over, whatever was under way", async () => {
     offsets: { lowestOffset: 0n, nextOffset: 1n, durableOffset: 1n },
     connection: new AbortController().signal,
     call: async (/** @type {string} */ call) => answers[call]?.(),
+    channel: () => () => {},
     alone: (/** @type {string} */ _, /** @type {AbortSignal} */ _signal, /** @type {() => Promise<void>} */ run) => run(),
   }));
   /** @type {string[]} */

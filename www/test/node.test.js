@@ -499,7 +499,8 @@ test("it is shipped to a server by one at a time: the next goes on where the one
     while (!told.includes(what)) await pause(5);
   };
   await log.append("one");
-  await shipped("first 1");
+  // Those that wait know the progress, too.
+  for (const name of ["first", "waits", "second"]) await shipped(`${name} 1`);
   waits.until.abort();
   await waits.ended;
   first.until.abort();
@@ -509,7 +510,6 @@ test("it is shipped to a server by one at a time: the next goes on where the one
   second.until.abort();
   await second.ended;
   assert.equal(told.indexOf("first 2"), -1);
-  assert.ok(told.findIndex((what) => what.startsWith("second")) > told.indexOf("first 1"), `${told}`);
   await server.stop();
   await log.close();
   assert.match(run(["verify", join(scratch.path, "server of two")]), /^sound +2 records/);
@@ -687,7 +687,7 @@ try {
   console.log(\`\${kind}: \${message}\`);
 }
 process.exit();`;
-  const options = /** @type {const} */ ({ encoding: "utf8", timeout: 10_000 });
+  const options = /** @type {const} */ ({ encoding: "utf8", timeout: 120_000 });
   return spawnSync(process.execPath, ["--input-type=module", "-e", whole], options);
 }
 

@@ -116,6 +116,46 @@ test("what README.md shows can be done", async () => {
   assert.match(said[2] ?? "", /Uint8Array\(4\)$/);
 });
 
+test("no file of the browser has the bytes of a removed record", async () => {
+  const found = await page.evaluate(async () => {
+    /** @type {Record<string, (log: import("../src/index.js").Log) => Promise<unknown>>} */
+    const removals = {
+      nothing: async () => {},
+      redact: (log) => log.redact(1n),
+      truncateAfter: (log) => log.truncateAfter(0n),
+      truncateBefore: (log) => log.truncateBefore(3n),
+      compact: (log) => log.compact(),
+      reset: (log) => log.reset(),
+    };
+    const found = [];
+    for (const [name, remove] of Object.entries(removals)) {
+      /** @type {Worker | undefined} */
+      let worker;
+      const log = await proglog.Log.open(name, {
+        segmentBytesMax: 5000,
+        worker: () => {
+          if (worker) throw new Error("it was ended");
+          return (worker = new Worker("/src/worker.js", { type: "module" }));
+        },
+      });
+      for (const value of ["first", "private-4711", "x".repeat(5000), "last"]) await log.append(value, { key: "k" });
+      await remove(log);
+      // The bytes must be gone when the call returns, without a closing.
+      worker?.terminate();
+      const root = await (await navigator.storage.getDirectory()).getDirectoryHandle("proglog");
+      for await (const entry of (await root.getDirectoryHandle(`log-${name}`)).values()) {
+        const text = async () => (await /** @type {FileSystemFileHandle} */ (entry).getFile()).text();
+        // The browser closes the worker's files a moment later, and may refuse to read them until then.
+        let read;
+        while ((read = await text().catch(() => {})) === undefined) await new Promise((resolve) => setTimeout(resolve, 20));
+        if (read.includes("private-4711")) found.push(name);
+      }
+    }
+    return found;
+  });
+  assert.deepEqual(found, ["nothing"]);
+});
+
 test("a worker that is ended in the middle of appends leaves all that was acknowledged", async () => {
   const { rounds, records, acknowledged, torn, openMs } = await page.evaluate(async (rounds) => {
     const name = "killed";

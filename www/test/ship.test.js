@@ -11,8 +11,8 @@ import { IN_CHROMIUM, Site } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
-/** How long the browser has no network, in seconds. */
-const OFFLINE_SECONDS = Number(process.env["PROGLOG_OFFLINE_SECONDS"] ?? 5);
+/** How long the browser has no network at least, in seconds. */
+const OFFLINE_SECONDS = Number(process.env["PROGLOG_OFFLINE_SECONDS"] ?? 2);
 
 const scratch = new Scratch();
 /** @type {Site} */
@@ -111,6 +111,8 @@ test("without a network for a while, and with a server that is killed, all is th
   };
   const [page, other] = [await site.newPage(), await site.newPage()];
   await ship(page, "offline", server.url, { batchBytes: 2000, segmentBytesMax: 20_000 });
+  // The first tab is the one that sends.
+  await allShipped(page);
   await ship(other, "offline", server.url, { batchBytes: 2000, segmentBytesMax: 20_000 });
   const append = (/** @type {Page} */ page, /** @type {string} */ id) =>
     page.evaluate((id) => {
@@ -124,29 +126,33 @@ test("without a network for a while, and with a server that is killed, all is th
         }
       })();
     }, id);
+  /** Waits until a number in the first page has grown by so much. */
+  const grown = (/** @type {"shipped" | "appended" | "errors"} */ what, /** @type {number} */ by) =>
+    page.evaluate(async ([what, by]) => {
+      const shown = /** @type {any} */ (globalThis);
+      const now = () => Number({ shipped: shown.progress.shippedOffset, appended: shown.log.nextOffset, errors: shown.errors }[what]);
+      for (const end = now() + by; now() < end; ) {
+        if (shown.failure) throw shown.failure;
+        await new Promise((resolve) => setTimeout(resolve, 10));
+      }
+    }, /** @type {const} */ ([what, by]));
   await append(page, "first");
   await append(other, "other");
   // Kill the server while the network works, too. It may then have stored records without answering.
   for (let n = 0; n < 2; n++) {
-    await sleep(500);
+    await grown("shipped", 100);
     await restart();
   }
+  await grown("shipped", 1);
   const session = await site.session(page);
   const conditions = { latency: 0, downloadThroughput: -1, uploadThroughput: -1 };
   await session.send("Network.enable");
   await session.send("Network.emulateNetworkConditions", { ...conditions, offline: true });
-  await sleep((OFFLINE_SECONDS * 1000) / 2);
-  await restart();
-  await sleep((OFFLINE_SECONDS * 1000) / 2);
-  const errors = await page.evaluate(() => /** @type {any} */ (globalThis).errors);
-  assert.ok(errors > 2, `${errors}`);
+  await Promise.all([grown("appended", 300), grown("errors", 3), sleep(OFFLINE_SECONDS * 1000), restart()]);
   const onlineMs = Date.now();
   await session.send("Network.emulateNetworkConditions", { ...conditions, offline: false });
-  await page.waitForFunction((errors) => {
-    const { progress, errors: later } = /** @type {any} */ (globalThis);
-    return later === errors && !progress.error;
-  }, errors);
-  console.log(`It went on ${Date.now() - onlineMs} ms after ${OFFLINE_SECONDS} s without a network, in which ${errors} attempts failed`);
+  await grown("shipped", 300);
+  console.log(`It had caught up ${Date.now() - onlineMs} ms after at least ${OFFLINE_SECONDS} s without a network`);
   for (const one of [page, other]) {
     await one.evaluate(() => {
       const shown = /** @type {any} */ (globalThis);
@@ -218,6 +224,29 @@ test("what is cut off and appended anew is another source's, and what the server
   const records = exported(directory);
   assert.deepEqual(records.map(({ value }) => value), expected);
   assert.equal(new Set(records.map(({ producer }) => producer.id)).size, 4);
+});
+
+test("every tab knows the progress and the errors of sending to a stream, also one that comes later", async () => {
+  const server = await Server.start(join(scratch.path, "tabs"), ["--allow-origin", site.origin]);
+  const url = `${server.url}v1/stream/list/1`;
+  await fetch(url, { method: "PUT", headers: { "content-type": "application/json" } });
+  const pages = [await site.newPage(), await site.newPage()];
+  const told = (/** @type {Page} */ page, /** @type {number} */ offset) =>
+    page.waitForFunction((offset) => {
+      const { log, progress } = /** @type {any} */ (globalThis);
+      return progress?.shippedOffset === BigInt(offset) && log.nextOffset === progress.shippedOffset;
+    }, offset);
+  const append = (/** @type {string} */ value) => pages[0]?.evaluate((value) => /** @type {any} */ (globalThis).log.append(value).then(Number), value);
+  for (const [n, page] of pages.entries()) {
+    await ship(page, "tabs", url);
+    await told(page, n);
+    await append(`${n}`);
+    await told(page, n + 1);
+  }
+  assert.deepEqual(await (await fetch(`${url}?offset=-1`)).json(), [0, 1]);
+  await server.stop();
+  await append("2");
+  for (const page of pages) await page.waitForFunction(() => /** @type {any} */ (globalThis).progress.error?.kind === "Unavailable");
 });
 
 test("a copy is another source, and a server that has more than there is gets what comes", async () => {
@@ -315,9 +344,7 @@ test("a log whose cutting was interrupted is another source from there on, also 
 
 test("a server that refuses is told of, one that fails is asked again, and nothing is sent once it is aborted", async () => {
   let status = 503;
-  let requests = 0;
   const server = createServer((request, response) => {
-    requests += 1;
     request.resume();
     response.setHeader("access-control-allow-origin", "*");
     response.setHeader("access-control-allow-headers", "*");
@@ -351,9 +378,15 @@ test("a server that refuses is told of, one that fails is asked again, and nothi
       abort.abort();
       return shipping;
     });
-    const before = requests;
-    await sleep(1500);
-    assert.equal(requests, before);
+    // Count in the page: the server may still receive a request that was made before.
+    const fetched = await page.evaluate(async () => {
+      let fetched = 0;
+      const { fetch } = globalThis;
+      globalThis.fetch = (...args) => (fetched++, fetch(...args));
+      await new Promise((resolve) => setTimeout(resolve, 1500));
+      return fetched;
+    });
+    assert.equal(fetched, 0);
     const closed = await page.evaluate(async (url) => {
       const { log } = /** @type {any} */ (globalThis);
       const shipping = log.syncTo(url).catch((/** @type {any} */ { kind }) => kind);

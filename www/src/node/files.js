@@ -96,6 +96,8 @@ export class DiskFiles {
         return this.#in(name, "a", (fd) => write(fd, bytes, position));
       },
       finishImport: () => this.#finishImport(),
+      // Here no file keeps the bytes of a removed one.
+      erase: () => {},
     };
   }
 

@@ -1,0 +1,409 @@
+// Decides what to send to a server, so that it gets each record of a log exactly once and in order. This is a state
+// machine without I/O: `run` yields steps, and is resumed with each step's result or error. ship.js performs them.
+//
+// The server knows a record by its source (see sources.js) and its sequence, which is its offset here. It skips the
+// sequences that it has, so any request may be repeated. The log keeps a receipt for the last acknowledged record of
+// each source. Every request names the newest receipt, and a server that has lost that record refuses the request.
+
+import { Passing, checkStatus, isLoss, lastIn, numberIn, senseless } from "./answer.js";
+import { ProglogError } from "./error.js";
+
+/** @typedef {import("./answer.js").Answer} Answer */
+/** @typedef {import("./answer.js").Last} Last */
+/** @typedef {import("./base.js").Offsets} Offsets */
+/** @typedef {import("./shipment.js").Shipment} Shipment */
+/** @typedef {import("./sources.js").Receipt} Receipt */
+/** @typedef {import("./sources.js").Source} Source */
+
+/**
+ * Sends frames of a source. Without a body, asks for the source's last record.
+ *
+ * @typedef {object} Request
+ * @property {Uint8Array} id
+ * @property {Uint8Array} [body]
+ * @property {Receipt | undefined} [after]
+ * @property {{ last: bigint, position: number, bytes: number }} [part] where the body is in frames of this size
+ */
+
+/**
+ * - `call` calls the log.
+ * - `offsets` gives the log's offsets as of its last answer.
+ * - `request` gives an {@link Answer}, or fails with {@link Passing}.
+ * - `idle` waits until the log's offsets differ from these, but at most `ms`. Gives whether the time ran out.
+ * - `pause` waits `waitMs`, and up to `ms` unless the network comes back.
+ * - `report` reports the progress.
+ *
+ * @typedef {{ do: "call", call: string, args: any[] } | { do: "offsets" } | { do: "request", request: Request }
+ *   | { do: "idle", offsets: Offsets, ms: number } | { do: "pause", ms: number, waitMs: number }
+ *   | { do: "report", shippedOffset: bigint, error?: ProglogError }} Step
+ */
+
+/**
+ * @template T
+ * @typedef {Generator<Step, T, any>} Steps
+ */
+
+/** The default of `batchBytes`, and the size of the parts of a larger batch. */
+export const REQUEST_BYTES = 512 << 10;
+/** Requests that the server finds too large shrink to this size, which is the least that it accepts for a part. */
+const REQUEST_BYTES_MIN = 1 << 10;
+/** Requests that get no answer shrink to this size. */
+const UNANSWERED_BYTES_MIN = 16 << 10;
+const RETRY_MS_MIN = 250;
+const RETRY_MS_MAX = 30_000;
+/** While there is nothing to send, the newest receipt is checked at intervals that grow from the one to the other. */
+const CHECK_MS_MIN = 15_000;
+const CHECK_MS_MAX = 300_000;
+/** The statuses with which a server refuses particular records. */
+const OF_RECORDS = [400, 409, 413];
+
+export class Pushing {
+  #target;
+  #batchBytes;
+  #retain;
+  /** The size of requests, and the limit to which it grows back after a failure. */
+  #requestBytes;
+  #requestBytesMax;
+  #failures = 0;
+  #checks = 0;
+  /** Whether the newest source was just created, so that the server cannot have records of it. */
+  #isRenewed = false;
+  #shipped = 0n;
+  /** Oldest first. @type {Receipt[]} */
+  #receipts = [];
+  /** What the server has said in this round, by the id of the source. @type {Map<string, Last | undefined>} */
+  #lasts = new Map();
+
+  /**
+   * @param {string} target identifies the server's log in the receipts
+   * @param {{ batchBytes: number, retain: boolean }} options
+   */
+  constructor(target, { batchBytes, retain }) {
+    this.#target = target;
+    this.#batchBytes = batchBytes;
+    this.#retain = retain;
+    this.#requestBytes = this.#requestBytesMax = Math.max(batchBytes, REQUEST_BYTES);
+  }
+
+  /**
+   * Sends records for ever. Returns only after a failure that another tab may not have, such as an expired token.
+   *
+   * @returns {Steps<void>}
+   */
+  *run() {
+    for (;;) {
+      try {
+        yield* this.#round();
+      } catch (error) {
+        const passing = error instanceof Passing ? error : undefined;
+        if (!passing && !(error instanceof ProglogError && error.kind === "Unavailable")) throw error;
+        const { message } = /** @type {Error} */ (error);
+        yield { do: "report", shippedOffset: this.#shipped, error: new ProglogError("Unavailable", message) };
+        yield { do: "pause", ms: Math.min(RETRY_MS_MIN * 2 ** this.#failures++, RETRY_MS_MAX), waitMs: passing?.waitMs ?? 0 };
+        if (passing?.isOfCaller) return;
+      }
+    }
+  }
+
+  /**
+   * Finds out what the server has, and sends the rest. Returns when the log has other sources, or the server has lost
+   * records.
+   *
+   * @returns {Steps<void>}
+   */
+  *#round() {
+    /** @type {Source[]} */
+    const sources = yield call("sources");
+    this.#receipts = (yield* optional("receipts", this.#target)) ?? this.#receipts;
+    this.#shipped = shippedBy(this.#receipts, sources);
+    this.#lasts.clear();
+    yield* this.#checkReceipts(sources);
+    // The sources before that of the newest receipt were sent to their ends.
+    const left = sources.slice(Math.max(indexOf(sources, this.#receipts.at(-1)), 0));
+    /** @type {bigint | undefined} */
+    let from = left[0]?.from ?? 0n;
+    for (const [n, source] of left.entries()) {
+      const { id } = source;
+      // Ask the server which records it has, because its latest answer may have been lost.
+      const found = yield* this.#find(id);
+      const receipt = this.#receipts[indexOf(this.#receipts, source)];
+      const last = receipt && !(found && found.sequence > receipt.sequence) ? receipt : found;
+      from = last ? last.sequence + 1n : min(from, source.from);
+      const after = left[n + 1];
+      yield call("look");
+      /** @type {Offsets} */
+      const { lowestOffset, nextOffset } = yield { do: "offsets" };
+      if (!after && from > nextOffset) {
+        if (this.#isRenewed) throw senseless("names records that were never sent");
+        this.#isRenewed = true;
+        yield call("renewSource");
+        return;
+      }
+      if (last && last !== receipt) yield* this.#note(id, min(max(source.from, lowestOffset), last.sequence), last);
+      // The server may have records of this source that a truncation has removed here. Do not count them as shipped.
+      from = yield* this.#send(id, after ? min(from, after.from) : from);
+      if (from === undefined) return;
+    }
+  }
+
+  /**
+   * Takes back the receipts of records that the server has lost, so that these are sent again.
+   *
+   * @param {Source[]} sources
+   * @returns {Steps<void>}
+   * @throws {ProglogError} "Gap", once, if the log no longer has some of them either
+   */
+  *#checkReceipts(sources) {
+    const receipts = [...this.#receipts];
+    /** @type {Offsets} */
+    const { lowestOffset, nextOffset } = yield { do: "offsets" };
+    /** @type {string[]} */
+    const missing = [];
+    // A server loses its newest records first.
+    for (let receipt; (receipt = receipts.at(-1)); ) {
+      const last = yield* this.#find(receipt.id);
+      if (last && last.sequence >= receipt.sequence) break;
+      // The log at `/` also forgets records that were removed on purpose. An older server cannot tell the difference.
+      const answer = yield* this.#confirm(receipt);
+      if (!isLoss(answer) && (lastIn(answer)?.sequence ?? -1n) >= receipt.sequence) break;
+      const [n, from] = [indexOf(sources, receipt), last ? last.sequence + 1n : receipt.first];
+      const isHere = n >= 0 && from >= lowestOffset && receipt.sequence < (sources[n + 1]?.from ?? nextOffset);
+      if (isLoss(answer) && !isHere) missing.unshift(`${from} to ${receipt.sequence}`);
+      receipts.pop();
+      if (last) receipts.push({ ...receipt, ...last });
+      if (last) break;
+    }
+    if (receipts.at(-1) === this.#receipts.at(-1)) return;
+    yield* this.#keep(receipts);
+    this.#shipped = shippedBy(receipts, sources);
+    if (missing.length === 0) return;
+    const error = new ProglogError(
+      "Gap",
+      `the server has lost the records that it got from the offsets ${missing.join(", ")}, and this log no longer has all of ` +
+        "them; restore a newer backup of the server, or call syncTo again to send the records that are left",
+    );
+    yield { do: "report", shippedOffset: this.#shipped, error };
+    throw error;
+  }
+
+  /**
+   * Sends the records of a source from an offset on.
+   *
+   * @param {Uint8Array} id
+   * @param {bigint} from
+   * @returns {Steps<bigint | undefined>} the offset up to which the source was sent, if it is complete; undefined if
+   *   another round has to begin
+   */
+  *#send(id, from) {
+    let batchBytes = this.#batchBytes;
+    this.#shipped = from;
+    for (;;) {
+      // Take the offsets before reading, so that an append during the read counts as a change.
+      const offsets = yield { do: "offsets" };
+      /** @type {Shipment | undefined} */
+      const shipment = yield call("shipment", id, this.#shipped, Math.min(batchBytes, this.#requestBytes));
+      if (!shipment) return undefined;
+      const { frames, batches, first = this.#shipped, last, next, isLast } = shipment;
+      if (isLast) return next;
+      if (last === undefined && next > this.#shipped) {
+        // The next records were removed.
+        this.#shipped = next;
+        continue;
+      }
+      // Report here, where the log has just confirmed that the offsets below are still those of this source.
+      yield { do: "report", shippedOffset: this.#shipped };
+      if (last === undefined) {
+        if (yield* this.#idle(offsets)) continue;
+        return undefined;
+      }
+      const answer = yield* this.#transmit(id, frames, last);
+      if (!answer) continue;
+      if (isLoss(answer)) throw new Passing("the server has lost records that it had acknowledged; they are sent again");
+      const isRefused = OF_RECORDS.includes(answer.status) && answer.waitMs === undefined;
+      if (isRefused && batches > 1 && batchBytes > 1) {
+        // Narrow it down, so that the records before the refused one arrive.
+        batchBytes = Math.max(Math.min(batchBytes, frames.length) >> 1, 1);
+        continue;
+      }
+      const which = first === last ? `the record at offset ${first}` : `the records at the offsets ${first} to ${last}`;
+      checkStatus(answer, isRefused ? `; it refuses ${which}: to go on without, redact and call syncTo again` : "");
+      const acknowledged = lastIn(answer);
+      if (!acknowledged) throw senseless("does not say which record it has");
+      if (acknowledged.sequence < last) throw new Passing(`the server has records up to ${acknowledged.sequence}, not ${last}`);
+      [this.#failures, this.#checks, this.#isRenewed, this.#shipped] = [0, 0, false, next];
+      this.#requestBytes = Math.min(2 * this.#requestBytes, this.#requestBytesMax);
+      yield* this.#note(id, first, acknowledged);
+      if (this.#retain) yield call("removeSegmentsBelow", last, id);
+    }
+  }
+
+  /**
+   * Sends frames, in parts if they are too large for one request.
+   *
+   * @param {Uint8Array} id
+   * @param {Uint8Array} frames
+   * @param {bigint} last the offset of the last record
+   * @returns {Steps<Answer | undefined>} undefined if smaller requests have to be tried
+   */
+  *#transmit(id, frames, last) {
+    const [after, bytes, partBytes] = [this.#receipts.at(-1), frames.length, this.#requestBytes];
+    if (bytes <= partBytes) return this.#unlessTooLarge(yield* this.#post({ id, after, body: frames }), bytes);
+    for (let position = 0; ; ) {
+      const body = frames.subarray(position, position + partBytes);
+      const answer = yield* this.#post({ id, after, body, part: { last, position, bytes } });
+      // An older server takes a part for frames that are cut short.
+      if (position === 0 && answer.status === 400) return yield* this.#post({ id, after, body: frames });
+      if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
+      // After a failure, the server may have later parts already.
+      const received = Number(numberIn(answer, "received"));
+      if (!(received > position && received < bytes)) throw new Passing("the server has dropped the first parts of a large batch");
+      position = received;
+    }
+  }
+
+  /**
+   * @param {Answer} answer
+   * @param {number} bytes the size of the request
+   */
+  #unlessTooLarge(answer, bytes) {
+    if (answer.status !== 413 || answer.waitMs !== undefined || bytes <= REQUEST_BYTES_MIN) return answer;
+    this.#requestBytes = this.#requestBytesMax = Math.max(bytes >> 1, REQUEST_BYTES_MIN);
+    return undefined;
+  }
+
+  /**
+   * Makes a request. If it gets no answer, later ones are smaller: the network may be too slow for it, and a browser
+   * hides a proxy's 413.
+   *
+   * @param {Request & { body: Uint8Array }} request
+   * @returns {Steps<Answer>}
+   */
+  *#post(request) {
+    let isAnswered = false;
+    try {
+      /** @type {Answer} */
+      const answer = yield { do: "request", request };
+      isAnswered = answer.status !== 408;
+      return answer;
+    } finally {
+      const half = request.body.length >> 1;
+      if (!isAnswered && half >= UNANSWERED_BYTES_MIN) this.#requestBytes = Math.min(half, this.#requestBytes);
+    }
+  }
+
+  /**
+   * Waits for new records. Returns false if the server has lost records meanwhile.
+   *
+   * @param {Offsets} offsets
+   * @returns {Steps<boolean>}
+   */
+  *#idle(offsets) {
+    this.#failures = 0;
+    const isDue = yield { do: "idle", offsets, ms: Math.min(CHECK_MS_MIN * 2 ** this.#checks, CHECK_MS_MAX) };
+    const receipt = this.#receipts.at(-1);
+    if (!isDue || !receipt) return true;
+    this.#checks += 1;
+    try {
+      return !isLoss(yield* this.#confirm(receipt));
+    } catch (error) {
+      // No record waits for the server, so it is no error if it cannot be reached.
+      if (error instanceof Passing) return true;
+      throw error;
+    }
+  }
+
+  /**
+   * @param {Receipt} receipt
+   * @returns {Steps<Answer>}
+   */
+  *#confirm(receipt) {
+    return yield { do: "request", request: { id: receipt.id, after: receipt, body: new Uint8Array() } };
+  }
+
+  /**
+   * Returns the last record that the server has of a source. Asks once in a round.
+   *
+   * @param {Uint8Array} id
+   * @returns {Steps<Last | undefined>}
+   */
+  *#find(id) {
+    if (!this.#lasts.has(`${id}`)) this.#lasts.set(`${id}`, lastIn(yield { do: "request", request: { id } }));
+    return this.#lasts.get(`${id}`);
+  }
+
+  /**
+   * Notes that the server has the records of a source up to `last`.
+   *
+   * @param {Uint8Array} id
+   * @param {bigint} first the first offset that was sent, unless an earlier receipt says so
+   * @param {Last} last
+   */
+  *#note(id, first, last) {
+    const before = this.#receipts[indexOf(this.#receipts, { id })];
+    yield* this.#keep([...this.#receipts.filter((other) => other !== before), { id, first: before?.first ?? first, ...last }]);
+  }
+
+  /** @param {Receipt[]} receipts */
+  *#keep(receipts) {
+    this.#receipts = receipts;
+    yield* optional("keepReceipts", this.#target, receipts);
+  }
+}
+
+/**
+ * @param {string} call
+ * @param {any[]} args
+ * @returns {Step}
+ */
+function call(call, ...args) {
+  return { do: "call", call, args };
+}
+
+/**
+ * Makes a call that sending can do without. The storage may be full until records were sent, and the leader's tab may
+ * run an earlier version of the package.
+ *
+ * @param {string} name
+ * @param {any[]} args
+ * @returns {Steps<any>}
+ */
+function* optional(name, ...args) {
+  try {
+    return yield call(name, ...args);
+  } catch (error) {
+    if (error instanceof ProglogError && (error.kind === "Io" || error.kind === "StorageFull")) return undefined;
+    throw error;
+  }
+}
+
+/**
+ * Returns the offset below which the receipts say that the server has all records.
+ *
+ * @param {Receipt[]} receipts
+ * @param {Source[]} sources
+ */
+function shippedBy(receipts, sources) {
+  const ends = sources.map((source, n) => {
+    const end = (receipts[indexOf(receipts, source)]?.sequence ?? -1n) + 1n;
+    return min(end, sources[n + 1]?.from ?? end);
+  });
+  return ends.reduce(max, 0n);
+}
+
+/**
+ * @param {{ id: Uint8Array }[]} all
+ * @param {{ id: Uint8Array } | undefined} one
+ */
+function indexOf(all, one) {
+  return all.findIndex(({ id }) => `${id}` === `${one?.id}`);
+}
+
+/** @param {bigint} a @param {bigint} b */
+function min(a, b) {
+  return a < b ? a : b;
+}
+
+/** @param {bigint} a @param {bigint} b */
+function max(a, b) {
+  return a > b ? a : b;
+}

@@ -1,0 +1,153 @@
+// Makes the HTTP requests that send records to a server.
+
+import { Passing, senseless } from "./answer.js";
+import { invalid } from "./check.js";
+import { within } from "./waiting.js";
+
+/** @typedef {import("./answer.js").Answer} Answer */
+/** @typedef {NonNullable<import("./ship.js").ShipOptions["headers"]>} OwnHeaders */
+
+/** Time limit for the function that gives the headers. */
+const HEADERS_MS_MAX = 30_000;
+const REQUEST_MS_MAX = 60_000;
+/** Time limit for asking the log at `/` for a source's last record. The server may have to read its whole log. */
+const SEARCH_MS_MAX = 300_000;
+/** How many bytes are read of an answer. A valid one is short. */
+const ANSWER_BYTES_MAX = 64 << 10;
+/** Splits the path of a stream's URL into that of the server and the stream's name. */
+const STREAM_PATH = /^(.*?\/)v1\/stream\/(.+)$/;
+
+/** A stream on a server, or the server's log at `/`. */
+export class Remote {
+  url;
+  #headers;
+
+  /**
+   * @param {string | URL} url
+   * @param {OwnHeaders} headers
+   */
+  constructor(url, headers) {
+    this.#headers = headers;
+    try {
+      if (typeof url !== "string" && !(url instanceof URL)) throw new TypeError("neither a string nor a URL");
+      this.url = new URL(url, globalThis.location?.href);
+    } catch {
+      throw invalid(`${typeof url === "string" ? `"${url}"` : "the server"} is not a valid URL; give the URL of a \`proglog serve\``);
+    }
+    // Refuse other URLs now, because no request to them could ever succeed.
+    const { protocol, username, password } = this.url;
+    if (!/^https?:$/.test(protocol)) throw invalid(`"${url}" is not an http or https URL; give the URL of a \`proglog serve\``);
+    if (username || password) throw invalid("the server's URL must not contain a user name or password; give it without them");
+    if (!STREAM_PATH.test(this.url.pathname) && !this.url.pathname.endsWith("/")) this.url.pathname += "/";
+  }
+
+  /**
+   * @param {import("./pushing.js").Request} request
+   * @param {AbortSignal} ended
+   * @returns {Promise<Answer>}
+   * @throws {Passing} if there is no whole answer in time
+   */
+  async ask({ id, body, after, part }, ended) {
+    const [, server, stream] = STREAM_PATH.exec(this.url.pathname) ?? [];
+    const isOfSearch = !stream && !body;
+    const url = new URL(this.url.origin);
+    const path = `producers/${base64url(id)}`;
+    url.pathname = stream ? `${server}v1/${path}/${stream}` : `${this.url.pathname}${path}${isOfSearch ? "" : "/records"}`;
+    if (isOfSearch) url.searchParams.set("search", "log");
+    if (after) url.searchParams.set("after", `${base64url(after.id)}.${after.sequence}.${after.offset}`);
+    if (part) url.searchParams.set("part", `${part.last}.${part.position}.${part.bytes}`);
+    const headers = await this.#ownHeaders(ended);
+    if (!isOfSearch) headers.set("content-type", "application/octet-stream");
+    const request = { method: isOfSearch ? "GET" : "POST", headers, body: /** @type {BodyInit} */ (body ?? null) };
+    const answer = await this.#fetch(url, request, isOfSearch ? SEARCH_MS_MAX : REQUEST_MS_MAX, ended);
+    return { ...answer, isOfSearch, canRenew: typeof this.#headers === "function" };
+  }
+
+  /** @param {AbortSignal} ended */
+  async #ownHeaders(ended) {
+    const own = this.#headers;
+    let headers;
+    try {
+      headers = typeof own === "function" ? await within({ signals: [ended], ms: HEADERS_MS_MAX }, async () => own()) : own;
+    } catch (error) {
+      throw ofCaller(`the function \`headers\` has failed: ${/** @type {Error | undefined} */ (error)?.message ?? String(error)}`);
+    }
+    try {
+      return new Headers(headers instanceof Headers ? headers : { ...headers });
+    } catch {
+      // The error's own message would repeat the token.
+      throw ofCaller("`headers` has a name or a value that HTTP does not allow; check the token for line breaks");
+    }
+  }
+
+  /**
+   * @param {URL} url
+   * @param {RequestInit} request
+   * @param {number} ms time limit for the whole answer
+   * @param {AbortSignal} ended
+   * @returns {Promise<Answer>}
+   */
+  async #fetch(url, request, ms, ended) {
+    /** @type {Response | undefined} */
+    let response;
+    try {
+      return await within({ signals: [ended], ms }, async (signal) => {
+        response = await fetch(url, { ...request, cache: "no-store", redirect: "manual", signal });
+        // Redirects are not followed, because a POST could become a GET or reach another host. Networks that require a
+        // login redirect, too.
+        const isRedirect = response.type === "opaqueredirect" || (response.status >= 300 && response.status < 400);
+        const { text, isWhole } = await startOf(response);
+        if (isRedirect) throw new Passing("the server redirects; give the URL that it redirects to");
+        if (response.ok && !isWhole) throw senseless(`has more than ${ANSWER_BYTES_MAX} bytes`);
+        return { status: response.status, text, waitMs: msOf(response.headers.get("retry-after")) };
+      });
+    } catch (error) {
+      if (error instanceof Passing) throw error;
+      const { message } = /** @type {Error} */ (error);
+      if (response) throw new Passing(`the server's answer was cut off: ${message}`);
+      throw new Passing(`${this.url.href} cannot be reached: ${message}; check that the server runs and allows this site (--allow-origin), and that this site's content security policy allows the server`);
+    }
+  }
+}
+
+/** @param {string} message */
+function ofCaller(message) {
+  return Object.assign(new Passing(message), { isOfCaller: true });
+}
+
+/**
+ * Reads the text of an answer, up to `ANSWER_BYTES_MAX`.
+ *
+ * @param {Response} response
+ */
+async function startOf(response) {
+  const decoder = new TextDecoder();
+  let text = "";
+  let bytes = 0;
+  const reader = response.body?.getReader();
+  for (;;) {
+    const { value } = (await reader?.read()) ?? {};
+    if (!value) return { text: text + decoder.decode(), isWhole: true };
+    bytes += value.length;
+    if (bytes > ANSWER_BYTES_MAX) break;
+    text += decoder.decode(value, { stream: true });
+  }
+  reader?.cancel().catch(() => {});
+  return { text, isWhole: false };
+}
+
+/**
+ * Returns the time in a header `Retry-After`, which is a number of seconds or a date, but at most an hour.
+ *
+ * @param {string | null} retryAfter
+ */
+function msOf(retryAfter) {
+  if (!retryAfter) return undefined;
+  const ms = /^\d+$/.test(retryAfter) ? Number(retryAfter) * 1000 : Date.parse(retryAfter) - Date.now();
+  return Math.min(Math.max(ms || 0, 0), 3_600_000);
+}
+
+/** @param {Uint8Array} bytes */
+function base64url(bytes) {
+  return btoa(String.fromCharCode(...bytes)).replace(/\+/g, "-").replace(/\//g, "_").replace(/=+$/, "");
+}
