@@ -340,3 +340,17 @@ fn they_are_as_durable_as_the_log_promises() {
         }
     }
 }
+
+#[test]
+fn a_cut_within_a_gap_leaves_one_segment_however_small_segments_are() {
+    let (files, options) = (MemoryBackend::new(), Options::new().segment_bytes_max(1));
+    let log = Log::open_on(files.clone(), options.clone()).unwrap();
+    log.skip_to(Offset(32)).unwrap();
+    log.truncate_after(Offset(1)).unwrap();
+    assert_eq!(log.segments().len(), 1);
+    let offset = log.append(RECORD).unwrap();
+    log.truncate_before(offset).unwrap();
+    log.close().unwrap();
+    let log = Log::open_on(files, options).unwrap();
+    assert_eq!(log.read(offset).unwrap().value(), RECORD.as_bytes());
+}
