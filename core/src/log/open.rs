@@ -184,6 +184,13 @@ fn open_listed<B: Backend>(
         heal_rewritten(backend, names, &sealed, active, options)?;
         let lowest = sealed.first().copied().unwrap_or(active);
         remove_leftovers(backend, names, lowest..=active)?;
+        if !opened.takes_appends && opened.segment.next_offset() == active {
+            // Only bad bytes preceded the torn tail, and a next segment would have the same base. Without that tail they
+            // are a torn tail themselves.
+            drop(opened);
+            opened = Segment::recover(backend, active, Place::Last, true, options)?;
+            report.segments.extend(opened.report.take());
+        }
         if !opened.takes_appends {
             opened.segment.seal_where_space()?;
             let next = opened.segment.next_offset();

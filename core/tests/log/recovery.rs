@@ -538,3 +538,14 @@ fn a_wrong_entry_of_the_index_costs_no_record_after_a_damaged_one() -> Result<()
     assert_eq!(log.read(Offset(2))?.value(), b"third");
     Ok(())
 }
+
+#[test]
+fn a_segment_of_bad_bytes_and_a_torn_batch_takes_appends() {
+    let log = Log::open_on(MemoryBackend::new(), options()).unwrap();
+    log.append_batch(["one", "two"]).unwrap();
+    let torn = log.read(Offset(0)).unwrap();
+    let files = store_alone([&[0xf7; 30], torn.frame()].concat());
+    let log = Log::open_on(files, options()).unwrap();
+    assert_eq!(log.append("first").unwrap(), Offset(0));
+    assert!(log.verify().unwrap().is_sound());
+}
