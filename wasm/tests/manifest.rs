@@ -36,6 +36,14 @@ fn it_comes_back_as_it_was() {
 }
 
 #[test]
+fn an_empty_extent_is_left_out() {
+    let sound = manifest(7, 2);
+    let mut padded = sound.clone();
+    padded.files[0].1.extents.push(extent(4, 0));
+    assert_eq!(Manifest::decode(&padded.encode()), Some(sound));
+}
+
+#[test]
 fn a_flipped_bit_is_found_and_another_copy_taken() {
     let (older, newer) = (manifest(6, 4), manifest(7, 5));
     let whole = newer.encode();
