@@ -12,7 +12,7 @@ GUEST := --package proglog --package proglog-wasm
 DEV := --workspace --config .cargo/dev.toml
 
 .PHONY: help run dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-server bench-nats bench-checksum bench-tail \
-	instructions instructions-update openapi public-api tsan
+	fuzz instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
 
@@ -85,6 +85,9 @@ public-api: setup-rust ## update the lists of the public API, which a test check
 
 openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=)
 	@exec .ci/openapi
+
+fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C++ compiler; TARGETS=, FUZZ_SECONDS=)
+	@exec .ci/fuzz $(TARGETS)
 
 # Does nothing without a nightly toolchain, and does not install one.
 tsan: setup-rust ## look for data races with ThreadSanitizer (PROGLOG_RACES_SECONDS=)

@@ -55,6 +55,15 @@ pub(crate) fn run() -> ExitCode {
     verb.run(command)
 }
 
+/// Runs a valid command line in this process, for `make fuzz`.
+#[cfg(fuzzing)]
+pub(crate) fn run_arguments(arguments: &[&str]) -> ExitCode {
+    thread_local!(static COMMAND: std::cell::RefCell<Command> = command().no_binary_name(true).into());
+    let matches = COMMAND.with_borrow_mut(|it| it.try_get_matches_from_mut(arguments));
+    let cli = matches.and_then(|mut it| Cli::from_arg_matches_mut(&mut it));
+    cli.unwrap().verb.run(command)
+}
+
 /// Parses the command line. After printing help or an error, returns the exit code instead.
 fn parse() -> Result<Cli, ExitCode> {
     let mut command = command();

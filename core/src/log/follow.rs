@@ -20,8 +20,8 @@ use super::{
 use crate::{Backend, Error, Offset, error::BoxedError};
 
 /// How many times a reader tries again if the writer has not finished a change. Where threads can sleep, the tries are
-/// a millisecond apart. In a browser no one else writes, so there is no need to try again.
-const TRIES: u32 = if cfg!(all(target_family = "wasm", target_os = "unknown")) {
+/// a millisecond apart. In a browser and under the fuzzer no one else writes, so there is no need to try again.
+const TRIES: u32 = if cfg!(fuzzing) || cfg!(all(target_family = "wasm", target_os = "unknown")) {
     0
 } else if cfg!(target_family = "wasm") {
     4000

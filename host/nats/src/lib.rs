@@ -4,6 +4,8 @@ mod block;
 mod claim;
 mod cluster;
 mod files;
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
 mod jet_stream;
 mod log;
 mod reader;

@@ -77,6 +77,10 @@ impl Stopped {
     /// Starts to listen for signals. The first signal sets the code that [`Stopped::exit`] returns, then calls `wake`.
     /// A second signal ends the process.
     pub(crate) fn listen(wake: impl FnOnce() + Send + 'static) -> Result<Self, Failure> {
+        // The fuzzer runs thousands of commands in one process, and each would leave its thread behind.
+        if cfg!(fuzzing) {
+            return Ok(Self(Arc::default()));
+        }
         let runtime = Builder::new_current_thread().enable_io().build();
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;

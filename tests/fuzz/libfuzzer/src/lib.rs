@@ -1,0 +1,3 @@
+//! `.ci/fuzz` links the fuzz targets with this crate.
+
+pub use libfuzzer_sys::*;

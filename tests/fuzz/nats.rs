@@ -1,0 +1,17 @@
+//! NATS blocks. The input is a message: its header, a newline, and its payload.
+
+use crate::input::{SEAL, halves, join, sample_frames, sealed, split};
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let seed = |frames: Vec<u8>| {
+        let header = proglog_nats::fuzzing::header_for(&frames);
+        join(SEAL, &[[header.as_bytes(), b"\n", &frames].concat()])
+    };
+    vec![seed(sample_frames()), seed(Vec::new())]
+}
+
+pub(crate) fn check(input: &[u8]) {
+    let (flags, parts) = split(input);
+    let (header, payload) = halves(parts[0], "\n");
+    proglog_nats::fuzzing::check(&String::from_utf8_lossy(header), &sealed(flags, payload));
+}
