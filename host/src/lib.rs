@@ -29,8 +29,8 @@ pub use proglog_nats::{NatsCluster, NatsOptions};
 pub use proglog_sandbox::{Limits, WasmLog};
 #[doc(inline)]
 pub use proglog_server::{
-    EngineKind, Home, IdentityProvider, Mirror, Mirrored, ProviderKeys, Rights, StreamLimits,
-    Streams, Token, Tokens, http, journal, limit_memory, metadata, open, open_telling,
-    snapshot_streams,
+    EngineKind, Home, IdentityProvider, Mirror, Mirrored, ProviderKeys, Quota, Quotas, Rights,
+    StreamLimits, Streams, Token, Tokens, http, journal, limit_memory, metadata, open,
+    open_telling, snapshot_streams,
 };
 pub use proglog_wasm::abi::Conflict;

@@ -27,6 +27,7 @@ use sha2::{Digest, Sha256};
 
 pub(crate) use self::{
     caller::{Caller, unknown_token, while_valid},
+    file::TENANT_PREFIX,
     owner::{Owner, split_owner},
     rights::{LogName, Right},
     short_lived::{TokenRequest, URL_SECONDS_MAX},

@@ -2,19 +2,22 @@
 
 use std::{
     iter,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     thread,
     time::Duration,
 };
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
-    sync::Semaphore,
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::{JoinHandle, spawn_blocking},
     time::timeout,
 };
 
-use crate::{Outcome, ServerError, lock};
+use crate::{
+    Outcome, ServerError, lock,
+    tenant::{self, Work},
+};
 
 /// How long a request waits for a thread, for memory or for file descriptors before it is refused.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -32,19 +35,61 @@ pub(crate) fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static
     }
 }
 
-/// Runs `work` as soon as one of `slots` is free.
+/// Runs `work` as soon as its tenant has a thread, and one of `slots` is free. Dropping the future before then cancels it.
 pub(crate) async fn run<T: Send + 'static>(
     slots: &Arc<Semaphore>,
     work: impl FnOnce() -> Outcome<T> + Send + 'static,
 ) -> Outcome<T> {
+    run_as(Work::Thread, slots, work).await
+}
+
+/// Like [`run`], for work that can take long. It should stop once its request is [`Abandoned`].
+pub(crate) async fn run_long<T: Send + 'static>(
+    kind: Work,
+    slots: &Arc<Semaphore>,
+    work: impl FnOnce(&Abandoned) -> Outcome<T> + Send + 'static,
+) -> Outcome<T> {
+    let waiting = Arc::new(());
+    let abandoned = Abandoned(Arc::downgrade(&waiting));
+    run_as(kind, slots, move || work(&abandoned)).await
+}
+
+async fn run_as<T: Send + 'static>(
+    kind: Work,
+    slots: &Arc<Semaphore>,
+    work: impl FnOnce() -> Outcome<T> + Send + 'static,
+) -> Outcome<T> {
+    let turn = turn(kind).await?;
     let Ok(Ok(slot)) = timeout(WAIT_MAX, Arc::clone(slots).acquire_owned()).await else {
         return Err(ServerError::Busy);
     };
+    let admission = tenant::admission();
     let done = spawn(move || {
-        let _slot = slot;
-        work()
+        let _held = (turn, slot);
+        tenant::sync_scope(admission, work)
     });
     done.await.unwrap_or(Err(ServerError::Bug))
+}
+
+/// Waits until it is the running request's turn among its tenant's requests. Returns `None` if it has no tenant.
+pub(crate) async fn turn(kind: Work) -> Outcome<Option<OwnedSemaphorePermit>> {
+    let Some(tenant) = tenant::current() else {
+        return Ok(None);
+    };
+    match timeout(WAIT_MAX, tenant.turns(kind).acquire_owned()).await {
+        Ok(Ok(turn)) => Ok(Some(turn)),
+        _ => Err(tenant.busy("too many slow requests", "share")),
+    }
+}
+
+/// Shows whether anybody still waits for the result of some work.
+pub(crate) struct Abandoned(Weak<()>);
+
+impl Abandoned {
+    /// Fails if the request was dropped, because its client has left.
+    pub(crate) fn check(&self) -> Outcome<()> {
+        self.0.upgrade().map(drop).ok_or(ServerError::Busy)
+    }
 }
 
 /// Calls `work` for each item, on up to `threads` threads including this one. Returns the results in any order.
@@ -71,4 +116,43 @@ pub(crate) fn map<T: Send, U: Send>(
         run();
     });
     std::mem::take(&mut *lock(&results))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::tenant::{scope, tests::admitted};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_tenants_long_work_takes_turns_and_stops_with_its_request() {
+        let (slots, request) = (Arc::new(Semaphore::new(2)), admitted("a", 100));
+        let (stopped, has_stopped) = channel();
+        let begin = |admission| {
+            let (slots, stopped, (begun, has_begun)) =
+                (slots.clone(), stopped.clone(), oneshot::channel());
+            let work = move |abandoned: &Abandoned| {
+                begun.send(()).unwrap();
+                while abandoned.check().is_ok() {
+                    thread::sleep(Duration::from_millis(1));
+                }
+                stopped.send(()).map_err(|_| ServerError::Bug)
+            };
+            let run = async move { run_long(Work::Search, &slots, work).await };
+            (tokio::spawn(scope(admission, run)), has_begun)
+        };
+        let (first, has_begun) = begin(request.clone());
+        has_begun.await.unwrap();
+        let (second, mut second_has_begun) = begin(request);
+        let (other, has_begun) = begin(admitted("b", 100));
+        has_begun.await.unwrap();
+        assert!(second_has_begun.try_recv().is_err());
+        first.abort();
+        second_has_begun.await.unwrap();
+        [second, other].iter().for_each(JoinHandle::abort);
+        assert_eq!(has_stopped.iter().take(3).count(), 3);
+    }
 }

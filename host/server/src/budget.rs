@@ -2,12 +2,17 @@
 
 use std::sync::{LazyLock, OnceLock};
 
+use axum::body::Bytes;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::timeout,
+    time::{Instant, timeout_at},
 };
 
-use crate::{Outcome, ServerError, blocking::WAIT_MAX};
+use crate::{
+    Outcome, ServerError,
+    blocking::WAIT_MAX,
+    tenant::{self, Held, Purpose},
+};
 
 const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 /// Responses up to this size use a separate pool, so that small responses are not blocked by clients that stall on
@@ -15,6 +20,13 @@ const MEMORY_BYTES_DEFAULT: u64 = 1 << 30;
 const SMALL_RESPONSE_BYTES: usize = 64 << 10;
 /// Appends that need up to this much memory use a separate pool, so that they do not queue behind large ones.
 const SMALL_APPEND_BYTES: usize = 256 << 10;
+/// A shared response of up to this size counts for no tenant. The limit on live readers bounds these.
+const UNCOUNTED_RESPONSE_BYTES: usize = 1 << 10;
+/// The most records in one append: 1 MiB of one-byte values, which is a full batch of a Durable Streams producer.
+pub(crate) const RECORDS_MAX: u64 = 1 << 20;
+/// A small budget allows one record for each this many bytes, but at least `RECORDS_MAX_MIN`.
+const BYTES_PER_RECORD: u64 = 1 << 10;
+const RECORDS_MAX_MIN: u64 = 100_000;
 /// Upper bound on the file descriptor limit. Also used as the limit if the system sets none.
 const DESCRIPTORS_MAX: usize = 1 << 20;
 
@@ -24,12 +36,14 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
     let sixteenth = usize::try_from(bytes / 16).unwrap_or(usize::MAX / 16);
     let descriptors = descriptors_max();
+    let records_max = (bytes / BYTES_PER_RECORD).clamp(RECORDS_MAX_MIN, RECORDS_MAX);
     Budget {
-        bodies: Pool::new(4 * sixteenth),
-        large_appends: Pool::new(2 * sixteenth),
-        small_appends: Pool::new(sixteenth),
-        large_responses: Pool::new(3 * sixteenth),
-        small_responses: Pool::new(sixteenth),
+        bodies: Pool::for_tenants(4 * sixteenth, Purpose::Bodies),
+        large_appends: Pool::for_tenants(2 * sixteenth, Purpose::LargeAppends),
+        small_appends: Pool::for_tenants(sixteenth, Purpose::SmallAppends),
+        large_responses: Pool::for_tenants(3 * sixteenth, Purpose::LargeResponses),
+        small_responses: Pool::for_tenants(sixteenth, Purpose::SmallResponses),
+        records_max: usize::try_from(records_max).unwrap_or(usize::MAX),
         engine_bytes_max: bytes / 16 * 2,
         journal_bytes_max: bytes / 16 * 3,
         // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
@@ -56,6 +70,8 @@ pub(crate) struct Budget {
     small_appends: Pool,
     large_responses: Pool,
     small_responses: Pool,
+    /// The most messages or records in one request. Small ones take far more memory than their text.
+    pub(crate) records_max: usize,
     /// The memory that the engines of open streams may keep between calls.
     pub(crate) engine_bytes_max: u64,
     /// The size of a server's journal, whose records are also in memory.
@@ -82,35 +98,112 @@ impl Budget {
             false => &self.large_responses,
         }
     }
+
+    /// Counts a response that was read for many requests for the running request's tenant, until the result is dropped.
+    /// Returns `None` if that tenant has no room for it. The request must then read by itself, and so wait for room.
+    pub(crate) fn adopt(&self, body: &Bytes) -> Option<Bytes> {
+        let pool = self.responses(body.len());
+        match (body.len() > UNCOUNTED_RESPONSE_BYTES).then(|| pool.held()) {
+            Some(Some(held)) => held.adopt(body, pool.free()),
+            _ => Some(body.clone()),
+        }
+    }
 }
 
 /// A pool of bytes or descriptors. A request for more than the pool's size gets the whole pool, and so runs alone.
 pub(crate) struct Pool {
     free: Semaphore,
     pub(crate) size: usize,
+    /// Set if each tenant gets only its share of the pool.
+    purpose: Option<Purpose>,
 }
 
 /// A reservation from a [`Pool`], released on drop.
-pub(crate) type Share = SemaphorePermit<'static>;
+pub(crate) struct Share {
+    permit: SemaphorePermit<'static>,
+    /// The same amount, as it counts for the tenant of the request that took it.
+    held: Option<Held>,
+}
+
+impl Share {
+    pub(crate) fn num_permits(&self) -> usize {
+        self.permit.num_permits()
+    }
+}
 
 impl Pool {
     pub(crate) fn new(size: usize) -> Self {
         let size = size.clamp(1, Semaphore::MAX_PERMITS);
-        let free = Semaphore::new(size);
-        Self { free, size }
+        let (free, purpose) = (Semaphore::new(size), None);
+        Self {
+            free,
+            size,
+            purpose,
+        }
+    }
+
+    fn for_tenants(size: usize, purpose: Purpose) -> Self {
+        Self {
+            purpose: Some(purpose),
+            ..Self::new(size)
+        }
+    }
+
+    pub(crate) fn free(&self) -> usize {
+        self.free.available_permits()
     }
 
     pub(crate) fn try_take(&'static self, amount: usize) -> Option<Share> {
-        self.free.try_acquire_many(self.permits(amount)).ok()
+        let mut share = None;
+        self.try_grow(&mut share, amount).ok().and(share)
     }
 
-    /// Waits for a share, in the order of arrival.
-    pub(crate) async fn take(&'static self, amount: usize) -> Outcome<Share> {
-        if let Some(share) = self.try_take(amount) {
-            return Ok(share);
+    /// Makes a share at least this large, without waiting. The error says whether the pool or the tenant has no room.
+    pub(crate) fn try_grow(&'static self, share: &mut Option<Share>, amount: usize) -> Outcome<()> {
+        let more =
+            (amount.min(self.size)).saturating_sub(share.as_ref().map_or(0, Share::num_permits));
+        let permit = self.free.try_acquire_many(self.permits(more));
+        let permit = permit.map_err(|_| ServerError::Busy)?;
+        let count = |held: &mut Option<Held>| {
+            held.as_mut().map_or(Ok(()), |held| {
+                let fits = held.try_grow(more, self.free() + more);
+                fits.then_some(()).ok_or_else(|| held.refusal())
+            })
+        };
+        match share {
+            Some(share) => count(&mut share.held).map(|()| share.permit.merge(permit)),
+            None => {
+                let mut held = self.held();
+                count(&mut held).map(|()| *share = Some(Share { permit, held }))
+            }
         }
-        let share = timeout(WAIT_MAX, self.free.acquire_many(self.permits(amount))).await;
-        share.ok().and_then(Result::ok).ok_or(ServerError::Busy)
+    }
+
+    /// Waits for a share, in the order of arrival: first among the requests of its tenant, then among all.
+    pub(crate) async fn take(&'static self, amount: usize) -> Outcome<Share> {
+        match self.try_take(amount) {
+            Some(share) => Ok(share),
+            // Boxed, so that the future of every request stays small.
+            None => Box::pin(self.wait_for(amount.min(self.size))).await,
+        }
+    }
+
+    async fn wait_for(&'static self, amount: usize) -> Outcome<Share> {
+        let (deadline, mut held) = (Instant::now() + WAIT_MAX, self.held());
+        if let Some(held) = &mut held {
+            let grown = timeout_at(deadline, held.grow(amount, || self.free())).await;
+            grown.unwrap_or_else(|_| Err(held.refusal()))?;
+        }
+        match timeout_at(deadline, self.free.acquire_many(self.permits(amount))).await {
+            Ok(Ok(permit)) => Ok(Share { permit, held }),
+            _ => Err(ServerError::Busy),
+        }
+    }
+
+    /// Returns an empty count for the running request's tenant.
+    fn held(&self) -> Option<Held> {
+        let purpose = self.purpose?;
+        Some(Held::nothing(tenant::current()?, purpose))
     }
 
     fn permits(&self, amount: usize) -> u32 {
@@ -120,12 +213,9 @@ impl Pool {
 
 /// A buffer together with its share of the memory budget. When this is wrapped in `Bytes`, the share is held until the
 /// buffer has been sent.
-pub(crate) struct Charged(
-    pub(crate) Vec<u8>,
-    #[expect(dead_code, reason = "held until the drop")] pub(crate) Option<Share>,
-);
+pub(crate) struct Charged<S = Share>(pub(crate) Vec<u8>, pub(crate) Option<S>);
 
-impl AsRef<[u8]> for Charged {
+impl<S> AsRef<[u8]> for Charged<S> {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
@@ -142,7 +232,12 @@ fn descriptors_max() -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::{iter, time::Duration};
+
+    use tokio::time::sleep;
+
     use super::*;
+    use crate::tenant::{scope, sync_scope, tests::admitted};
 
     #[test]
     fn small_appends_do_not_share_a_pool_with_large_ones() {
@@ -153,7 +248,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_share_is_refused_until_the_bytes_that_hold_it_are_dropped() {
         let pool: &Pool = Box::leak(Box::new(Pool::new(100)));
-        let held = axum::body::Bytes::from_owner(Charged(vec![0; 60], pool.try_take(60)));
+        let held = Bytes::from_owner(Charged(vec![0; 60], pool.try_take(60)));
         assert!(pool.try_take(40).is_some());
         assert!(matches!(pool.take(41).await, Err(ServerError::Busy)));
         drop(held);
@@ -161,5 +256,68 @@ mod tests {
         assert!(pool.try_take(1).is_none(), "a large request runs alone");
         drop(whole);
         assert!(pool.try_take(100).is_some());
+    }
+
+    fn pool(purpose: Purpose) -> &'static Pool {
+        Box::leak(Box::new(Pool::for_tenants(1000, purpose)))
+    }
+
+    #[test]
+    fn each_tenant_gets_its_share_of_what_the_others_leave() {
+        let pool = pool(Purpose::Bodies);
+        let fill = |key| {
+            sync_scope(admitted(key, 50), || {
+                Vec::from_iter(iter::from_fn(|| pool.try_take(10)))
+            })
+        };
+        let held = ["a", "b", "c"].map(fill);
+        assert_eq!(held.each_ref().map(Vec::len), [50, 25, 12]);
+        drop(held);
+        sync_scope(admitted("d", 10), || {
+            let mut alone = None;
+            assert!(
+                pool.try_grow(&mut alone, 300)
+                    .and_then(|()| pool.try_grow(&mut alone, 600))
+                    .is_ok()
+            );
+            let second = pool.try_grow(&mut None, 1);
+            assert!(matches!(second, Err(ServerError::TooManyRequests { .. })));
+            assert_eq!(pool.free(), 400);
+        });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_tenant_waits_for_its_own_memory_unless_its_responses_stall() {
+        for (purpose, held_seconds, is_taken) in [
+            (Purpose::LargeAppends, 20, true),
+            (Purpose::LargeAppends, 40, false),
+            (Purpose::LargeResponses, 1, true),
+            (Purpose::LargeResponses, 3, false),
+        ] {
+            let (pool, request) = (pool(purpose), admitted("a", 50));
+            let held = sync_scope(request.clone(), || pool.try_take(500));
+            let waiting = tokio::spawn(scope(request, pool.take(100)));
+            sleep(Duration::from_secs(held_seconds)).await;
+            assert!(sync_scope(admitted("b", 50), || pool.try_take(250)).is_some());
+            drop(held);
+            match waiting.await.unwrap() {
+                Ok(_) => assert!(is_taken),
+                Err(error) => {
+                    assert!(!is_taken && matches!(error, ServerError::TooManyRequests { .. }))
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_shared_response_counts_once_for_each_tenant_that_sends_it() {
+        let [first, second] = [(); 2].map(|()| Bytes::from(vec![0; 4 << 20]));
+        sync_scope(admitted("a", 1), || {
+            let readers = [(); 10].map(|()| BUDGET.adopt(&first).unwrap());
+            assert!(BUDGET.adopt(&second).is_none());
+            assert!(sync_scope(admitted("b", 1), || BUDGET.adopt(&second)).is_some());
+            drop(readers);
+            assert!(BUDGET.adopt(&second).is_some());
+        });
     }
 }

@@ -73,6 +73,9 @@ pub(crate) enum ServerError {
     NoSuchProducer,
     #[error("too many requests at the same time; try again in a second")]
     Busy,
+    /// The request's tenant is at a limit. Waiting for about this many seconds may help.
+    #[error("{message}")]
+    TooManyRequests { message: String, seconds: u64 },
     #[error("the server is stopping; use another one, or try again in a second")]
     Stopping,
     #[error(

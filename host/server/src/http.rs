@@ -5,12 +5,14 @@
 //! `/openapi.json`.
 
 mod access;
+mod admission;
 mod app;
 mod book;
 mod call;
 mod compress;
 mod conditions;
 mod cors;
+mod departure;
 mod durable;
 mod error;
 mod forwarded;
@@ -30,6 +32,8 @@ mod socket;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;
+mod unpack;
+mod upload;
 
 use std::sync::{Arc, atomic::AtomicU32};
 
@@ -55,10 +59,11 @@ pub use self::{
     tls::{Tls, TlsFiles},
 };
 use crate::{
-    Engine, Outcome, ServerError, Streams, Tokens,
+    Engine, Outcome, Quotas, ServerError, Streams, Tokens,
     access::Verifier,
     budget::{BUDGET, Charged},
     served::ServedLog,
+    tenant::Tenants,
 };
 
 /// The content type for records or messages as newline-delimited JSON.
@@ -66,6 +71,8 @@ const LINES: &str = "application/x-ndjson";
 /// The limit on concurrent blocking calls that are not tied to a particular log, such as creating a stream or parsing a
 /// body.
 const CALLS_MAX: usize = 64;
+/// The limit on concurrent searches, each of which keeps a processor busy.
+const SEARCHES_MAX: usize = 4;
 
 /// Options of the REST server.
 #[derive(Clone, Debug)]
@@ -152,7 +159,9 @@ struct Server {
     streams: Option<Arc<Streams>>,
     options: HttpOptions,
     tokens: Option<Arc<Verifier>>,
+    tenants: Tenants,
     calls: Arc<Semaphore>,
+    searches: Arc<Semaphore>,
     groups: durable::Groups,
     /// See [`App::with_cache_seconds`].
     cache_seconds: AtomicU32,
@@ -177,11 +186,17 @@ impl Server {
             streams,
             options,
             tokens,
+            tenants: Tenants::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
+            searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             groups: durable::Groups::default(),
             cache_seconds: AtomicU32::new(0),
             uploads: book::Uploads::default(),
         })
+    }
+
+    fn quotas(&self) -> &Quotas {
+        (self.streams.as_ref()).map_or(&Quotas::DEFAULT, |it| it.quotas())
     }
 
     fn streams(&self) -> Outcome<&Arc<Streams>> {
@@ -200,15 +215,10 @@ fn json_line(value: &impl Serialize) -> Outcome<Vec<u8>> {
 fn json(value: &impl Serialize) -> Outcome<Response> {
     let line = json_line(value)?;
     // Short responses bypass the memory budget: they may confirm a change, so they must never be refused.
-    let memory = match line.len() {
-        bytes @ 65_536.. => Some(
-            BUDGET
-                .responses(bytes)
-                .try_take(bytes)
-                .ok_or(ServerError::Busy)?,
-        ),
-        _ => None,
-    };
+    let mut memory = None;
+    if let bytes @ 65_536.. = line.len() {
+        BUDGET.responses(bytes).try_grow(&mut memory, bytes)?;
+    }
     Ok(json_response(
         StatusCode::OK,
         Bytes::from_owner(Charged(line, memory)),

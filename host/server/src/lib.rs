@@ -10,10 +10,12 @@ pub mod journal;
 pub mod metadata;
 mod metrics;
 mod mirror;
+mod quota;
 mod served;
 #[cfg(test)]
 mod simulator;
 mod streams;
+mod tenant;
 
 use proglog_engine::{Copies, Engine, Error, ErrorKind, Mode, Result, copy, lock, wire::posted};
 
@@ -23,6 +25,7 @@ pub use access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens};
 pub use budget::limit_memory;
 pub use home::{EngineKind, Home, open, open_telling};
 pub use mirror::{Mirror, Mirrored};
+pub use quota::{Quota, Quotas};
 pub use streams::{StreamLimits, Streams, snapshot_streams};
 
 /// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.

@@ -188,6 +188,7 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
     };
     let mut config = Config::new(&name, &content_type, Default::default(), Default::default());
     config.id = member(damaged, "id").unwrap_or(config.id);
+    config.owner = member(damaged, "owner");
     config.fork = member(damaged, "fork");
     config.own_start = member(damaged, "own_start");
     config.is_deleted = member(damaged, "is_deleted").unwrap_or_default();

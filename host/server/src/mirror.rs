@@ -14,7 +14,7 @@ use crate::{
     copy::{copy_portion, joined, read_portion},
     home::CONFIG_FILE,
     journal::{Backlog, created_streams},
-    streams::{Config, FILES, home_of},
+    streams::{Config, FILES, for_full_batches, home_of},
 };
 
 /// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
@@ -296,7 +296,10 @@ impl Pair {
 
     fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
         let lowest = self.source.lowest_offset()?;
-        home.open(Mode::Write, options.clone().initial_offset(lowest))
+        home.open(
+            Mode::Write,
+            for_full_batches(options).initial_offset(lowest),
+        )
     }
 
     /// Creates an empty copy. `id` identifies the stream, or is `None` for the top-level log.

@@ -1,5 +1,6 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 
+mod accounts;
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
 mod config;
@@ -28,13 +29,15 @@ use std::{
 use proglog::{Offset, Options};
 use tokio::{sync::watch, time::Instant};
 
-use self::{clock::ServerClock, settings::Settings, stream::Origin};
 pub(crate) use self::{
+    accounts::OwnerKey,
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
+    settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,
 };
+use self::{accounts::Usage, clock::ServerClock, settings::Settings, stream::Origin};
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
@@ -144,6 +147,7 @@ impl Streams {
                 limits,
                 clock,
                 journal,
+                accounts: Default::default(),
                 is_closed: AtomicBool::new(false),
                 state_bytes_max: AtomicU64::new(0),
             }),
@@ -314,10 +318,10 @@ impl Streams {
         self.settings.clock.wall_ms()
     }
 
-    /// Returns the streams that clients can use, sorted by name.
-    pub(crate) fn list(&self) -> Vec<Arc<Stream>> {
+    /// Returns the streams that clients can use and whose names `visible` accepts, sorted by name.
+    pub(crate) fn list(&self, visible: impl Fn(&str) -> bool) -> Vec<Arc<Stream>> {
         let mut streams = self.all();
-        streams.retain(|stream| !stream.is_leaving() && !stream.is_expired());
+        streams.retain(|it| visible(&it.config.name) && !it.is_leaving() && !it.is_expired());
         streams.sort_unstable_by(|a, b| a.config.name.cmp(&b.config.name));
         streams
     }
@@ -429,6 +433,7 @@ impl Streams {
         self.discard(&stream.file.home, stream.config.id)?;
         stream.log().mark_deleted();
         self.named().remove(&stream.config.name);
+        stream.file.usage.iter().for_each(Usage::release);
         if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
             // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.
             let _ = self.remove(&source);

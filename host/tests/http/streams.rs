@@ -526,7 +526,7 @@ fn answers_say_how_to_go_on() {
         (&told["lowest_offset"], &told["next_offset"]),
         (&json!(0), &json!(0))
     );
-    let encoded = [("content-encoding", "gzip")];
+    let encoded = [("content-encoding", "br")];
     assert_eq!(logs.ask("POST", "/", &encoded, "{}").0, 415);
     let (failing, broken) = Server::scripted();
     *failing.lock().unwrap() = Some(|| proglog::Error::Poisoned {

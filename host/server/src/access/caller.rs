@@ -98,7 +98,6 @@ impl Caller {
     /// Returns the key under which limits count the token's use. It is the same after a restart, and is no secret.
     /// Each line of the tokens file has one, and so has each subject of an identity provider. A short-lived token has
     /// its maker's.
-    #[allow(dead_code)]
     pub(crate) fn tenant(&self) -> &Arc<str> {
         &self.tenant
     }

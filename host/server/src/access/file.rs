@@ -19,7 +19,7 @@ use super::{
 };
 
 /// The tenant of a line is this prefix and the line's name.
-pub(super) const TENANT_PREFIX: &str = "token:";
+pub(crate) const TENANT_PREFIX: &str = "token:";
 
 /// One line of a tokens file: a token's hash and, for each right, the logs that the right applies to.
 ///

@@ -124,6 +124,7 @@ mod tests {
         let position = Position {
             offset: proglog::Offset(41),
             stored_ms: 7,
+            owner: None,
         };
         let content = BTreeMap::from([("a\",\"checksum\":\"}".to_owned(), position)]);
         home.write_json("file", &content).unwrap();

@@ -4,7 +4,7 @@
 mod request;
 mod ship;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{http::StatusCode, response::Response};
 use proglog::{Offset, ProducerLast, Record};
@@ -18,7 +18,9 @@ pub(super) use self::{
 use super::{RecordJson, call::Call, json, json_line, json_response, page};
 use crate::{
     Engine, Outcome, ServerError,
-    served::{Append, Bounds, Format, Read, Scope, Start, sound_records},
+    blocking::{self, Abandoned},
+    served::{Append, Bounds, Format, Read, Scope, Start, sound_records_while},
+    tenant::Work,
 };
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {
@@ -94,19 +96,28 @@ pub(super) async fn producer(call: Call) -> Outcome<Response> {
             ));
         }
     };
-    let find = move |engine: &dyn Engine, _| {
-        let mut last = engine.producer_last(&id)?;
-        // The log remembers only the producers of its recent records.
-        if last.is_none() && searches {
-            let damage = sound_records(engine, Offset(0)..Offset(u64::MAX), |record| {
-                if let Some(producer) = record.producer().filter(|it| it.id == id) {
-                    last = Some(ProducerLast::new(producer.sequence, record.offset()));
-                }
-            })?;
-            // If no record was found, report any damage: the damaged record may belong to this producer.
-            damage.filter(|_| last.is_none()).map_or(Ok(()), Err)?;
+    let (log, key) = (Arc::clone(&call.server.root), id.clone());
+    let remembered = move |engine: &dyn Engine, _| Ok(engine.producer_last(&key)?);
+    let mut last = log.call(|log| log.inspect(remembered)).await?;
+    // The log remembers only the producers of its recent records.
+    if last.is_none() && searches {
+        let search = move |abandoned: &_| log.inspect(|engine, _| search(engine, &id, abandoned));
+        last = blocking::run_long(Work::Search, &call.server.searches, search).await?;
+    }
+    json(&last.ok_or(ServerError::NoSuchProducer)?)
+}
+
+/// Reads the whole log, and returns a producer's last record.
+fn search(engine: &dyn Engine, id: &[u8], abandoned: &Abandoned) -> Outcome<Option<ProducerLast>> {
+    let (mut last, is_wanted) = (None, || abandoned.check().is_ok());
+    let damage = sound_records_while(engine, Offset(0)..Offset(u64::MAX), is_wanted, |record| {
+        if let Some(producer) = record.producer().filter(|it| it.id == id) {
+            last = Some(ProducerLast::new(producer.sequence, record.offset()));
         }
-        last.ok_or(ServerError::NoSuchProducer)
-    };
-    json(&call.server.root.call(|log| log.inspect(find)).await?)
+    })?;
+    abandoned.check()?;
+    // If no record was found, report any damage: the damaged record may belong to this producer.
+    damage
+        .filter(|_| last.is_none())
+        .map_or(Ok(last), |error| Err(error.into()))
 }

@@ -30,10 +30,12 @@ pub(super) use self::{
 };
 use super::{call::Call, conditions, forwarded, json, records};
 use crate::{
-    Outcome, ServerError,
+    Outcome, ServerError, Streams,
     access::{LogName, Right},
+    blocking,
     served::{Bounds, Chunk, Cursor},
-    streams::{Stream, media_type},
+    streams::{OwnerKey, Stream, media_type},
+    tenant::{self, Work},
 };
 
 /// The first segment of the names that the protocol reserves.
@@ -66,6 +68,7 @@ const TRUE: HeaderValue = HeaderValue::from_static("true");
 pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
     check_reserved(&call)?;
+    call.check_stored_headers()?;
     let mut create = create_request(&call.head.headers)?;
     let source = create.fork.as_ref().map(|fork| &fork.name);
     source
@@ -84,6 +87,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .parse(body, is_json, move |body| append::messages(body, is_json))
         .await?;
     create.messages = messages;
+    create.owner = tenant::key().map(OwnerKey);
     let name = call.param("name").to_owned();
     let (streams, threads) = (
         Arc::clone(call.server.streams()?),
@@ -157,6 +161,12 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
+    let (streams, visible) = (Arc::clone(call.server.streams()?), call.visibility());
+    let list = move |_: &_| list_visible(&streams, visible);
+    blocking::run_long(Work::Search, &call.server.searches, list).await
+}
+
+fn list_visible(streams: &Streams, visible: impl Fn(&str) -> bool) -> Outcome<Response> {
     #[derive(Serialize)]
     struct Listed<'a> {
         name: &'a str,
@@ -176,23 +186,20 @@ pub(super) async fn list(call: Call) -> Outcome<Response> {
         #[serde(skip_serializing_if = "Option::is_none")]
         damaged: Option<NonZero<usize>>,
     }
-    let (all, visible) = (call.server.streams()?.list(), call.visibility());
-    let streams = all
-        .iter()
-        .filter(|it| visible(&it.config.name))
-        .map(|stream| {
-            let bounds = stream.known_bounds();
-            Listed {
-                name: &stream.config.name,
-                content_type: &stream.config.content_type,
-                next_offset: bounds.as_ref().map(Bounds::end),
-                is_closed: bounds.map(|it| it.closed_at.is_some()),
-                waiting: stream.awake_log().map_or(0, |it| it.waiting()),
-            }
-        });
+    let (all, damaged) = (streams.list(visible), streams.damaged_count());
+    let streams = all.iter().map(|stream| {
+        let bounds = stream.known_bounds();
+        Listed {
+            name: &stream.config.name,
+            content_type: &stream.config.content_type,
+            next_offset: bounds.as_ref().map(Bounds::end),
+            is_closed: bounds.map(|it| it.closed_at.is_some()),
+            waiting: stream.awake_log().map_or(0, |it| it.waiting()),
+        }
+    });
     json(&List {
         streams: streams.collect(),
-        damaged: NonZero::new(call.server.streams()?.damaged_count()),
+        damaged: NonZero::new(damaged),
     })
 }
 

@@ -7,7 +7,7 @@ use axum::{
 use proglog::Offset;
 use serde::Serialize;
 
-use super::{ConflictJson, durable, json_line, json_response, kind_name, records};
+use super::{ConflictJson, durable, json_line, json_response, kind_name, records, unpack::CODINGS};
 use crate::{ErrorKind, ServerError};
 
 impl ServerError {
@@ -31,6 +31,7 @@ impl ServerError {
             Self::Removed { .. } => (410, "removed"),
             Self::Deleted => (410, "deleted"),
             Self::NotAtEnd { .. } => (412, "conflict"),
+            Self::TooManyRequests { .. } => (429, "too_many_requests"),
             Self::Bug => (500, "bug"),
             Self::Busy => (503, "busy"),
             Self::Stopping => (503, "stopping"),
@@ -108,6 +109,12 @@ impl IntoResponse for ServerError {
         }
         if status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if let Self::TooManyRequests { seconds, .. } = self {
+            headers.insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.status_and_kind().1 == "content_encoding" {
+            headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static(CODINGS));
         }
         if status == StatusCode::UNAUTHORIZED {
             // Browsers ask their user for a login only if `Basic` is offered, in a header of its own.

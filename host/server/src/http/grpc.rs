@@ -43,6 +43,7 @@ use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
     served::{Append, Read, Scope, Start},
+    tenant,
 };
 
 /// The compiled descriptors of `log.proto`. A test checks that they match that file.
@@ -111,6 +112,7 @@ impl Client {
         from: Offset,
         sender: &mpsc::Sender<Result<ConsumeResponse, Status>>,
     ) -> Outcome<()> {
+        tenant::follow(1)?;
         let mut start = Start::At(from.into());
         while !sender.is_closed() && !*self.server.stopping.borrow() {
             let read = Read {
@@ -133,6 +135,11 @@ impl Client {
     }
 }
 
+/// Starts a task that is a part of the running request.
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(tenant::scope(tenant::admission(), task));
+}
+
 fn grpc<A: Message + 'static, Q: Message + Default + 'static>() -> Grpc<ProstCodec<A, Q>> {
     Grpc::new(ProstCodec::default())
 }
@@ -153,7 +160,7 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
     let produce = service_fn(move |request: Request<Streaming<ProduceRequest>>| {
         let (client, mut requests) = (client.clone(), request.into_inner());
         let (sender, appends) = mpsc::channel(ANSWERS_MAX);
-        tokio::spawn(async move {
+        spawn(async move {
             loop {
                 let next = while_valid(client.caller.as_deref(), async {
                     Ok(requests.next().await)
@@ -209,7 +216,7 @@ pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
         let (client, from) = (client.clone(), Offset(request.into_inner().offset));
         // Buffer only one answer, because answers are copies that the memory budget does not count.
         let (sender, answers) = mpsc::channel(1);
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(error) = client.follow(from, &sender).await {
                 // Ignore errors: the client has left.
                 let _ = sender.send(Err(error.into())).await;
@@ -268,7 +275,7 @@ impl From<ServerError> for Status {
             404 => Self::out_of_range(message),
             409 | 410 => Self::failed_precondition(message),
             501 => Self::unimplemented(message),
-            507 => Self::resource_exhausted(message),
+            429 | 507 => Self::resource_exhausted(message),
             503 => Self::unavailable(message),
             _ => Self::internal(message),
         }

@@ -1,6 +1,6 @@
 //! The routes for load balancers and monitoring.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::{
     http::{StatusCode, header},
@@ -8,11 +8,13 @@ use axum::{
 };
 use proglog::Offset;
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use super::{call::Call, json_line, json_response};
 use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
+    blocking,
     metrics::METRICS,
     served::ServedLog,
 };
@@ -28,7 +30,10 @@ pub(super) struct Health {
 }
 
 pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
-    log.call(|log| {
+    /// Checks have threads of their own, so that they never wait behind other requests to the log.
+    static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(16)));
+    let log = Arc::clone(log);
+    blocking::run(&THREADS, move || {
         // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?

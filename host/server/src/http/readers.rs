@@ -15,7 +15,8 @@ use crate::{
     ErrorKind, Outcome, ServerError,
     access::Owner,
     posted::{Fields, Object, WholeNumber},
-    served::{Bounds, Position, ServedLog},
+    served::{Bounds, Position, ReaderQuota, ServedLog},
+    tenant,
 };
 
 #[derive(Serialize)]
@@ -53,6 +54,7 @@ struct ReaderJson {
 impl ReaderJson {
     fn new(reader: String, mut position: Position, bounds: &Bounds) -> Self {
         position.offset = position.offset.min(bounds.next);
+        position.owner = None;
         let lag = bounds.end().0.saturating_sub(position.offset.0);
         Self {
             reader,
@@ -158,7 +160,11 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
         Given::Text(text) => parse_cursor(&text)?,
     };
     let now_ms = call.server.streams()?.wall_ms();
-    log.call(move |log| log.store_position(name, cursor, now_ms))
+    let quota = ReaderQuota {
+        tenant: tenant::key(),
+        quotas: *call.server.quotas(),
+    };
+    log.call(move |log| log.store_position(name, cursor, now_ms, quota))
         .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

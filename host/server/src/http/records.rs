@@ -9,19 +9,15 @@ use axum::{
 use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
 use serde::Serialize;
 
-use super::{
-    LINES, RecordJson,
-    call::{Call, RECORDS_MAX},
-    compress::Coding,
-    durable, json,
-    query::Query,
-};
+use super::{LINES, RecordJson, call::Call, compress::Coding, durable, json, query::Query};
 use crate::{
     Copies, Engine, Outcome, ServerError,
     access::{Owner, Right, while_valid},
+    budget::BUDGET,
     posted::PostedRecord,
     served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
     streams::{is_reserved, without_state},
+    tenant,
 };
 
 /// The offset at which the next read begins.
@@ -82,6 +78,9 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
 async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
     let waits = !read.wait.is_zero();
     let (log, _) = call.log()?;
+    if waits {
+        tenant::follow(1)?;
+    }
     let read = log.read(read, &call.server.stopping, format);
     let (chunk, mut body) = while_valid(call.caller.as_deref(), read).await?;
     let content_type = match format {
@@ -166,10 +165,11 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     if options.copied || skip_to.is_some() {
         call.require(Right::Admin, call.log_name())?;
     }
-    let (body, is_json) = (
-        call.records_body().await?,
-        stream.is_some_and(|it| it.is_json),
-    );
+    let body = call.records_body().await?;
+    if let Some(stream) = &stream {
+        call.review(stream, &body).await?;
+    }
+    let is_json = stream.is_some_and(|it| it.is_json);
     // Copies keep their producers, whoever imports them.
     let owner = if options.copied {
         Owner::Anyone
@@ -223,9 +223,10 @@ fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<Post
         .zip(1..)
         .filter(|(line, _)| !line.trim_ascii().is_empty())
     {
-        if records.len() == RECORDS_MAX {
+        if records.len() == BUDGET.records_max {
             return Err(ServerError::invalid(format!(
-                "the body has more than {RECORDS_MAX} records; send them in several requests"
+                "the body has more than {} records; send them in several requests",
+                records.len()
             )));
         }
         let mut record: PostedRecord = serde_json::from_slice(line).map_err(|error| {

@@ -13,7 +13,7 @@ use axum::{
 #[cfg(feature = "grpc")]
 use super::grpc;
 use super::{
-    Server, access, book,
+    Server, access, admission, book,
     call::{Call, Params},
     durable, health, openapi, readers, records, tokens,
 };
@@ -30,7 +30,7 @@ pub(super) struct Route {
     pub(super) description: &'static str,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Outcome<Response>> + Send>>;
+pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome<Response>> + Send>>;
 
 const PUBLIC: Option<&[Right]> = None;
 const ANY_TOKEN: Option<&[Right]> = Some(&[]);
@@ -182,7 +182,7 @@ impl Route {
     /// Calls the handler if the request's caller has the right.
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
-        Ok((self.handler)(call))
+        Ok(admission::admit(call, self.handler))
     }
 
     fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {

@@ -36,6 +36,7 @@ use crate::{
     budget::BUDGET,
     metrics::{Counted, METRICS},
     served::descriptor_for_connection,
+    tenant,
 };
 
 /// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
@@ -174,7 +175,7 @@ async fn serve_within(
         let (watcher, app, security) = (stopping.subscribe(), app.clone(), security.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
-            security.serve(Box::pin(stream), app, watcher).await;
+            tenant::connection(security.serve(Box::pin(stream), app, watcher)).await;
             drop(place);
         });
         while connections.try_join_next().is_some() {}

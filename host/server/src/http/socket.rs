@@ -12,6 +12,7 @@ use tokio::{
     net::TcpStream,
 };
 
+use super::departure::Departure;
 use crate::lock;
 
 pub(super) struct Socket(Arc<Mutex<Wire>>);
@@ -24,6 +25,7 @@ struct Wire {
     is_flushed: bool,
     /// The bytes of a loan's last write that did not fit into the socket. They are sent before any others.
     rest: Vec<u8>,
+    departure: Departure,
 }
 
 /// A request extension that lets the response's body lend the socket. Present only if the body's chunks reach the socket
@@ -55,6 +57,7 @@ impl Socket {
             loan: 0,
             is_flushed: false,
             rest: Vec::new(),
+            departure: Departure::default(),
         })))
     }
 
@@ -171,9 +174,10 @@ impl AsyncWrite for Socket {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // hyper flushes only after writing its whole buffer, and a TCP stream has no buffer to flush.
-        self.poll_in_order(cx, |wire, _| {
+        self.poll_in_order(cx, |wire, cx| {
             wire.is_flushed = true;
-            Poll::Ready(Ok(()))
+            // hyper flushes whenever its task runs, but does not read while a request is being answered.
+            Poll::Ready(wire.departure.check(&wire.stream, cx))
         })
     }
 

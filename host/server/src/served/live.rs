@@ -26,8 +26,11 @@ use tokio::{
 
 use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View, body};
 use crate::{
-    Outcome, blocking, lock,
+    Outcome, blocking,
+    budget::BUDGET,
+    lock,
     metrics::{Counted, METRICS},
+    tenant::Work,
 };
 
 /// How often to poll for records that the embedding program has appended directly to the engine.
@@ -209,7 +212,13 @@ impl ServedLog {
             is_live: timer.is_some(),
         };
         for _ in 0..ROUNDS_MAX {
+            // A round has no tenant. If it reads at once, its thread counts for the reader that starts it.
+            let turn = match from.offset < next_min {
+                true => Box::pin(blocking::turn(Work::Thread)).await.ok()?,
+                false => None,
+            };
             let (round, is_new) = self.join(key, next_min);
+            let turn = turn.filter(|_| is_new);
             if is_new {
                 let (log, stopping) = (Arc::clone(self), stopping.clone());
                 let ending = Ending(Arc::downgrade(&round));
@@ -222,6 +231,7 @@ impl ServedLog {
                         true => log.read_next(read, stopping.clone(), format).await,
                         false => log.read_now(&read, format).await.map(Some),
                     };
+                    drop(turn);
                     let result = result.ok().flatten();
                     let is_full = result.as_ref().is_some_and(|(chunk, body)| {
                         key.is_final(chunk) && body.len() >= Read::BYTES_MAX / 4
@@ -238,7 +248,7 @@ impl ServedLog {
                 Some(()) = OptionFuture::from(timer.as_mut()) => return None,
             };
             if self.answers(key, chunk, next_min) {
-                return Some((chunk.clone(), body.clone()));
+                return Some((chunk.clone(), BUDGET.adopt(body)?));
             }
         }
         None

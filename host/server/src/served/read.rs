@@ -378,6 +378,16 @@ fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
 pub(crate) fn sound_records(
     engine: &dyn Engine,
     offsets: Range<Offset>,
+    visit: impl FnMut(&Record),
+) -> Result<Option<Error>> {
+    sound_records_while(engine, offsets, || true, visit)
+}
+
+/// Like [`sound_records`], but asks `is_wanted` before each read, and stops if it returns `false`.
+pub(crate) fn sound_records_while(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    is_wanted: impl Fn() -> bool,
     mut visit: impl FnMut(&Record),
 ) -> Result<Option<Error>> {
     let (mut next, end) = (
@@ -397,6 +407,7 @@ pub(crate) fn sound_records(
                 continue;
             }
             Some(Err(reason)) => damaged(next, reason),
+            None if !is_wanted() => break,
             None => match engine.read_batch(next, Read::BYTES_MAX) {
                 Ok(batch) if batch.is_empty() => break,
                 Ok(batch) => {

@@ -3,20 +3,23 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, OnceLock},
+    sync::{Arc, Mutex, OnceLock, mpsc},
 };
 
 use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
 use super::{Cursor, ServedLog};
-use crate::{Error, ErrorKind, Home, Outcome, Result, ServerError, access::split_owner, lock};
+use crate::{
+    Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
+    access::{sha256, split_owner},
+    lock,
+    quota::{exceeded, raise},
+};
 
 pub(crate) const FILE: &str = "readers.json";
 /// The longest name of a stream or a reader.
 pub(crate) const NAME_CHARS_MAX: usize = 200;
-/// The maximum number of named readers per log. It is limited because each change rewrites the whole file.
-const READERS_MAX: usize = 1000;
 
 /// The named readers of a log. A stored position is never beyond the log's durable records, so a crash cannot make a
 /// reader skip records.
@@ -54,6 +57,41 @@ pub(crate) struct Position {
     /// When the position was stored, in milliseconds since 1970.
     #[serde(rename = "told_ms")]
     pub(crate) stored_ms: u64,
+    /// A hash of the key of the tenant that stored the first position. The reader counts for that tenant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<u32>,
+}
+
+/// The limits that a new reader must keep to.
+pub(crate) struct ReaderQuota {
+    /// The key of the tenant that adds the reader.
+    pub(crate) tenant: Option<Arc<str>>,
+    pub(crate) quotas: Quotas,
+}
+
+impl ReaderQuota {
+    /// Returns the owner of a reader that is added to `positions`. Fails if it would exceed a limit.
+    fn admit(&self, positions: &Positions) -> Outcome<Option<u32>> {
+        let owner_of = |key: &str| u32::from_str_radix(&sha256(key.as_bytes())[..8], 16).ok();
+        let owner = self.tenant.as_deref().and_then(owner_of);
+        let own = positions.values().filter(|it| it.owner == owner).count() as u64;
+        let (who, count_max, advice) = match self.tenant.as_deref() {
+            Some(key) if own >= self.quotas.of(key).readers_max => (
+                "token",
+                self.quotas.of(key).readers_max,
+                raise(key, "readers-max"),
+            ),
+            _ if positions.len() as u64 >= self.quotas.readers_max => (
+                "log",
+                self.quotas.readers_max,
+                "raise `proglog serve --readers-max`".to_owned(),
+            ),
+            _ => return Ok(owner),
+        };
+        Err(exceeded(format!(
+            "the {who} has reached its limit of {count_max} named readers; delete unused ones, or {advice}"
+        )))
+    }
 }
 
 impl Readers {
@@ -185,6 +223,7 @@ impl ServedLog {
         reader: String,
         cursor: Cursor,
         now_ms: u64,
+        quota: ReaderQuota,
     ) -> Outcome<()> {
         check_name(&reader)?;
         let cuts = self.inspect(|engine, bounds| {
@@ -199,7 +238,8 @@ impl ServedLog {
             Ok(bounds.cuts)
         })?;
         let log = self.this.clone();
-        Ok(self.readers.edit(move |positions| {
+        let (refuse, refusal) = mpsc::channel();
+        self.readers.edit(move |positions| {
             if log
                 .upgrade()
                 .is_none_or(|log| log.view.borrow().bounds.cuts != cuts)
@@ -209,19 +249,24 @@ impl ServedLog {
                     "the log was truncated during this request; read the log again",
                 ));
             }
-            if positions.len() >= READERS_MAX && !positions.contains_key(&reader) {
-                let message = format!("the log has {READERS_MAX} readers; delete unused ones");
-                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            let known = positions.get(&reader).map(|it| Ok(it.owner));
+            match known.unwrap_or_else(|| quota.admit(positions)) {
+                Ok(owner) => {
+                    let (offset, stored_ms) = (cursor.offset, now_ms);
+                    positions.insert(
+                        reader,
+                        Position {
+                            offset,
+                            stored_ms,
+                            owner,
+                        },
+                    );
+                }
+                Err(error) => drop(refuse.send(error)),
             }
-            positions.insert(
-                reader,
-                Position {
-                    offset: cursor.offset,
-                    stored_ms: now_ms,
-                },
-            );
             Ok(())
-        })?)
+        })?;
+        refusal.try_recv().map_or(Ok(()), Err)
     }
 }
 

@@ -17,11 +17,13 @@ use super::{
     clock::wall_ms,
     disk::SimulatedDisk,
     plan::Plan,
+    simulation::{Checked, violation},
 };
 use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams,
     http::{Guards, HttpOptions, app_with_streams},
     served::{Journal, JournalLimits},
+    tenant::{self, tests::admitted},
 };
 
 pub(super) const DIRECTORY: &str = "/server";
@@ -37,6 +39,8 @@ pub(super) struct Server {
     router: Router,
     streams: Arc<Streams>,
     root: Arc<Box<dyn Engine>>,
+    /// Whether requests come from two tenants, as on a server with tokens.
+    has_tenants: bool,
 }
 
 pub(super) fn home(disk: &SimulatedDisk, path: &str) -> Home {
@@ -77,6 +81,7 @@ impl Server {
             router,
             streams,
             root,
+            has_tenants: plan.journal.is_some(),
         })
     }
 
@@ -93,7 +98,7 @@ impl Server {
 
     pub(super) fn close_logs(&self) {
         let _entered = self.runtime.enter();
-        let streams = self.streams.list();
+        let streams = self.streams.list(|_| true);
         (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }
 
@@ -103,8 +108,18 @@ impl Server {
 
     /// Starts a request. It makes progress whenever the server runs.
     pub(super) fn begin(&self, call: &Call) -> JoinHandle<Response> {
-        let response = self.router.clone().oneshot(call.request());
+        let request = call.request();
+        let last = request.uri().path().bytes().last().unwrap();
+        let tenant = ["token:a", "user"][usize::from(last % 2)];
+        let admission = admitted(tenant, 100).filter(|_| self.has_tenants);
+        let response = tenant::scope(admission, self.router.clone().oneshot(request));
         self.runtime.spawn(response.map(Result::unwrap))
+    }
+
+    /// Compares the tenants' accounts with the streams, and `with_logs` also with the sizes of their logs.
+    pub(super) fn check_accounts(&self, with_logs: bool) -> Checked {
+        let checked = (self.runtime).block_on(async { self.streams.check_accounts(with_logs) });
+        checked.or_else(|detail| violation("an account is wrong", detail))
     }
 
     /// Runs the server until it has answered.

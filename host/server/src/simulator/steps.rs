@@ -85,6 +85,7 @@ impl Simulation {
             Action::DamageJournal => self.damage_journal(random)?,
             _ => self.change(random, action, name, fault)?,
         }
+        self.server().check_accounts(false)?;
         self.advance(1);
         self.serve_readers(action == Action::ServeSlowReaders)
     }
@@ -93,7 +94,9 @@ impl Simulation {
     pub(super) fn finish(&mut self, seed: u64) -> Checked {
         self.serve_readers(true)?;
         self.settle(None, |_, _| Depth::Records)?;
+        self.server().check_accounts(true)?;
         self.crash(Outage::PowerCut(seed >> 32), None)?;
+        self.server().check_accounts(true)?;
         self.settle(None, |_, _| Depth::Records)?;
         self.check_nothing_is_set_aside()
     }

@@ -14,7 +14,10 @@ use proglog::{Offset, Options, Retention};
 use proglog_engine::wire::time_of;
 use serde::{Deserialize, Serialize};
 
-use super::clock::ServerClock;
+use super::{
+    accounts::{OwnerKey, Usage},
+    clock::ServerClock,
+};
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
     access::sha256,
@@ -35,6 +38,9 @@ pub(crate) struct Config {
     /// A random number. It distinguishes the stream from others that had the same name before.
     pub(crate) id: u64,
     pub(crate) content_type: String,
+    /// The tenant that created the stream. `None` if the server had no tokens then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<OwnerKey>,
     #[serde(flatten)]
     pub(crate) expiry: Expiry,
     #[serde(flatten)]
@@ -73,6 +79,8 @@ pub(super) struct Intent {
 /// The `stream.json` of a stream that is being served.
 pub(super) struct ConfigFile {
     pub(super) home: Home,
+    /// The stream in its owner's account.
+    pub(super) usage: Option<Usage>,
     stored: Mutex<Arc<Config>>,
     /// Whether the file may lack `stored`, or be missing, because only the journal has that. Changed under `stored`.
     is_behind: AtomicBool,
@@ -81,10 +89,16 @@ pub(super) struct ConfigFile {
 }
 
 impl ConfigFile {
-    pub(super) fn new(home: Home, config: Arc<Config>, is_behind: bool) -> Self {
+    pub(super) fn new(
+        home: Home,
+        config: Arc<Config>,
+        is_behind: bool,
+        usage: Option<Usage>,
+    ) -> Self {
         let stored = Mutex::new(config);
         Self {
             home,
+            usage,
             stored,
             is_behind: AtomicBool::new(is_behind),
             is_in_doubt: AtomicBool::new(false),
@@ -231,6 +245,7 @@ impl Config {
             name: name.to_owned(),
             id: random(),
             content_type: content_type.to_owned(),
+            owner: None,
             expiry,
             retention,
             fork: None,

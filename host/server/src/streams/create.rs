@@ -14,7 +14,8 @@ use proglog::{
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    Config, Effect, Expiry, Stream, StreamRetention, Streams,
+    Config, Effect, Expiry, OwnerKey, Stream, StreamRetention, Streams,
+    accounts::Usage,
     config::{Fork, home_of, media_type},
     stream::Origin,
 };
@@ -26,6 +27,7 @@ use crate::{
     metrics::METRICS,
     posted::PostedRecord,
     served::{Append, Bounds, Cursor, Read, Scope, Start, Stored},
+    tenant::{self, Work},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
@@ -41,6 +43,7 @@ pub(crate) struct Create {
     pub(crate) fork: Option<ForkFrom>,
     pub(crate) messages: Vec<Vec<u8>>,
     pub(crate) is_closed: bool,
+    pub(crate) owner: Option<OwnerKey>,
 }
 
 pub(crate) struct ForkFrom {
@@ -59,13 +62,20 @@ impl Streams {
     pub(crate) async fn create(
         self: Arc<Self>,
         name: String,
-        create: Create,
+        mut create: Create,
         memory: Share,
         threads: Arc<Semaphore>,
     ) -> Outcome<Created> {
+        // Take turns first, so that one tenant's creations cannot hold all locks of names.
+        let turn = blocking::turn(Work::Creation).await?;
+        if let Some(owner) = &mut create.owner {
+            let bytes = create.messages.iter().map(|it| it.len() as u64).sum();
+            let wanted = (bytes, create.fork.is_some());
+            self.review_for_creation(owner, wanted, &threads).await?;
+        }
         // A task continues if the client leaves. A stream that is in the journal must also be registered.
-        let created = tokio::spawn(async move {
-            let _memory = memory;
+        let created = tokio::spawn(tenant::scope(tenant::admission(), async move {
+            let _held = (memory, turn);
             let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&name);
             let _name = self.creating[usize::from(hash.to_le_bytes()[0])]
                 .lock()
@@ -83,7 +93,7 @@ impl Streams {
                 }
                 Err(error) => Err(error),
             }
-        });
+        }));
         created.await.unwrap_or(Err(ServerError::Bug))
     }
 
@@ -112,15 +122,24 @@ impl Streams {
             .lives
             .begin(self.settings.clock.next_life(0), Offset(0));
         let request = first_request(create.messages.clone(), create.is_closed);
-        let stream = Stream::new(config, home, &self.settings, Origin::NewInJournal);
+        config.owner.clone_from(&create.owner);
+        // On a refusal, `create_with_files` decides: the stream may exist without being registered.
+        let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
+            return Ok(None);
+        };
+        let stream = Stream::counted(config, home, &self.settings, Origin::NewInJournal, usage);
         let log = stream.log();
         if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
             return Ok(None);
         }
-        match log
+        let created = log
             .create(stream.config.content(&stream.file.home)?, request)
-            .await
-        {
+            .await;
+        if created.is_err() {
+            // The journal's thread may refer to the stream for a moment longer.
+            stream.file.usage.iter().for_each(Usage::release);
+        }
+        match created {
             Err(ServerError::Busy) => return Ok(None),
             created => created?,
         }
@@ -201,6 +220,7 @@ impl Streams {
         let source_log = source.as_ref().map(|it| it.log());
         let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
         let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
+        config.owner = create.owner;
         let mut inherited_part = Vec::new();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
             if create
@@ -232,6 +252,11 @@ impl Streams {
         {
             return Err(ServerError::StreamFull { bytes_max });
         }
+        let inherited = source
+            .as_ref()
+            .map_or(Ok(0), |it| bytes_below(it, config.own_start()))?;
+        let bytes = inherited + requests.iter().map(Append::bytes).sum::<u64>();
+        let usage = self.settings.accounts.reserve(&mut config, bytes)?;
         // The journal may have an earlier attempt that failed.
         self.void_entries(name)?;
         let unfinished = Home::of(home.backend.begin(config.id)?);
@@ -255,7 +280,13 @@ impl Streams {
         }
         built?;
         self.is_name_in_doubt.store(false, SeqCst);
-        Ok(Stream::new(config, home, &self.settings, Origin::New))
+        Ok(Stream::counted(
+            config,
+            home,
+            &self.settings,
+            Origin::New,
+            usage,
+        ))
     }
 
     fn fill(
@@ -311,6 +342,16 @@ impl Streams {
         }
         Ok(copy.close()?)
     }
+}
+
+/// Estimates the size of a stream's records below an offset.
+fn bytes_below(stream: &Stream, end: Offset) -> Outcome<u64> {
+    let segments = stream.log().inspect(|engine, _| Ok(engine.segments()?))?;
+    let bytes = segments.iter().filter(|it| it.base < end).map(|it| {
+        let (below, all) = (end.min(it.next).0 - it.base.0, it.next.0 - it.base.0);
+        u128::from(it.store_bytes) * u128::from(below) / u128::from(all.max(1))
+    });
+    Ok(u64::try_from(bytes.sum::<u128>()).unwrap_or(u64::MAX))
 }
 
 /// Returns the request that appends a new stream's messages.

@@ -10,8 +10,9 @@ use proglog::{Durability, GapCause, Offset, Options, ProducerLast, Retention};
 
 use super::{
     Settings,
+    accounts::store_bytes,
     checkpoint::{Checkpoint, fingerprint},
-    config::{Config, ConfigFile, Intent},
+    config::{Config, ConfigFile, Intent, StreamRetention},
     state::Effect,
 };
 use crate::{
@@ -85,6 +86,9 @@ impl StreamPolicy {
         if self.is_disk_full {
             return Err(ServerError::DiskFull);
         }
+        if self.must_retain_for_owner(bytes) {
+            self.retain(engine, &self.config.retention.of_log())?;
+        }
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
         if self.store_bytes.saturating_add(bytes) > bytes_max {
             let mut retention = self.config.retention.of_log();
@@ -98,6 +102,23 @@ impl StreamPolicy {
             true => Err(ServerError::StreamFull { bytes_max }),
             false => Ok(()),
         }
+    }
+
+    /// Fails unless the stream's owner may store `bytes` more.
+    fn check_owner(&self, bytes: u64) -> Outcome<()> {
+        (self.settings.accounts).check_room(self.file.usage.as_ref(), bytes)
+    }
+
+    /// Returns whether the stream's owner has no room for `bytes` more, but retention may make some.
+    fn must_retain_for_owner(&self, bytes: u64) -> bool {
+        self.config.retention != StreamRetention::default()
+            && self.bytes_since_retention > 0
+            && self.check_owner(bytes).is_err()
+    }
+
+    fn set_store_bytes(&mut self, bytes: u64) {
+        self.store_bytes = bytes;
+        self.file.usage.iter().for_each(|it| it.set(bytes));
     }
 
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
@@ -122,7 +143,7 @@ impl StreamPolicy {
     /// Counts appended records, which end at `next`.
     fn count(&mut self, next: Offset, bytes: u64) {
         self.next = next;
-        self.store_bytes += bytes;
+        self.set_store_bytes(self.store_bytes + bytes);
         self.bytes_since_checkpoint += bytes;
         self.bytes_since_retention += bytes;
     }
@@ -261,7 +282,8 @@ impl Policy for StreamPolicy {
 
     fn has_room_for(&self, request: &Append) -> bool {
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
-        self.store_bytes.saturating_add(request.bytes()) <= bytes_max
+        let bytes = request.bytes();
+        self.store_bytes.saturating_add(bytes) <= bytes_max && !self.must_retain_for_owner(bytes)
     }
 
     fn begin_life_in_memory(&mut self, end: Offset) -> Outcome<Arc<[u8]>> {
@@ -312,14 +334,15 @@ impl Policy for StreamPolicy {
         }
         // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the
         // engine will refuse the append, so that no messages are removed in vain.
-        if let Some(engine) = engine
-            && !effect.is_marker
+        if !effect.is_marker
             && request
                 .options
                 .expected_next_offset
                 .is_none_or(|it| it == self.next)
         {
-            self.make_space(engine, request.bytes())?;
+            let bytes = request.bytes();
+            engine.map_or(Ok(()), |engine| self.make_space(engine, bytes))?;
+            self.check_owner(bytes)?;
         }
         Ok(None)
     }
@@ -379,7 +402,7 @@ impl Policy for StreamPolicy {
 
     fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
         self.next = engine.next_offset()?;
-        self.store_bytes = engine.segments()?.iter().map(|it| it.store_bytes).sum();
+        self.set_store_bytes(store_bytes(engine)?);
         Ok(())
     }
 

@@ -10,12 +10,14 @@ use std::{
 
 use proglog::{Offset, Options};
 
-use super::{clock::ServerClock, config::Config};
-use crate::{Engine, Home, Mode, Result, served::Journal};
+use super::{accounts::Accounts, clock::ServerClock, config::Config};
+use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, served::Journal};
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+/// The size of a record's entry in an index.
+const ENTRY_BYTES: u64 = 12;
 
 /// Limits on the space that the streams of a server take, so that no stream can fill the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,6 +33,7 @@ pub(super) struct Settings {
     pub(super) home: Home,
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
+    pub(super) accounts: Accounts,
     pub(super) clock: ServerClock,
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,
@@ -57,7 +60,7 @@ impl Settings {
     }
 
     pub(super) fn options_of(&self, config: &Config) -> Options {
-        let mut options = self.options.clone().open_segments_max(NonZero::<u8>::MIN);
+        let mut options = for_full_batches(&self.options).open_segments_max(NonZero::<u8>::MIN);
         if let Some(bytes) = config
             .retention
             .retain_bytes
@@ -83,5 +86,13 @@ impl Settings {
                 .backend
                 .free_bytes()
                 .is_some_and(|free| free < bytes)
+    }
+}
+
+/// Enlarges the default index of a stream, so that the largest append fits: a batch never spans two segments.
+pub(crate) fn for_full_batches(options: &Options) -> Options {
+    match options.index_bytes_max == Options::new().index_bytes_max {
+        true => options.clone().index_bytes_max(RECORDS_MAX * ENTRY_BYTES),
+        false => options.clone(),
     }
 }

@@ -10,6 +10,7 @@ use std::{
 
 use super::{
     Settings,
+    accounts::Usage,
     config::{Config, ConfigFile, directory_name},
     policy::StreamPolicy,
 };
@@ -48,11 +49,23 @@ pub(super) enum Origin {
 }
 
 impl Stream {
+    /// Returns a stream that is stored already, and counts it for its owner.
     pub(super) fn new(
+        mut config: Config,
+        home: Home,
+        settings: &Arc<Settings>,
+        origin: Origin,
+    ) -> Arc<Self> {
+        let usage = settings.accounts.count(&mut config);
+        Self::counted(config, home, settings, origin, usage)
+    }
+
+    pub(super) fn counted(
         config: Config,
         home: Home,
         settings: &Arc<Settings>,
         origin: Origin,
+        usage: Option<Usage>,
     ) -> Arc<Self> {
         let (config, is_behind) = (
             Arc::new(config),
@@ -62,11 +75,12 @@ impl Stream {
         let stream = Arc::new(Self {
             is_json: config.is_json(),
             log: Mutex::new(Served::Resting(resting)),
-            file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind)),
+            file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
             settings: Arc::clone(settings),
             config,
         });
+        stream.file.usage.iter().for_each(|it| it.link(&stream));
         if stream.config.is_deleted {
             stream.log().mark_deleted();
         }

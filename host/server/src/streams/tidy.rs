@@ -29,6 +29,7 @@ impl Streams {
     pub fn tidy(&self) {
         self.settings.journal.iter().for_each(|it| it.tidy());
         self.finish_operations();
+        self.settings.accounts.tidy();
         let must_retain = lock(&self.retained).elapsed() > RETAIN_EVERY;
         if must_retain {
             *lock(&self.retained) = Instant::now();
@@ -100,19 +101,30 @@ impl Streams {
             if !stream.is_leaving() {
                 done = done.and_then(|()| Ok(stream.file.undo_failed_update()?));
             }
-            if is_due(stream) {
-                let _changing = self.changing();
-                let is_named = self
-                    .named()
-                    .get(&stream.config.name)
-                    .is_some_and(|it| Arc::ptr_eq(it, stream));
-                if is_named && is_due(stream) {
-                    done = self.with_space(|| self.remove(stream)).and(done);
-                }
-            }
+            done = self.remove_if(stream, is_due).and(done);
             if let Err(ServerError::Log(error)) = done {
                 tracing::warn!("stream {:?}: {error}", stream.config.name);
             }
+        }
+    }
+
+    /// Removes a stream if it `is_due`, unless another thread has done so.
+    pub(super) fn remove_if(
+        &self,
+        stream: &Arc<Stream>,
+        is_due: impl Fn(&Stream) -> bool,
+    ) -> Outcome<()> {
+        if !is_due(stream) {
+            return Ok(());
+        }
+        let _changing = self.changing();
+        let is_named = self
+            .named()
+            .get(&stream.config.name)
+            .is_some_and(|it| Arc::ptr_eq(it, stream));
+        match is_named && is_due(stream) {
+            true => self.with_space(|| self.remove(stream)),
+            false => Ok(()),
         }
     }
 

@@ -1,6 +1,7 @@
 //! `proglog serve`
 
 pub(super) mod log_format;
+mod quotas;
 mod retention;
 mod tokens;
 
@@ -33,6 +34,7 @@ use tokio::{
 
 use self::{
     log_format::{LogFormat, LogLevel, log_to_stderr},
+    quotas::QuotaArgs,
     retention::{RetentionArgs, retain},
     tokens::TokenArgs,
 };
@@ -165,6 +167,8 @@ pub(crate) struct Serve {
     retention: RetentionArgs,
     #[command(flatten)]
     tokens: TokenArgs,
+    #[command(flatten)]
+    quotas: QuotaArgs,
 }
 
 impl Serve {
@@ -211,7 +215,7 @@ impl Serve {
         let early_signals = self.dir.is_dir().then(Signals::take).transpose()?;
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
-        let streams = Arc::new(streams);
+        let streams = Arc::new(streams.with_quotas(self.quotas.quotas()));
         let mut signals = early_signals.map_or_else(Signals::take, Ok)?;
         let (stop, stopped) = oneshot::channel::<()>();
         let (to_sync, to_stop) = (Arc::clone(&log), Arc::clone(&streams));

@@ -20,11 +20,8 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    http::{
-        LINES,
-        call::{Call, RECORDS_MAX},
-        query::Query,
-    },
+    budget::BUDGET,
+    http::{LINES, call::Call, query::Query},
     served::Append,
     streams::{Effect, ProducerSeq, media_type},
 };
@@ -39,6 +36,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     let body = call.records_body().await?;
     let (stream, headers, has_messages) =
         (stream_of(&call)?, &call.head.headers, !body.0.is_empty());
+    call.check_stored_headers()?;
     let mut request = Append::default();
     if let Some(query) = call.head.uri.query() {
         request.options.durability = Query::parse_only(query, &["durability"])?.durability()?;
@@ -87,6 +85,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
             messages(body, is_json)
         }
     };
+    call.review(&stream, &body).await?;
     let (messages, memory) = call.parse(body, is_json, parse).await?;
     if has_messages && messages.is_empty() {
         return Err(ServerError::invalid(
@@ -149,9 +148,10 @@ fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
         let value = value.map_err(|error| {
             ServerError::invalid(format!("a line of the body is not valid JSON: {error}"))
         })?;
-        if values.len() == RECORDS_MAX {
+        if values.len() == BUDGET.records_max {
             return Err(ServerError::invalid(format!(
-                "the body has more than {RECORDS_MAX} lines; send them in several requests"
+                "the body has more than {} lines; send them in several requests",
+                values.len()
             )));
         }
         values.push(value.get().as_bytes().to_vec());
@@ -159,8 +159,7 @@ fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     Ok(values)
 }
 
-/// The values of a JSON array, up to [`RECORDS_MAX`]. The limit is needed because small values take far more memory
-/// than their text.
+/// The values of a JSON array, up to the most that one request may have.
 struct Values(Vec<Vec<u8>>);
 
 impl<'de> Deserialize<'de> for Values {
@@ -176,9 +175,10 @@ impl<'de> Deserialize<'de> for Values {
             fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Values, A::Error> {
                 let mut values = Vec::new();
                 while let Some(value) = array.next_element::<&RawValue>()? {
-                    if values.len() == RECORDS_MAX {
+                    if values.len() == BUDGET.records_max {
                         return Err(A::Error::custom(format_args!(
-                            "the array has more than {RECORDS_MAX} values; send them in several requests"
+                            "the array has more than {} values; send them in several requests",
+                            values.len()
                         )));
                     }
                     values.push(value.get().as_bytes().to_vec());
@@ -229,7 +229,7 @@ fn producer(call: &Call) -> Outcome<Option<ProducerSeq>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{RECORDS_MAX, values};
+    use super::{BUDGET, values};
 
     #[test]
     fn an_array_is_taken_apart_once_and_values_keep_their_bytes() {
@@ -247,8 +247,11 @@ mod tests {
         assert_eq!(split("[[1, 2], {\"a\" : 1e2}]"), Some(expected));
         assert_eq!(split("[]"), Some(vec![]));
         let array = |values: usize| format!("[{}0]", "0,".repeat(values - 1));
-        assert_eq!(split(&array(RECORDS_MAX)).unwrap().len(), RECORDS_MAX);
-        assert_eq!(split(&array(RECORDS_MAX + 1)), None);
+        assert_eq!(
+            split(&array(BUDGET.records_max)).unwrap().len(),
+            BUDGET.records_max
+        );
+        assert_eq!(split(&array(BUDGET.records_max + 1)), None);
         for wrong in ["", "[1,]", "1 2", "{", "\u{feff}1"] {
             assert_eq!(split(wrong), None, "{wrong}");
         }

@@ -27,6 +27,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
+    budget::BUDGET,
     http::{call::Call, socket::Lender},
     served::{Bounds, Chunk, Cursor, Format, InUse, Read, Scope, Start},
     streams::{Stream, media_type},
@@ -199,7 +200,10 @@ impl Follower {
             match left {
                 None => return Ok(None),
                 Some(Left::At(cursor)) => from = cursor,
-                Some(Left::Before(chunk, events)) => return Ok(Some((chunk, events))),
+                Some(Left::Before(chunk, events)) => match BUDGET.adopt(&events) {
+                    Some(events) => return Ok(Some((chunk, events))),
+                    None => from = chunk.bounds.lives.cursor(chunk.from),
+                },
             }
         }
         let (read, mut timer) = (read_from(from), self.timer.as_mut());

@@ -48,7 +48,7 @@ const QUERY_STREAMS_MAX: usize = 100;
 const BODY_STREAMS_MAX: usize = 1000;
 /// The limit for a body. It has room for that many names of the greatest length.
 const BODY_BYTES_MAX: usize = 512 << 10;
-/// How long a stream pauses after an error with status 503.
+/// How long a stream pauses after an error with status 429 or 503.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a turn waits for a read that it shares with other readers, before it reads by itself.
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
@@ -146,6 +146,7 @@ fn answer(
     if turns.is_empty() {
         return Ok(no_more_events());
     }
+    crate::tenant::follow(turns.len())?;
     let state = Box::new(Turns {
         stopping: call.server.stopping.clone(),
         server: Arc::clone(&call.server),
@@ -376,7 +377,7 @@ impl Turns {
     /// Queues an error's event. Returns what the stream waits for next, or `None` if the error ends it.
     fn fail(&mut self, index: usize, error: &ServerError) -> Option<Wait> {
         let (followed, (status, _)) = (&mut self.streams[index], error.status_and_kind());
-        let is_passing = status == 503;
+        let is_passing = matches!(status, 429 | 503);
         if is_passing && followed.is_retrying {
             return Some(Wait::Retry);
         }

@@ -56,6 +56,9 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
             "a live read needs a start offset; give offset=-1 for the beginning, or offset=now for the end",
         ));
     }
+    if live.is_some() {
+        crate::tenant::follow(1)?;
+    }
     let is_now = start == Some(Start::End);
     // Other starts move. A read without one may be a HEAD that a cache has turned into a GET.
     let is_fixed = matches!(start, Some(Start::Beginning | Start::At(_)));

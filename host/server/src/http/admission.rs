@@ -1,0 +1,116 @@
+//! Runs a request as a part of its tenant, or refuses it with status 429.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use axum::{
+    body::{Body, Bytes, HttpBody},
+    http::{HeaderValue, StatusCode, Version, header},
+    response::{IntoResponse, Response},
+};
+use hyper::body::{Frame, SizeHint};
+use tokio::time::{Sleep, sleep};
+
+use super::{call::Call, routes::Answer, upload::discard};
+use crate::{
+    budget::BUDGET,
+    metrics::METRICS,
+    tenant::{self, Admission},
+};
+
+/// After a part of a response of this size, the response keeps to its tenant's rate. Small events are never delayed.
+const PACED_BYTES: usize = 16 << 10;
+
+/// Calls `handler`, unless the request's tenant is at a limit.
+pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
+    let Some(caller) = &call.caller else {
+        return handler(call);
+    };
+    let tenant = (call.server.tenants).get(caller.tenant(), call.server.quotas());
+    let is_http1 = call.head.version <= Version::HTTP_11;
+    let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
+    let free = is_http1.then(|| BUDGET.connections_max.saturating_sub(connections));
+    match tenant.admit(free) {
+        Ok(admission) => {
+            let answer = handler(call);
+            Box::pin(async move {
+                let answer = tenant::scope(Some(Arc::clone(&admission)), answer);
+                let response = answer.await.into_response();
+                let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
+                let closes = is_refused && is_http1 && admission.is_crowded();
+                Ok(close_if(closes, response).map(|body| Admitted::wrap(body, admission)))
+            })
+        }
+        Err(refusal) => Box::pin(async move {
+            if !refusal.delay.is_zero() {
+                sleep(refusal.delay).await;
+            }
+            if !call.head.headers.contains_key(header::EXPECT) {
+                discard(call.body).await;
+            }
+            Ok(close_if(refusal.closes, refusal.error.into_response()))
+        }),
+    }
+}
+
+fn close_if(closes: bool, mut response: Response) -> Response {
+    if closes {
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(header::CONNECTION, close);
+    }
+    response
+}
+
+/// A body that is produced while it is sent. It keeps its request running.
+struct Admitted {
+    body: Body,
+    admission: Arc<Admission>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl Admitted {
+    fn wrap(body: Body, admission: Arc<Admission>) -> Body {
+        match body.size_hint().exact() {
+            Some(_) => body,
+            None => Body::new(Self {
+                body,
+                admission,
+                pause: None,
+            }),
+        }
+    }
+}
+
+impl HttpBody for Admitted {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
+        }
+        let admission = Some(Arc::clone(&self.admission));
+        let poll = || Pin::new(&mut self.body).poll_frame(cx);
+        let frame = ready!(tenant::sync_scope(admission, poll));
+        let data = frame.as_ref().and_then(|it| it.as_ref().ok()?.data_ref());
+        if data.is_some_and(|it| it.len() >= PACED_BYTES) {
+            self.pause = self.admission.pause().map(|it| Box::pin(sleep(it)));
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,103 @@
+//! The limits of each tenant. A *tenant* is a token of the tokens file together with the tokens that it makes, or a user
+//! of an identity provider.
+
+use crate::{ServerError, access::TENANT_PREFIX};
+
+/// The limits of a server. Pass them to [`Streams::with_quotas`](crate::Streams::with_quotas).
+///
+/// # Example
+///
+/// ```
+/// # mod proglog_host { pub use proglog_server::*; }
+/// let mut quotas = proglog_host::Quotas::default();
+/// quotas.user.streams_max = 100;
+/// quotas.token.bytes_max = 1 << 40;
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Quotas {
+    /// The limits of each token of the tokens file. The tokens that it makes share them.
+    pub token: Quota,
+    /// The limits of each user of an identity provider.
+    pub user: Quota,
+    /// The named readers of one log, of all tenants together. Each change rewrites the file that has them all.
+    pub readers_max: u64,
+    /// The size of a header that a stream stores: `Content-Type`, `Stream-Expires-At` and `Stream-Seq`.
+    pub header_bytes_max: u64,
+}
+
+/// The limits of one tenant. `u64::MAX` means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Quota {
+    /// The streams that the tenant has created, including forks.
+    pub streams_max: u64,
+    /// The forks among these streams.
+    pub forks_max: u64,
+    /// The total size of these streams, whoever appends to them.
+    pub bytes_max: u64,
+    /// Requests a second. Each 256 KiB that a request takes from the memory budget count as one more request.
+    pub rate_max: u64,
+    /// Live reads at the same time. A request that follows several streams counts once for each.
+    pub live_readers_max: u64,
+    /// Named readers in each log.
+    pub readers_max: u64,
+    /// The tenant's part, from 1 to 100, of the memory and the connections that other tenants leave free, and of the
+    /// threads.
+    pub share_percent: u8,
+}
+
+impl Quotas {
+    pub(crate) const DEFAULT: Self = Self {
+        token: Quota {
+            streams_max: 1_000_000,
+            forks_max: 100_000,
+            bytes_max: u64::MAX,
+            rate_max: u64::MAX,
+            live_readers_max: 50_000,
+            readers_max: 1000,
+            share_percent: 75,
+        },
+        user: Quota {
+            streams_max: 10_000,
+            forks_max: 1000,
+            bytes_max: 10 << 30,
+            rate_max: 1000,
+            live_readers_max: 2000,
+            readers_max: 50,
+            share_percent: 10,
+        },
+        readers_max: 10_000,
+        header_bytes_max: 1024,
+    };
+
+    /// Returns the limits of the tenant with this key.
+    pub(crate) fn of(&self, tenant: &str) -> &Quota {
+        match is_token(tenant) {
+            true => &self.token,
+            false => &self.user,
+        }
+    }
+}
+
+impl Default for Quotas {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+/// Returns whether a tenant's key is that of a token of the tokens file.
+fn is_token(tenant: &str) -> bool {
+    tenant.starts_with(TENANT_PREFIX)
+}
+
+/// Returns the advice to raise a tenant's limit. `limit` is the end of the flag, such as `streams-max`.
+pub(crate) fn raise(tenant: &str, limit: &str) -> String {
+    let kind = if is_token(tenant) { "token" } else { "user" };
+    format!("raise `proglog serve --{kind}-{limit}`")
+}
+
+/// Returns the error for a limit that waiting does not lift.
+pub(crate) fn exceeded(message: String) -> ServerError {
+    ServerError::protocol(507, "quota_exceeded", message)
+}

@@ -1,0 +1,338 @@
+//! Keeps each tenant's running requests within its share of the server.
+//!
+//! A request with a token runs in the scope of its [`Admission`], and so do its body and its blocking work. The budget and
+//! the threads find the tenant there. Work outside any scope, such as all work of a server without tokens, is limited only
+//! by the budget. What tenants store is counted in `streams/accounts.rs`.
+
+mod memory;
+mod rate;
+
+use std::{
+    cell::RefCell,
+    collections::HashMap,
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use tokio::sync::Semaphore;
+
+pub(crate) use self::memory::{Held, Purpose};
+use self::{memory::Memory, rate::Rate};
+use crate::{
+    Outcome, Quota, Quotas, ServerError,
+    quota::{self, raise},
+};
+
+/// A tenant may have its share of this many requests at the same time.
+const REQUESTS: usize = 16_384;
+/// A tenant may use its share of this many threads at the same time.
+const THREADS: usize = 64;
+/// Each tenant may have this many connections, whatever its share is. A browser opens six.
+const CONNECTIONS_MIN: usize = 8;
+/// Beyond this many refusals a second, a tenant that ignores its rate waits for each. Refusals cost processor time too.
+const REFUSALS_PER_SECOND: u64 = 200;
+const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(500);
+
+tokio::task_local! {
+    static ADMISSION: Option<Arc<Admission>>;
+    /// The tenant that sent the last request on this task's connection.
+    static CONNECTION: RefCell<Option<Connected>>;
+}
+
+/// The tenants that have sent requests lately.
+#[derive(Default)]
+pub(crate) struct Tenants {
+    by_key: RwLock<HashMap<Arc<str>, Arc<Tenant>>>,
+}
+
+pub(crate) struct Tenant {
+    key: Arc<str>,
+    quota: Quota,
+    requests: AtomicUsize,
+    connections: AtomicUsize,
+    live_readers: AtomicUsize,
+    rate: Rate,
+    refusals: Rate,
+    memory: Memory,
+    /// One for each [`Work`].
+    turns: [Arc<Semaphore>; 4],
+}
+
+/// A kind of work for which a tenant's requests take turns, before they queue with those of other tenants.
+#[derive(Clone, Copy)]
+pub(crate) enum Work {
+    /// Any call on a blocking thread.
+    Thread,
+    Creation,
+    /// Reading a whole log, or going through all streams.
+    Search,
+    Unpacking,
+}
+
+/// A running request of a tenant. It counts until its response and its blocking work have ended.
+pub(crate) struct Admission {
+    tenant: Arc<Tenant>,
+    live_readers: AtomicUsize,
+    /// Whether the tenant has used up seven eighths of its connections or requests. Live reads do not get the rest.
+    is_crowded: bool,
+}
+
+/// A request that was not admitted.
+pub(crate) struct Refusal {
+    pub(crate) error: ServerError,
+    /// How long to hold back the answer.
+    pub(crate) delay: Duration,
+    /// Whether the tenant has too many connections, so that this one must be closed.
+    pub(crate) closes: bool,
+}
+
+/// A guard that counts a connection for a tenant.
+struct Connected(Arc<Tenant>);
+
+impl Drop for Connected {
+    fn drop(&mut self) {
+        self.0.connections.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Tenants {
+    pub(crate) fn get(&self, key: &Arc<str>, quotas: &Quotas) -> Arc<Tenant> {
+        let known = self.by_key.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(tenant) = known.get(key) {
+            return Arc::clone(tenant);
+        }
+        drop(known);
+        let mut all = self.by_key.write().unwrap_or_else(PoisonError::into_inner);
+        if all.len() == all.capacity() {
+            all.retain(|_, it| Arc::strong_count(it) > 1 || !it.rate.is_rested());
+            // The next sweep comes only after as many new tenants as this one has kept.
+            let kept = all.len();
+            all.reserve(kept);
+        }
+        let new = || Arc::new(Tenant::new(Arc::clone(key), *quotas.of(key)));
+        Arc::clone(all.entry(Arc::clone(key)).or_insert_with(new))
+    }
+}
+
+impl Tenant {
+    fn new(key: Arc<str>, quota: Quota) -> Self {
+        let threads = share_of(&quota, THREADS).max(2);
+        Self {
+            key,
+            quota,
+            requests: AtomicUsize::new(0),
+            connections: AtomicUsize::new(0),
+            live_readers: AtomicUsize::new(0),
+            rate: Rate::new(quota.rate_max),
+            refusals: Rate::new(REFUSALS_PER_SECOND),
+            memory: Memory::default(),
+            turns: [threads, 2 * threads, 1, 2].map(|it| Arc::new(Semaphore::new(it))),
+        }
+    }
+
+    /// Admits a request, or refuses it at once. Pass the number of connections that the server could still accept, if
+    /// the request has its connection to itself.
+    pub(crate) fn admit(
+        self: Arc<Self>,
+        free_connections: Option<usize>,
+    ) -> Result<Arc<Admission>, Refusal> {
+        let refusal = |what: &str, closes| Refusal {
+            error: self.busy(what, "share"),
+            delay: Duration::ZERO,
+            closes,
+        };
+        let is_nearly = |count: usize, count_max: usize| count > count_max - count_max / 8;
+        let mut is_crowded = false;
+        if let Some((free, is_new)) = free_connections.and_then(|it| Some((it, self.connect()?))) {
+            let connections = self.connections.load(SeqCst);
+            let connections_max = share_of(&self.quota, free + connections).max(CONNECTIONS_MIN);
+            if is_new && connections > connections_max {
+                return Err(refusal("too many connections", true));
+            }
+            is_crowded = is_nearly(connections, connections_max);
+        }
+        if let Err(wait) = self.rate.admit() {
+            let message = format!(
+                "the token is over its limit of {} requests a second; slow down, or {}",
+                self.quota.rate_max,
+                raise(&self.key, "rate-max")
+            );
+            let seconds = wait.as_secs() + 1;
+            return Err(Refusal {
+                error: ServerError::TooManyRequests { message, seconds },
+                delay: self.refusals.queue(REFUSAL_DELAY_MAX),
+                closes: false,
+            });
+        }
+        let requests_max = share_of(&self.quota, REQUESTS);
+        let Some(requests) = add_within(&self.requests, 1, requests_max) else {
+            return Err(refusal("too many requests at the same time", false));
+        };
+        Ok(Arc::new(Admission {
+            tenant: self,
+            live_readers: AtomicUsize::new(0),
+            is_crowded: is_crowded || is_nearly(requests, requests_max),
+        }))
+    }
+
+    /// Counts this task's connection for the tenant. Returns whether it did not count before, or `None` if the task has
+    /// no connection.
+    fn connect(self: &Arc<Self>) -> Option<bool> {
+        let connect = |last: &RefCell<Option<Connected>>| {
+            let last = &mut *last.borrow_mut();
+            let is_new = last.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.0, self));
+            if is_new {
+                self.connections.fetch_add(1, SeqCst);
+                *last = Some(Connected(Arc::clone(self)));
+            }
+            is_new
+        };
+        CONNECTION.try_with(connect).ok()
+    }
+
+    pub(crate) fn turns(&self, kind: Work) -> Arc<Semaphore> {
+        Arc::clone(&self.turns[kind as usize])
+    }
+
+    /// Returns the error for a tenant that has `what`. `limit` is the end of the flag that raises the limit.
+    pub(crate) fn busy(&self, what: &str, limit: &str) -> ServerError {
+        let advice = raise(&self.key, limit);
+        ServerError::TooManyRequests {
+            message: format!("the token has {what}; try again when some have ended, or {advice}"),
+            seconds: 1,
+        }
+    }
+}
+
+impl Admission {
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.is_crowded
+    }
+
+    /// Returns how long the response must pause to keep to the tenant's rate.
+    pub(crate) fn pause(&self) -> Option<Duration> {
+        self.tenant.rate.excess()
+    }
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        self.tenant.requests.fetch_sub(1, SeqCst);
+        if let readers @ 1.. = *self.live_readers.get_mut() {
+            self.tenant.live_readers.fetch_sub(readers, SeqCst);
+        }
+    }
+}
+
+/// Counts the running request as a live reader of this many streams, until its response has ended.
+pub(crate) fn follow(streams: usize) -> Outcome<()> {
+    let Some(admission) = admission() else {
+        return Ok(());
+    };
+    let tenant = &admission.tenant;
+    if admission.is_crowded {
+        return Err(tenant.busy("too many connections or requests for a live read", "share"));
+    }
+    let readers_max = usize::try_from(tenant.quota.live_readers_max).unwrap_or(usize::MAX);
+    if streams > readers_max {
+        let advice = raise(&tenant.key, "live-readers-max");
+        let message =
+            format!("the token may follow {readers_max} streams; ask for fewer, or {advice}");
+        return Err(quota::exceeded(message));
+    }
+    if add_within(&tenant.live_readers, streams, readers_max).is_none() {
+        let what = format!("reached its limit of {readers_max} live readers");
+        return Err(tenant.busy(&what, "live-readers-max"));
+    }
+    admission.live_readers.fetch_add(streams, SeqCst);
+    Ok(())
+}
+
+/// Returns the key of the running request's tenant.
+pub(crate) fn key() -> Option<Arc<str>> {
+    with_tenant(|it| Arc::clone(&it.key))
+}
+
+/// Returns the running request's tenant.
+pub(crate) fn current() -> Option<Arc<Tenant>> {
+    with_tenant(Arc::clone)
+}
+
+fn with_tenant<T>(get: impl FnOnce(&Arc<Tenant>) -> T) -> Option<T> {
+    let found = ADMISSION.try_with(|it| it.as_ref().map(|it| get(&it.tenant)));
+    found.ok().flatten()
+}
+
+/// Returns the admission of the running request, for [`scope`] or [`sync_scope`].
+pub(crate) fn admission() -> Option<Arc<Admission>> {
+    ADMISSION.try_with(Clone::clone).ok().flatten()
+}
+
+/// Runs `work` as a part of a request.
+pub(crate) fn scope<F: Future>(
+    admission: Option<Arc<Admission>>,
+    work: F,
+) -> impl Future<Output = F::Output> {
+    ADMISSION.scope(admission, work)
+}
+
+pub(crate) fn sync_scope<T>(admission: Option<Arc<Admission>>, work: impl FnOnce() -> T) -> T {
+    ADMISSION.sync_scope(admission, work)
+}
+
+/// Runs a connection. It counts for the tenant of its last request, also while it is idle.
+pub(crate) fn connection<F: Future>(connection: F) -> impl Future<Output = F::Output> {
+    CONNECTION.scope(RefCell::new(None), connection)
+}
+
+fn share_of(quota: &Quota, whole: usize) -> usize {
+    let percent = usize::from(quota.share_percent.clamp(1, 100));
+    whole / 100 * percent + whole % 100 * percent / 100
+}
+
+/// Adds to a count and returns the sum, unless that would exceed `sum_max`.
+fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize> {
+    let add = |count: usize| count.checked_add(more).filter(|&it| it <= sum_max);
+    count.fetch_update(SeqCst, SeqCst, add).ok().and_then(add)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Returns a request of a new tenant with this share.
+    pub(crate) fn admitted(key: &str, share_percent: u8) -> Option<Arc<Admission>> {
+        let quota = Quota {
+            share_percent,
+            ..Quotas::DEFAULT.token
+        };
+        Arc::new(Tenant::new(key.into(), quota)).admit(None).ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn tenants_are_forgotten_unless_they_are_busy_or_over_their_rate() {
+        let (tenants, mut quotas) = (Tenants::default(), Quotas::DEFAULT);
+        quotas.user.rate_max = 1;
+        let get = |key: &str| tenants.get(&key.into(), &quotas);
+        let busy = get("token:busy");
+        assert!(get("hasty").admit(None).is_ok());
+        (0..10_000).for_each(|it| drop(get(&it.to_string())));
+        assert!(tenants.by_key.read().unwrap().len() < 100);
+        assert!(Arc::ptr_eq(&busy, &get("token:busy")));
+        assert!(get("hasty").admit(None).is_err());
+    }
+
+    #[test]
+    fn live_reads_leave_room_for_a_tenants_other_requests() {
+        let tenant = &admitted("token:a", 10).unwrap().tenant.clone();
+        let running: Vec<_> = std::iter::from_fn(|| Arc::clone(tenant).admit(None).ok()).collect();
+        let follows = |it: &&Arc<_>| sync_scope(Some(Arc::clone(it)), || follow(1)).is_ok();
+        assert_eq!(running.len(), 1638);
+        assert_eq!(running.iter().filter(follows).count(), 1434);
+        drop(running);
+        assert_eq!(tenant.live_readers.load(SeqCst), 0);
+    }
+}

@@ -1,0 +1,197 @@
+//! Counts what a tenant holds of each pool of memory.
+//!
+//! A tenant may hold its share of what the other tenants leave free. So some memory stays free however many tenants
+//! stall, and a fixed number of tenants need not be known. One request alone may exceed the share.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use axum::body::Bytes;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
+
+use super::{Tenant, share_of};
+use crate::{Outcome, ServerError, lock};
+
+/// This much memory counts as one request in a tenant's rate.
+const REQUEST_BYTES: u64 = 256 << 10;
+/// How often a waiting request checks whether other tenants have freed memory.
+const POLL_EVERY: Duration = Duration::from_millis(50);
+/// A read that needs memory is refused once none of its tenant's responses was sent for this long.
+const STALL_MAX: Duration = Duration::from_secs(2);
+
+/// What a pool of memory is for.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose {
+    Bodies,
+    SmallAppends,
+    LargeAppends,
+    SmallResponses,
+    LargeResponses,
+}
+
+#[derive(Default)]
+pub(super) struct Memory {
+    /// One for each [`Purpose`].
+    portions: [Portion; 5],
+    /// The shared bodies that the tenant holds, by their address.
+    adopted: Mutex<HashMap<usize, Weak<Adopted>>>,
+}
+
+#[derive(Default)]
+struct Portion {
+    bytes: AtomicUsize,
+    /// Whether a request waits. Others must not overtake it.
+    is_awaited: AtomicBool,
+    releases: AtomicUsize,
+    released: Notify,
+    /// Held by the first of the waiting requests. Has the value of `releases` that they saw last, and since when.
+    queue: tokio::sync::Mutex<Option<(usize, Instant)>>,
+}
+
+/// Memory that counts for a tenant until this is dropped.
+pub(crate) struct Held {
+    tenant: Arc<Tenant>,
+    purpose: Purpose,
+    bytes: usize,
+}
+
+impl Held {
+    pub(crate) fn nothing(tenant: Arc<Tenant>, purpose: Purpose) -> Self {
+        Self {
+            tenant,
+            purpose,
+            bytes: 0,
+        }
+    }
+
+    fn portion(&self) -> &Portion {
+        &self.tenant.memory.portions[self.purpose as usize]
+    }
+
+    /// Holds `more` bytes, if the tenant's share allows it now. The pool has `free` bytes.
+    pub(crate) fn try_grow(&mut self, more: usize, free: usize) -> bool {
+        let has_grown = !self.portion().is_awaited.load(SeqCst) && self.count(more, free);
+        self.bytes += if has_grown { more } else { 0 };
+        has_grown
+    }
+
+    /// Holds `more` bytes as soon as the tenant's share allows it, in the order of arrival.
+    pub(crate) async fn grow(&mut self, more: usize, free: impl Fn() -> usize) -> Outcome<()> {
+        struct Awaited<'a>(&'a AtomicBool);
+        impl Drop for Awaited<'_> {
+            fn drop(&mut self) {
+                self.0.store(false, SeqCst);
+            }
+        }
+        {
+            let portion = self.portion();
+            let mut seen = portion.queue.lock().await;
+            portion.is_awaited.store(true, SeqCst);
+            let _awaited = Awaited(&portion.is_awaited);
+            while !self.count(more, free()) {
+                let releases = portion.releases.load(SeqCst);
+                seen.take_if(|(seen, _)| *seen != releases);
+                let (_, since) = seen.get_or_insert_with(|| (releases, Instant::now()));
+                // Appends end by themselves, but responses only if the client reads them.
+                if matches!(
+                    self.purpose,
+                    Purpose::SmallResponses | Purpose::LargeResponses
+                ) && since.elapsed() >= STALL_MAX
+                {
+                    return Err(self.refusal());
+                }
+                let _ = timeout(POLL_EVERY, portion.released.notified()).await;
+            }
+            *seen = None;
+        }
+        self.bytes += more;
+        Ok(())
+    }
+
+    /// Adds `more` bytes to the tenant's count and rate, unless that exceeds its share.
+    fn count(&self, more: usize, free: usize) -> bool {
+        let add = |all: usize| {
+            let fits = all + more <= share_of(&self.tenant.quota, free + all);
+            (fits || all == self.bytes).then_some(all + more)
+        };
+        let added = self.portion().bytes.fetch_update(SeqCst, SeqCst, add);
+        added.is_ok_and(|_| {
+            self.tenant.rate.spend(more as u64, REQUEST_BYTES);
+            true
+        })
+    }
+
+    /// Returns the error for a tenant that has used up its share.
+    pub(crate) fn refusal(&self) -> ServerError {
+        let what = match self.purpose {
+            Purpose::Bodies => "too many unfinished uploads",
+            Purpose::SmallAppends | Purpose::LargeAppends => "too many waiting appends",
+            Purpose::SmallResponses | Purpose::LargeResponses => "too many unread responses",
+        };
+        self.tenant.busy(what, "share")
+    }
+
+    /// Counts a body that was read for several tenants, until the result is dropped. A body counts once, however many
+    /// readers of the tenant send it. Returns `None` if the tenant's share has no room.
+    pub(crate) fn adopt(mut self, body: &Bytes, free: usize) -> Option<Bytes> {
+        let (tenant, address) = (Arc::clone(&self.tenant), body.as_ptr().addr());
+        let mut all = lock(&tenant.memory.adopted);
+        if let Some(adopted) = all.get(&address).and_then(Weak::upgrade) {
+            return Some(Bytes::from_owner(AdoptedBody(adopted)));
+        }
+        // The pool has counted the body already.
+        if !self.try_grow(body.len(), free + body.len()) {
+            return None;
+        }
+        let (body, held) = (body.clone(), self);
+        let adopted = Arc::new(Adopted { body, held });
+        all.insert(address, Arc::downgrade(&adopted));
+        Some(Bytes::from_owner(AdoptedBody(adopted)))
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        let portion = self.portion();
+        if self.bytes > 0 {
+            portion.bytes.fetch_sub(self.bytes, SeqCst);
+            portion.releases.fetch_add(1, SeqCst);
+            if portion.is_awaited.load(SeqCst) {
+                portion.released.notify_one();
+            }
+        }
+    }
+}
+
+struct Adopted {
+    body: Bytes,
+    held: Held,
+}
+
+impl Drop for Adopted {
+    fn drop(&mut self) {
+        let mut all = lock(&self.held.tenant.memory.adopted);
+        let address = self.body.as_ptr().addr();
+        // Another reader may have adopted the body again.
+        if all.get(&address).is_some_and(|it| it.strong_count() == 0) {
+            all.remove(&address);
+        }
+    }
+}
+
+struct AdoptedBody(Arc<Adopted>);
+
+impl AsRef<[u8]> for AdoptedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.body
+    }
+}
