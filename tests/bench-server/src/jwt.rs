@@ -4,8 +4,9 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::hmac;
 
 pub const SECRET: &str = "a secret that only this benchmark uses";
-/// The server's options besides the secret's file. All users may use all logs.
-pub const OPTIONS: &str = "--jwt-issuer https://id.example --jwt-audience logs --jwt-admin *";
+/// The server's options besides the secret's file. All users may use all logs, at a rate that none reaches.
+pub const OPTIONS: &str =
+    "--jwt-issuer https://id.example --jwt-audience logs --jwt-admin * --user-rate-max 1000000";
 
 /// Returns a user's token. It has about 700 bytes, like one with an RSA signature.
 pub fn of_user(user: usize) -> String {
