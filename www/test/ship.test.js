@@ -7,7 +7,7 @@ import { join } from "node:path";
 import { after, afterEach, before, test } from "node:test";
 
 import { PROGRAM, Scratch, Server } from "./program.js";
-import { IN_CHROMIUM, Site } from "./site.js";
+import { IN_CHROMIUM, Site, until } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
@@ -226,13 +226,14 @@ test("what is cut off and appended anew is another source's, and what the server
   assert.equal(new Set(records.map(({ producer }) => producer.id)).size, 4);
 });
 
-test("every tab knows the progress and the errors of sending to a stream, also one that comes later", async () => {
+test("every tab knows the progress and the errors of sending to a stream, also one that comes later", async (context) => {
   const server = await Server.start(join(scratch.path, "tabs"), ["--allow-origin", site.origin]);
+  context.after(() => server.stop());
   const url = `${server.url}v1/stream/list/1`;
   await fetch(url, { method: "PUT", headers: { "content-type": "application/json" } });
   const pages = [await site.newPage(), await site.newPage()];
   const told = (/** @type {Page} */ page, /** @type {number} */ offset) =>
-    page.waitForFunction((offset) => {
+    until(page, (offset) => {
       const { log, progress } = /** @type {any} */ (globalThis);
       return progress?.shippedOffset === BigInt(offset) && log.nextOffset === progress.shippedOffset;
     }, offset);

@@ -162,6 +162,17 @@ export function valuesIn(page) {
   });
 }
 
+/**
+ * Waits until a function holds in a page. Playwright and Puppeteer take its argument in different places.
+ *
+ * @param {import("playwright-core").Page} page
+ * @param {(argument: number) => unknown} holds
+ * @param {number} argument
+ */
+export function until(page, holds, argument) {
+  return IS_FIREFOX ? /** @type {any} */ (page).waitForFunction(holds, {}, argument) : page.waitForFunction(holds, argument);
+}
+
 export function launch() {
   return chromium.launch({ executablePath: CHROMIUM, args: ARGS });
 }

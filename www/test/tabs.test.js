@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { after, afterEach, before, test } from "node:test";
 
 import { Scratch } from "./program.js";
-import { IN_CHROMIUM, Site, valuesIn as values } from "./site.js";
+import { IN_CHROMIUM, Site, until, valuesIn as values } from "./site.js";
 
 /** @typedef {import("playwright-core").Page} Page */
 
@@ -215,7 +215,7 @@ test("where the leader's worker ends, what was sent is appended once", async () 
     // Each leader acknowledges appends of both tabs before it ends, at a different moment each time.
     for (const page of [second, third]) {
       const appended = await page.evaluate(() => /** @type {any} */ (globalThis).offsets.length);
-      await page.waitForFunction((appended) => /** @type {any} */ (globalThis).offsets.length > appended + 100, appended);
+      await until(page, (appended) => /** @type {any} */ (globalThis).offsets.length > appended + 100, appended);
     }
     await new Promise((resolve) => setTimeout(resolve, 37 * n));
     for (const page of pages) {

@@ -312,7 +312,7 @@ fn a_batch_arrives_in_parts_and_is_appended_whole() {
     assert_eq!(ship(&server, "YQ", all.clone()).0, 413);
     let post = |part: String, body: &[u8]| {
         let path = format!("/producers/YQ/records?part={part}");
-        server.call_json(request("POST", &path, &[], body.to_vec()))
+        server.call_json(request("POST", &path, &[], body))
     };
     let part = |last: u64, position: usize| {
         let body = &all[position..all.len().min(position + 60_000)];
