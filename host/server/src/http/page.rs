@@ -58,9 +58,10 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         "records.js", "server.js", "shipping.js", "storage.js", "streams.js", "text.js", "style.css", "icon.svg"
     ));
     all.extend(files!("src/" at "/src/":
-        "appended.js", "base.js", "check.js", "error.js", "exported.js", "exports.js", "files.js", "index.js",
-        "kept.js", "leader.js", "open_file.js", "open_log.js", "report.js", "scope.js", "ship.js", "shipment.js",
-        "sources.js", "spawn.js", "tabs.js", "tar.js", "wasm.js", "worker.js"
+        "answer.js", "appended.js", "base.js", "check.js", "error.js", "exported.js", "exports.js", "files.js",
+        "index.js", "kept.js", "leader.js", "open_file.js", "open_log.js", "pushing.js", "queue.js", "remote.js",
+        "report.js", "scope.js", "ship.js", "shipment.js", "sources.js", "spawn.js", "tabs.js", "tar.js", "waiting.js",
+        "wasm.js", "worker.js"
     ));
     all
 });
