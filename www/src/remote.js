@@ -54,10 +54,12 @@ export class Remote {
     const path = `producers/${base64url(id)}`;
     url.pathname = stream ? `${server}v1/${path}/${stream}` : `${this.url.pathname}${path}${isOfSearch ? "" : "/records"}`;
     if (isOfSearch) url.searchParams.set("search", "log");
-    if (after) url.searchParams.set("after", `${base64url(after.id)}.${after.sequence}.${after.offset}`);
-    if (part) url.searchParams.set("part", `${part.last}.${part.position}.${part.bytes}`);
+    // These are not in the URL, because a browser would make a CORS preflight for each new one.
+    const type = ["application/octet-stream"];
+    if (after) type.push(`after=${base64url(after.id)}.${after.sequence}.${after.offset}`);
+    if (part) type.push(`part=${part.last}.${part.position}.${part.bytes}`);
     const headers = await this.#ownHeaders(ended);
-    if (!isOfSearch) headers.set("content-type", "application/octet-stream");
+    if (!isOfSearch) headers.set("content-type", type.join("; "));
     const request = { method: isOfSearch ? "GET" : "POST", headers, body: /** @type {BodyInit} */ (body ?? null) };
     const answer = await this.#fetch(url, request, isOfSearch ? SEARCH_MS_MAX : REQUEST_MS_MAX, ended);
     return { ...answer, isOfSearch, canRenew: typeof this.#headers === "function" };

@@ -168,7 +168,7 @@ test("a stream that is cut or created again is noticed, also while there is noth
   const { fetch } = globalThis;
   const created = once(process, "created");
   context.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ request) => {
-    if (`${url}`.includes("?after=")) await created;
+    if (new Headers(request?.headers).get("content-type")?.includes("after=")) await created;
     return fetch(url, request);
   });
   syncing = await new Syncing(log, url).send();
@@ -202,7 +202,8 @@ test("a batch that is too large for a request is appended whole, also through a 
   const proxy = createServer(async (request, response) => {
     const body = await buffer(request);
     if (body.length > 300_000) return void request.socket.destroy();
-    const answer = await fetch(server.url + request.url?.replace("/prefix/", ""), { method: "POST", body });
+    const headers = { "content-type": `${request.headers["content-type"]}` };
+    const answer = await fetch(server.url + request.url?.replace("/prefix/", ""), { method: "POST", headers, body });
     const text = await answer.text();
     const before = forwardedBytes;
     forwardedBytes += body.length;
@@ -285,7 +286,7 @@ test("`retain` removes no record that took the offset of a sent one", async (con
 test("a source belongs to its user, whose token may change, and needs the right to append", async () => {
   const tokens = newPath();
   const backend = `${execFileSync(PROGRAM, ["token", tokens, "backend", "--admin", "*", "--admin", "/"], { stdio: ["ignore", "pipe", "ignore"] })}`;
-  const own = await Server.start(newPath(), ["--tokens", tokens]);
+  const own = await Server.start(newPath(), ["--tokens", tokens, "--token-share", "1"]);
   const bearer = (/** @type {string} */ token) => ({ authorization: `Bearer ${token.trim()}` });
   const headersOf = async (/** @type {string} */ user, right = "append") => {
     const body = JSON.stringify({ user, [right]: ["*", "/"] });
@@ -306,6 +307,12 @@ test("a source belongs to its user, whose token may change, and needs the right 
         const info = await fetch(recordsUrl(url).replace("/records", "/info"), { headers: bearer(backend) });
         assert.equal((await info.json()).next_offset, records);
       }
+      // A batch is accepted up to the tenant's share of the memory for bodies, which is 2.7 MB here.
+      const headers = await headersOf("al");
+      await log.append("x".repeat(2_600_000));
+      await (await new Syncing(log, url, { headers }).send()).stop();
+      await log.append("x".repeat(2_700_000));
+      await assert.rejects(log.syncTo(url, { headers }), { kind: "Refused", message: /--token-share.*offset 2/ });
       await log.close();
     }
   } finally {

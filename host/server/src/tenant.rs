@@ -205,6 +205,11 @@ impl Tenant {
             seconds: 1,
         }
     }
+
+    /// Returns the tenant's share of a pool that nobody else uses, and the advice to raise it.
+    pub(crate) fn share_max(&self, pool_size: usize) -> (usize, String) {
+        (share_of(&self.quota, pool_size), raise(&self.key, "share"))
+    }
 }
 
 impl Admission {

@@ -280,8 +280,9 @@ fn a_receipt_tells_a_loss_from_a_removal(engine: &str) {
     assert_eq!(ship(&server, "YQ", frames(&source, 0)).0, StatusCode::OK);
     source.append("d").unwrap();
     let after = |id: &str, frames| {
-        let path = format!("/producers/{id}/records?after=YQ.2.2");
-        server.call_json(request("POST", &path, &[], frames))
+        let headers = [("content-type", "application/octet-stream; after=YQ.2.2")];
+        let path = format!("/producers/{id}/records");
+        server.call_json(request("POST", &path, &headers, frames))
     };
     // The log forgets a redacted record, but it must not be sent again.
     server.engine.redact(Offset(2)).unwrap();
@@ -311,8 +312,9 @@ fn a_batch_arrives_in_parts_and_is_appended_whole() {
     let all = frames(&source, 0);
     assert_eq!(ship(&server, "YQ", all.clone()).0, 413);
     let post = |part: String, body: &[u8]| {
-        let path = format!("/producers/YQ/records?part={part}");
-        server.call_json(request("POST", &path, &[], body))
+        let content_type = format!("application/octet-stream;part={part}");
+        let headers = [("content-type", &*content_type)];
+        server.call_json(request("POST", "/producers/YQ/records", &headers, body))
     };
     let part = |last: u64, position: usize| {
         let body = &all[position..all.len().min(position + 60_000)];

@@ -53,7 +53,9 @@ impl Call {
 impl fmt::Display for Call {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.uri)?;
-        for (name, value) in self.headers.iter().filter(|it| it.0 != "content-type") {
+        for (name, value) in
+            (self.headers.iter()).filter(|it| it.0 != "content-type" || it.1.contains(';'))
+        {
             write!(f, " {name}:{value}")?;
         }
         let body = String::from_utf8_lossy(&self.body);

@@ -212,8 +212,9 @@ impl Append {
         let options = AppendOptions::new();
         let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));
         let (_, frames) = (sequencer.encode(&records, options, Offset(first), 0)).unwrap();
-        let query = self.after.map(|it| format!("?after=YQ.{it}.99999"));
-        Call::new("POST", path(SHIP, name) + &query.unwrap_or_default())
+        let content_type = (self.after).map(|it| format!("a/b; after=YQ.{it}.99999"));
+        Call::new("POST", path(SHIP, name))
+            .header("content-type", content_type)
             .bytes(frames.as_bytes().to_vec())
     }
 

@@ -9,7 +9,11 @@ mod uploads;
 
 use std::str::FromStr;
 
-use axum::{body::Bytes, http::StatusCode, response::Response};
+use axum::{
+    body::Bytes,
+    http::{StatusCode, header},
+    response::Response,
+};
 use proglog::{Clock, Durability, Header, Offset, ProducerLast, Record};
 use serde::Serialize;
 
@@ -25,7 +29,6 @@ use crate::{
     http::{
         call::{Call, append_memory},
         json,
-        query::Query,
         records::check_record,
     },
     posted::PostedRecord,
@@ -64,10 +67,8 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
     let source = Source::new(&call, call.param("id"))?;
-    let query = call.head.uri.query().unwrap_or_default();
-    let mut query = Query::parse_only(query, &["after", "part"])?;
-    let after = query.take("after").map(|it| Receipt::parse(&call, &it));
-    let part = query.take("part").map(|it| Part::parse(&it));
+    let after = parameter(&call, "after").map(|it| Receipt::parse(&call, it));
+    let part = parameter(&call, "part").map(Part::parse);
     let (after, part, (log, stream)) = (after.transpose()?, part.transpose()?, call.log()?);
     let parts = match part {
         None => vec![body],
@@ -80,7 +81,11 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
             }
         },
     };
-    let bytes = parts.iter().map(|it| it.0.len()).sum();
+    let bytes: usize = parts.iter().map(|it| it.0.len()).sum();
+    if let Some(stream) = stream.as_ref().filter(|_| bytes > 0) {
+        let (streams, threads) = (call.server.streams()?, &call.server.calls);
+        (streams.review_for_append(stream, bytes as u64, threads)).await?;
+    }
     let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
     let (in_use, is_json) = (log.in_use(), stream.map(|it| it.is_json));
     let shipped = log.call(move |log| {
@@ -178,7 +183,16 @@ fn posted(record: &Record, source: &Source, now_ms: u64) -> PostedRecord {
     posted
 }
 
-/// Splits a query parameter at its dots into three fields, and parses them. `form` is for the error message.
+/// Returns a parameter of the request's `Content-Type`. In the query, it would cost a browser a CORS preflight for each
+/// request. In a header of its own, browsers would not send the request to an older server.
+fn parameter<'a>(call: &'a Call, name: &str) -> Option<&'a str> {
+    let content_type = call.head.headers.get(header::CONTENT_TYPE)?.to_str().ok()?;
+    let mut parameters = content_type.split(';').filter_map(|it| it.split_once('='));
+    let (_, value) = parameters.find(|it| it.0.trim().eq_ignore_ascii_case(name))?;
+    Some(value.trim().trim_matches('"'))
+}
+
+/// Splits a parameter at its dots into three fields, and parses them. `form` is for the error message.
 fn fields<A: FromStr, B: FromStr>(text: &str, form: &str) -> Outcome<(A, B, B)> {
     let parse = || {
         let (first, rest) = text.split_once('.')?;

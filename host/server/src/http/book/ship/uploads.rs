@@ -1,6 +1,6 @@
 //! Collects the parts of frames that are too large for one request.
 //!
-//! The parts stay in memory, each with its share of the budget for bodies. Nothing is promised about them: if they are
+//! The parts stay in memory, and count towards the budget for bodies. Nothing is promised about them: if they are
 //! gone, the answer makes the sender begin again.
 
 use std::{
@@ -14,9 +14,9 @@ use tokio::time::{Instant, sleep_until};
 use super::{Source, fields};
 use crate::{
     Outcome, ServerError,
-    budget::{BUDGET, Charged},
+    budget::{BUDGET, Charged, Share},
     http::call::Call,
-    lock,
+    lock, tenant,
 };
 
 /// Parts are dropped if the next one does not arrive within this time.
@@ -48,6 +48,8 @@ pub(super) enum Upload {
 struct Parts {
     next: Part,
     bodies: Vec<Charged>,
+    /// Counts all of `bodies`: a small body may have no share of its own.
+    memory: Option<Share>,
     expires: Instant,
     /// The task that drops the parts when they expire.
     expiry: tokio::task::AbortHandle,
@@ -71,12 +73,14 @@ impl Part {
 
     /// Returns the position after this part.
     fn end(self, body: &Charged) -> Outcome<usize> {
-        // Leave room for the requests of others.
-        let (bytes, bytes_max) = (self.bytes, BUDGET.bodies.size / 2);
+        // Leave room for the requests of others. Beyond its tenant's share, an upload could never finish.
+        let (bytes, size) = (self.bytes, BUDGET.bodies.size);
+        let share = tenant::current().map(|it| it.share_max(size));
+        let (bytes_max, advice) = (share.filter(|it| it.0 < size / 2))
+            .unwrap_or_else(|| (size / 2, "raise `proglog serve --memory-max`".to_owned()));
         if bytes > bytes_max {
             let message = format!(
-                "the batch has {bytes} bytes, more than the {bytes_max} that this server accepts in parts; raise \
-                 `proglog serve --memory-max`"
+                "the batch has {bytes} bytes, more than the {bytes_max} that this server accepts in parts; {advice}"
             );
             return Err(ServerError::protocol(413, "too_large", message));
         }
@@ -109,6 +113,7 @@ impl Uploads {
             let parts = Parts {
                 next: part,
                 bodies: Vec::new(),
+                memory: None,
                 expires,
                 expiry: expiry.abort_handle(),
             };
@@ -118,13 +123,22 @@ impl Uploads {
             return Ok(Upload::Incomplete(0));
         };
         if part.position == parts.next.position {
+            body.1 = None;
+            if let Err(error) = BUDGET.bodies.try_grow(&mut parts.memory, end) {
+                if parts.bodies.is_empty() {
+                    uploads.remove(&key);
+                }
+                return Err(error);
+            }
             parts.bodies.push(body);
             (parts.next.position, parts.expires) = (end, expires);
         }
         if parts.next.position < part.bytes {
             return Ok(Upload::Incomplete(parts.next.position));
         }
-        let bodies = std::mem::take(&mut parts.bodies);
+        let mut bodies = std::mem::take(&mut parts.bodies);
+        // The share lasts until the bodies are joined.
+        bodies.push(Charged(Vec::new(), parts.memory.take()));
         uploads.remove(&key);
         Ok(Upload::Complete(bodies))
     }
