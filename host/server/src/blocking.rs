@@ -7,11 +7,12 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     sync::{OwnedSemaphorePermit, Semaphore},
     task::{JoinHandle, spawn_blocking},
-    time::timeout,
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -65,10 +66,25 @@ async fn run_as<T: Send + 'static>(
     };
     let admission = tenant::admission();
     let done = spawn(move || {
-        let _held = (turn, slot);
-        tenant::sync_scope(admission, work)
+        let _slot = slot;
+        tenant::sync_scope(admission, || match (kind, turn) {
+            (Work::Search, Some(turn)) => rest_after(turn, work),
+            (_, _turn) => work(),
+        })
     });
     done.await.unwrap_or(Err(ServerError::Bug))
+}
+
+/// Runs a search, and keeps its tenant's turn for some time afterwards.
+fn rest_after<T>(turn: OwnedSemaphorePermit, search: impl FnOnce() -> T) -> T {
+    let began = Instant::now();
+    let found = search();
+    let rest = tenant::current().map(|it| it.rest_after(began.elapsed()));
+    // Timers count whole milliseconds.
+    if let Some(rest) = rest.filter(|it| it.as_millis() > 0) {
+        tokio::spawn(sleep(rest).map(|()| drop(turn)));
+    }
+    found
 }
 
 /// Waits until it is the running request's turn among its tenant's requests. Returns `None` if it has no tenant.

@@ -80,6 +80,13 @@ impl Quotas {
     }
 }
 
+impl Quota {
+    pub(crate) fn share_of(&self, whole: usize) -> usize {
+        let percent = usize::from(self.share_percent.clamp(1, 100));
+        whole / 100 * percent + whole % 100 * percent / 100
+    }
+}
+
 impl Default for Quotas {
     fn default() -> Self {
         Self::DEFAULT

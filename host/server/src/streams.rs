@@ -5,6 +5,7 @@ pub(crate) mod checkpoint;
 pub(crate) mod clock;
 mod config;
 mod create;
+mod forks;
 pub(crate) mod offline;
 mod policy;
 mod redact;
@@ -148,6 +149,7 @@ impl Streams {
                 clock,
                 journal,
                 accounts: Default::default(),
+                forks: Default::default(),
                 is_closed: AtomicBool::new(false),
                 state_bytes_max: AtomicU64::new(0),
             }),
@@ -434,6 +436,7 @@ impl Streams {
         stream.log().mark_deleted();
         self.named().remove(&stream.config.name);
         stream.file.usage.iter().for_each(Usage::release);
+        self.settings.forks.remove(stream);
         if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
             // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.
             let _ = self.remove(&source);
@@ -467,14 +470,14 @@ impl Streams {
     }
 
     fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
-        let is_fork = |stream: &&Arc<Stream>| {
-            stream
-                .config
-                .fork
-                .as_ref()
-                .is_some_and(|it| it.id == source.config.id)
-        };
-        self.named().values().filter(is_fork).cloned().collect()
+        let mut forks = self.settings.forks.of(source);
+        forks.retain(|it| self.is_named(it));
+        forks
+    }
+
+    /// Returns whether this is the stream that its name leads to.
+    fn is_named(&self, stream: &Arc<Stream>) -> bool {
+        (self.named().get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
     }
 
     fn all(&self) -> Vec<Arc<Stream>> {

@@ -26,15 +26,16 @@ use crate::{
     quota::{self, raise},
 };
 
-/// A tenant may have its share of this many requests at the same time.
+/// A tenant may have its share of this many HTTP/1 requests at the same time.
 const REQUESTS: usize = 16_384;
 /// A tenant may use its share of this many threads at the same time.
 const THREADS: usize = 64;
 /// Each tenant may have this many connections, whatever its share is. A browser opens six.
 const CONNECTIONS_MIN: usize = 8;
-/// Beyond this many refusals a second, a tenant that ignores its rate waits for each. Refusals cost processor time too.
+/// Beyond this many refusals a second, a tenant waits for each, because refusals cost processor time too.
 const REFUSALS_PER_SECOND: u64 = 200;
 const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(500);
+const REST_MAX: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     static ADMISSION: Option<Arc<Admission>>;
@@ -80,6 +81,15 @@ pub(crate) struct Admission {
     is_crowded: bool,
 }
 
+/// What a request competes for with those of other tenants.
+#[derive(Clone, Copy)]
+pub(crate) enum Room {
+    /// It has its connection to itself. The server could accept this many more.
+    Connections { free: usize },
+    /// It shares its connection. The server has places for this many such requests.
+    Requests { all: usize },
+}
+
 /// A request that was not admitted.
 pub(crate) struct Refusal {
     pub(crate) error: ServerError,
@@ -119,7 +129,7 @@ impl Tenants {
 
 impl Tenant {
     fn new(key: Arc<str>, quota: Quota) -> Self {
-        let threads = share_of(&quota, THREADS).max(2);
+        let threads = quota.share_of(THREADS).max(2);
         Self {
             key,
             quota,
@@ -133,24 +143,24 @@ impl Tenant {
         }
     }
 
-    /// Admits a request, or refuses it at once. Pass the number of connections that the server could still accept, if
-    /// the request has its connection to itself.
-    pub(crate) fn admit(
-        self: Arc<Self>,
-        free_connections: Option<usize>,
-    ) -> Result<Arc<Admission>, Refusal> {
-        let refusal = |what: &str, closes| Refusal {
-            error: self.busy(what, "share"),
-            delay: Duration::ZERO,
+    /// Admits a request, or refuses it.
+    pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
+        let refusal = |error, closes| Refusal {
+            error,
+            delay: self.refusals.queue(REFUSAL_DELAY_MAX),
             closes,
+        };
+        let (free_connections, requests) = match room {
+            Room::Connections { free } => (Some(free), REQUESTS),
+            Room::Requests { all } => (None, all),
         };
         let is_nearly = |count: usize, count_max: usize| count > count_max - count_max / 8;
         let mut is_crowded = false;
         if let Some((free, is_new)) = free_connections.and_then(|it| Some((it, self.connect()?))) {
             let connections = self.connections.load(SeqCst);
-            let connections_max = share_of(&self.quota, free + connections).max(CONNECTIONS_MIN);
+            let connections_max = self.share_of(free + connections).max(CONNECTIONS_MIN);
             if is_new && connections > connections_max {
-                return Err(refusal("too many connections", true));
+                return Err(refusal(self.busy("too many connections", "share"), true));
             }
             is_crowded = is_nearly(connections, connections_max);
         }
@@ -161,15 +171,15 @@ impl Tenant {
                 raise(&self.key, "rate-max")
             );
             let seconds = wait.as_secs() + 1;
-            return Err(Refusal {
-                error: ServerError::TooManyRequests { message, seconds },
-                delay: self.refusals.queue(REFUSAL_DELAY_MAX),
-                closes: false,
-            });
+            return Err(refusal(
+                ServerError::TooManyRequests { message, seconds },
+                false,
+            ));
         }
-        let requests_max = share_of(&self.quota, REQUESTS);
+        let requests_max = self.share_of(requests).max(CONNECTIONS_MIN);
         let Some(requests) = add_within(&self.requests, 1, requests_max) else {
-            return Err(refusal("too many requests at the same time", false));
+            let error = self.busy("too many requests at the same time", "share");
+            return Err(refusal(error, false));
         };
         Ok(Arc::new(Admission {
             tenant: self,
@@ -193,6 +203,17 @@ impl Tenant {
         CONNECTION.try_with(connect).ok()
     }
 
+    pub(crate) fn share_of(&self, whole: usize) -> usize {
+        self.quota.share_of(whole)
+    }
+
+    /// Returns how long the tenant's next search must wait after one that took this long, so that its searches keep
+    /// to its share of a processor.
+    pub(crate) fn rest_after(&self, search: Duration) -> Duration {
+        let percent = u32::from(self.quota.share_percent.clamp(1, 100));
+        (search * (100 - percent) / percent).min(REST_MAX)
+    }
+
     pub(crate) fn turns(&self, kind: Work) -> Arc<Semaphore> {
         Arc::clone(&self.turns[kind as usize])
     }
@@ -208,7 +229,7 @@ impl Tenant {
 
     /// Returns the tenant's share of a pool that nobody else uses, and the advice to raise it.
     pub(crate) fn share_max(&self, pool_size: usize) -> (usize, String) {
-        (share_of(&self.quota, pool_size), raise(&self.key, "share"))
+        (self.share_of(pool_size), raise(&self.key, "share"))
     }
 }
 
@@ -293,11 +314,6 @@ pub(crate) fn connection<F: Future>(connection: F) -> impl Future<Output = F::Ou
     CONNECTION.scope(RefCell::new(None), connection)
 }
 
-fn share_of(quota: &Quota, whole: usize) -> usize {
-    let percent = usize::from(quota.share_percent.clamp(1, 100));
-    whole / 100 * percent + whole % 100 * percent / 100
-}
-
 /// Adds to a count and returns the sum, unless that would exceed `sum_max`.
 fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize> {
     let add = |count: usize| count.checked_add(more).filter(|&it| it <= sum_max);
@@ -308,13 +324,15 @@ fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize>
 pub(crate) mod tests {
     use super::*;
 
+    const ROOM: Room = Room::Requests { all: REQUESTS };
+
     /// Returns a request of a new tenant with this share.
     pub(crate) fn admitted(key: &str, share_percent: u8) -> Option<Arc<Admission>> {
         let quota = Quota {
             share_percent,
             ..Quotas::DEFAULT.token
         };
-        Arc::new(Tenant::new(key.into(), quota)).admit(None).ok()
+        Arc::new(Tenant::new(key.into(), quota)).admit(ROOM).ok()
     }
 
     #[tokio::test(start_paused = true)]
@@ -323,17 +341,17 @@ pub(crate) mod tests {
         quotas.user.rate_max = 1;
         let get = |key: &str| tenants.get(&key.into(), &quotas);
         let busy = get("token:busy");
-        assert!(get("hasty").admit(None).is_ok());
+        assert!(get("hasty").admit(ROOM).is_ok());
         (0..10_000).for_each(|it| drop(get(&it.to_string())));
         assert!(tenants.by_key.read().unwrap().len() < 100);
         assert!(Arc::ptr_eq(&busy, &get("token:busy")));
-        assert!(get("hasty").admit(None).is_err());
+        assert!(get("hasty").admit(ROOM).is_err());
     }
 
     #[test]
     fn live_reads_leave_room_for_a_tenants_other_requests() {
         let tenant = &admitted("token:a", 10).unwrap().tenant.clone();
-        let running: Vec<_> = std::iter::from_fn(|| Arc::clone(tenant).admit(None).ok()).collect();
+        let running: Vec<_> = std::iter::from_fn(|| Arc::clone(tenant).admit(ROOM).ok()).collect();
         let follows = |it: &&Arc<_>| sync_scope(Some(Arc::clone(it)), || follow(1)).is_ok();
         assert_eq!(running.len(), 1638);
         assert_eq!(running.iter().filter(follows).count(), 1434);

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use proglog::{Log, MemoryBackend, Options};
 use proglog_host::{Token, Tokens};
 use rustix::process::Signal;
 
@@ -143,10 +144,23 @@ fn bytes_are_counted_across_removals_and_restarts() {
         assert_eq!([a.create(&name, &[]), b.append(&name, 30_000)], [201, 204]);
     }
     assert_eq!(b.create("theirs", &[]), 201);
+    let source = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();
+    let record = source.read(source.append(&text(150_000)).unwrap()).unwrap();
+    let (frames, length) = (
+        record.frame(),
+        format!("Content-Length: {}\r\n", record.frame().len()),
+    );
     for signal in [Signal::KILL, Signal::TERM] {
         site.end(signal);
         site.start();
         let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
+        // The first request after a start must know the sizes too, whichever route it takes.
+        if signal == Signal::TERM {
+            assert_eq!(
+                head(&b.begin("POST /v1/producers/YQ/0", &length, frames)).0,
+                507
+            );
+        }
         let large = b.ask("POST /v1/stream/0", &[], &text(150_000));
         assert_refused(&large, 507, "--token-bytes-max");
         assert_eq!(a.status("PUT /v1/stream/new", &text(150_000)), 507);

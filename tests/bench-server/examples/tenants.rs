@@ -130,11 +130,17 @@ fn main() -> Result<()> {
     let (is_over, answers) = (&AtomicBool::new(false), &[0; 2].map(AtomicUsize::new));
     let (holding, flooding) = thread::scope(|scope| {
         let measured = (|| {
-            let floods = Vec::from_iter((0..FLOODS).map(|_| greedy.connect()));
+            let mut floods = Vec::new();
+            // Half of the flood has connections within the tenant's share. The other half connects again and again.
+            for at in 0..FLOODS {
+                floods.push(greedy.connect()?);
+                if at % 2 == 0 {
+                    floods[at].ask("HEAD /v1/stream/s0", "", b"")?;
+                }
+            }
             let held = hold(&greedy)?;
             let holding = measure(&mut own)?;
             for connection in floods {
-                let connection = connection?;
                 scope.spawn(move || flood(connection, is_over, answers));
             }
             let flooding = measure(&mut own)?;

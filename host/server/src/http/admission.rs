@@ -14,11 +14,11 @@ use axum::{
 use hyper::body::{Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
-use super::{call::Call, routes::Answer, upload::discard};
+use super::{call::Call, http2, routes::Answer, upload::discard};
 use crate::{
     budget::BUDGET,
     metrics::METRICS,
-    tenant::{self, Admission},
+    tenant::{self, Admission, Room},
 };
 
 /// After a part of a response of this size, the response keeps to its tenant's rate. Small events are never delayed.
@@ -31,9 +31,16 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
     };
     let tenant = (call.server.tenants).get(caller.tenant(), call.server.quotas());
     let is_http1 = call.head.version <= Version::HTTP_11;
-    let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
-    let free = is_http1.then(|| BUDGET.connections_max.saturating_sub(connections));
-    match tenant.admit(free) {
+    let connections = || usize::try_from(METRICS.connections.get()).unwrap_or(0);
+    let room = match is_http1 {
+        true => Room::Connections {
+            free: BUDGET.connections_max.saturating_sub(connections()),
+        },
+        false => Room::Requests {
+            all: http2::places(),
+        },
+    };
+    match tenant.admit(room) {
         Ok(admission) => {
             let answer = handler(call);
             Box::pin(async move {

@@ -191,17 +191,17 @@ impl Call {
         Err(ServerError::protocol(431, "too_large", message))
     }
 
-    /// Brings the count of bytes of the stream's owner up to date, before an append of this body is checked against it.
+    /// Brings the count of bytes of the stream's owner up to date, before an append of this size is checked against it.
     pub(super) fn review<'a>(
         &'a self,
         stream: &'a Stream,
-        body: &Charged,
+        bytes: usize,
     ) -> impl Future<Output = Outcome<()>> + use<'a> {
-        let (server, bytes) = (&self.server, body.0.len() as u64);
+        let server = &self.server;
         async move {
             server
                 .streams()?
-                .review_for_append(stream, bytes, &server.calls)
+                .review_for_append(stream, bytes as u64, &server.calls)
                 .await
         }
     }

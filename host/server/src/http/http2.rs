@@ -45,12 +45,17 @@ const PIECE_BYTES: usize = 16 << 10;
 /// A piece of up to this size is copied.
 const COPIED_BYTES: usize = 1 << 10;
 
-/// Places for the further requests of all connections: one for each 64 KiB of the memory budget.
-static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(BUDGET.bodies.size >> 14));
+/// Places for the further requests of all connections.
+static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(places()));
 
 tokio::task_local! {
     /// When the connection took the last piece of this task's response, unless it has asked for the next one.
     static TAKEN: Cell<Option<Instant>>;
+}
+
+/// Returns the size of [`PLACES`]: one for each 64 KiB of the memory budget.
+pub(super) fn places() -> usize {
+    BUDGET.bodies.size >> 14
 }
 
 /// Sets the limits, and makes the connection send a ping after `silence`.

@@ -167,7 +167,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     }
     let body = call.records_body().await?;
     if let Some(stream) = &stream {
-        call.review(stream, &body).await?;
+        call.review(stream, body.0.len()).await?;
     }
     let is_json = stream.is_some_and(|it| it.is_json);
     // Copies keep their producers, whoever imports them.

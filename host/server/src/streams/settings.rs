@@ -10,7 +10,7 @@ use std::{
 
 use proglog::{Offset, Options};
 
-use super::{accounts::Accounts, clock::ServerClock, config::Config};
+use super::{accounts::Accounts, clock::ServerClock, config::Config, forks::Forks};
 use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, served::Journal};
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
@@ -34,6 +34,7 @@ pub(super) struct Settings {
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
     pub(super) accounts: Accounts,
+    pub(super) forks: Forks,
     pub(super) clock: ServerClock,
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,

@@ -81,6 +81,7 @@ impl Stream {
             config,
         });
         stream.file.usage.iter().for_each(|it| it.link(&stream));
+        settings.forks.add(&stream);
         if stream.config.is_deleted {
             stream.log().mark_deleted();
         }

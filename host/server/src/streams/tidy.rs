@@ -118,11 +118,7 @@ impl Streams {
             return Ok(());
         }
         let _changing = self.changing();
-        let is_named = self
-            .named()
-            .get(&stream.config.name)
-            .is_some_and(|it| Arc::ptr_eq(it, stream));
-        match is_named && is_due(stream) {
+        match self.is_named(stream) && is_due(stream) {
             true => self.with_space(|| self.remove(stream)),
             false => Ok(()),
         }

@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Tenant, share_of};
+use super::Tenant;
 use crate::{Outcome, ServerError, lock};
 
 /// This much memory counts as one request in a tenant's rate.
@@ -120,7 +120,7 @@ impl Held {
     /// Adds `more` bytes to the tenant's count and rate, unless that exceeds its share.
     fn count(&self, more: usize, free: usize) -> bool {
         let add = |all: usize| {
-            let fits = all + more <= share_of(&self.tenant.quota, free + all);
+            let fits = all + more <= self.tenant.share_of(free + all);
             (fits || all == self.bytes).then_some(all + more)
         };
         let added = self.portion().bytes.fetch_update(SeqCst, SeqCst, add);

@@ -81,10 +81,9 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
             }
         },
     };
-    let bytes: usize = parts.iter().map(|it| it.0.len()).sum();
+    let bytes = parts.iter().map(|it| it.0.len()).sum();
     if let Some(stream) = stream.as_ref().filter(|_| bytes > 0) {
-        let (streams, threads) = (call.server.streams()?, &call.server.calls);
-        (streams.review_for_append(stream, bytes as u64, threads)).await?;
+        call.review(stream, bytes).await?;
     }
     let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
     let (in_use, is_json) = (log.in_use(), stream.map(|it| it.is_json));

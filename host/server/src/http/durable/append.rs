@@ -85,7 +85,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
             messages(body, is_json)
         }
     };
-    call.review(&stream, &body).await?;
+    call.review(&stream, body.0.len()).await?;
     let (messages, memory) = call.parse(body, is_json, parse).await?;
     if has_messages && messages.is_empty() {
         return Err(ServerError::invalid(
