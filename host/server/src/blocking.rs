@@ -94,7 +94,7 @@ pub(crate) async fn turn(kind: Work) -> Outcome<Option<OwnedSemaphorePermit>> {
     };
     match timeout(WAIT_MAX, tenant.turns(kind).acquire_owned()).await {
         Ok(Ok(turn)) => Ok(Some(turn)),
-        _ => Err(tenant.busy("too many slow requests", "share")),
+        _ => Err(tenant.outermost().busy("too many slow requests", "share")),
     }
 }
 

@@ -18,7 +18,8 @@ use crate::{ServerError, access::TENANT_PREFIX};
 pub struct Quotas {
     /// The limits of each token of the tokens file. The tokens that it makes share them.
     pub token: Quota,
-    /// The limits of each user of an identity provider.
+    /// The limits of each user of an identity provider. Those on requests, live reads and the share also apply to each
+    /// user that a token of the file names, within that token's limits.
     pub user: Quota,
     /// The named readers of one log, of all tenants together. Each change rewrites the file that has them all.
     pub readers_max: u64,

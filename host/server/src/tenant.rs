@@ -3,6 +3,9 @@
 //! A request with a token runs in the scope of its [`Admission`], and so do its body and its blocking work. The budget and
 //! the threads find the tenant there. Work outside any scope, such as all work of a server without tokens, is limited only
 //! by the budget. What tenants store is counted in `streams/accounts.rs`.
+//!
+//! A user that a token of the file has named is a tenant within that token's, its *maker*. Requests, connections, live
+//! reads and memory count for both. Threads and storage count only for the maker.
 
 mod memory;
 mod rate;
@@ -23,6 +26,7 @@ pub(crate) use self::memory::{Held, Purpose};
 use self::{memory::Memory, rate::Rate};
 use crate::{
     Outcome, Quota, Quotas, ServerError,
+    access::Caller,
     quota::{self, raise},
 };
 
@@ -52,6 +56,7 @@ pub(crate) struct Tenants {
 pub(crate) struct Tenant {
     key: Arc<str>,
     quota: Quota,
+    maker: Option<Arc<Tenant>>,
     requests: AtomicUsize,
     connections: AtomicUsize,
     live_readers: AtomicUsize,
@@ -76,6 +81,8 @@ pub(crate) enum Work {
 /// A running request of a tenant. It counts until its response and its blocking work have ended.
 pub(crate) struct Admission {
     tenant: Arc<Tenant>,
+    /// The same request, as it counts for the tenant's maker.
+    of_maker: Option<Arc<Admission>>,
     live_readers: AtomicUsize,
     /// Whether the tenant has used up seven eighths of its connections or requests. Live reads do not get the rest.
     is_crowded: bool,
@@ -104,17 +111,33 @@ struct Connected(Arc<Tenant>);
 
 impl Drop for Connected {
     fn drop(&mut self) {
-        self.0.connections.fetch_sub(1, SeqCst);
+        for tenant in self.0.and_maker() {
+            tenant.connections.fetch_sub(1, SeqCst);
+        }
     }
 }
 
 impl Tenants {
-    pub(crate) fn get(&self, key: &Arc<str>, quotas: &Quotas) -> Arc<Tenant> {
+    pub(crate) fn of(&self, caller: &Caller, quotas: &Quotas) -> Arc<Tenant> {
+        let tenant = || self.get(caller.tenant(), quotas, || None);
+        match caller.named_user() {
+            Some(user) => self.get(user, quotas, || Some(tenant())),
+            None => tenant(),
+        }
+    }
+
+    fn get(
+        &self,
+        key: &Arc<str>,
+        quotas: &Quotas,
+        maker: impl FnOnce() -> Option<Arc<Tenant>>,
+    ) -> Arc<Tenant> {
         let known = self.by_key.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(tenant) = known.get(key) {
             return Arc::clone(tenant);
         }
         drop(known);
+        let maker = maker();
         let mut all = self.by_key.write().unwrap_or_else(PoisonError::into_inner);
         if all.len() == all.capacity() {
             all.retain(|_, it| Arc::strong_count(it) > 1 || !it.rate.is_rested());
@@ -122,17 +145,18 @@ impl Tenants {
             let kept = all.len();
             all.reserve(kept);
         }
-        let new = || Arc::new(Tenant::new(Arc::clone(key), *quotas.of(key)));
+        let new = || Arc::new(Tenant::new(Arc::clone(key), *quotas.of(key), maker));
         Arc::clone(all.entry(Arc::clone(key)).or_insert_with(new))
     }
 }
 
 impl Tenant {
-    fn new(key: Arc<str>, quota: Quota) -> Self {
+    fn new(key: Arc<str>, quota: Quota, maker: Option<Arc<Self>>) -> Self {
         let threads = quota.share_of(THREADS).max(2);
         Self {
             key,
             quota,
+            maker,
             requests: AtomicUsize::new(0),
             connections: AtomicUsize::new(0),
             live_readers: AtomicUsize::new(0),
@@ -145,6 +169,24 @@ impl Tenant {
 
     /// Admits a request, or refuses it.
     pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
+        let has_own_connection = matches!(room, Room::Connections { .. });
+        let is_new = has_own_connection.then(|| self.connect()).flatten();
+        // The user comes first, so that her refused requests cost the maker nothing.
+        let mut admission = self.admit_alone(room, is_new)?;
+        if let Some(maker) = admission.tenant.maker.clone() {
+            let of_maker = maker.admit_alone(room, is_new)?;
+            admission.is_crowded |= of_maker.is_crowded;
+            admission.of_maker = Some(Arc::new(of_maker));
+        }
+        Ok(Arc::new(admission))
+    }
+
+    /// `is_new` is the result of [`connect`](Self::connect).
+    fn admit_alone(
+        self: Arc<Self>,
+        room: Room,
+        is_new: Option<bool>,
+    ) -> Result<Admission, Refusal> {
         let refusal = |error, closes| Refusal {
             error,
             delay: self.refusals.queue(REFUSAL_DELAY_MAX),
@@ -156,7 +198,7 @@ impl Tenant {
         };
         let is_nearly = |count: usize, count_max: usize| count > count_max - count_max / 8;
         let mut is_crowded = false;
-        if let Some((free, is_new)) = free_connections.and_then(|it| Some((it, self.connect()?))) {
+        if let Some((free, is_new)) = free_connections.zip(is_new) {
             let connections = self.connections.load(SeqCst);
             let connections_max = self.share_of(free + connections).max(CONNECTIONS_MIN);
             if is_new && connections > connections_max {
@@ -181,11 +223,21 @@ impl Tenant {
             let error = self.busy("too many requests at the same time", "share");
             return Err(refusal(error, false));
         };
-        Ok(Arc::new(Admission {
+        Ok(Admission {
             tenant: self,
+            of_maker: None,
             live_readers: AtomicUsize::new(0),
             is_crowded: is_crowded || is_nearly(requests, requests_max),
-        }))
+        })
+    }
+
+    fn and_maker(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.maker.as_deref())
+    }
+
+    /// Returns the tenant that threads and storage count for.
+    pub(crate) fn outermost(&self) -> &Self {
+        self.maker.as_deref().unwrap_or(self)
     }
 
     /// Counts this task's connection for the tenant. Returns whether it did not count before, or `None` if the task has
@@ -195,7 +247,9 @@ impl Tenant {
             let last = &mut *last.borrow_mut();
             let is_new = last.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.0, self));
             if is_new {
-                self.connections.fetch_add(1, SeqCst);
+                for tenant in self.and_maker() {
+                    tenant.connections.fetch_add(1, SeqCst);
+                }
                 *last = Some(Connected(Arc::clone(self)));
             }
             is_new
@@ -210,12 +264,12 @@ impl Tenant {
     /// Returns how long the tenant's next search must wait after one that took this long, so that its searches keep
     /// to its share of a processor.
     pub(crate) fn rest_after(&self, search: Duration) -> Duration {
-        let percent = u32::from(self.quota.share_percent.clamp(1, 100));
+        let percent = u32::from(self.outermost().quota.share_percent.clamp(1, 100));
         (search * (100 - percent) / percent).min(REST_MAX)
     }
 
     pub(crate) fn turns(&self, kind: Work) -> Arc<Semaphore> {
-        Arc::clone(&self.turns[kind as usize])
+        Arc::clone(&self.outermost().turns[kind as usize])
     }
 
     /// Returns the error for a tenant that has `what`. `limit` is the end of the flag that raises the limit.
@@ -240,7 +294,10 @@ impl Admission {
 
     /// Returns how long the response must pause to keep to the tenant's rate.
     pub(crate) fn pause(&self) -> Option<Duration> {
-        self.tenant.rate.excess()
+        self.tenant
+            .and_maker()
+            .filter_map(|it| it.rate.excess())
+            .max()
     }
 }
 
@@ -258,6 +315,11 @@ pub(crate) fn follow(streams: usize) -> Outcome<()> {
     let Some(admission) = admission() else {
         return Ok(());
     };
+    count_readers(&admission, streams)?;
+    (admission.of_maker.as_ref()).map_or(Ok(()), |it| count_readers(it, streams))
+}
+
+fn count_readers(admission: &Admission, streams: usize) -> Outcome<()> {
     let tenant = &admission.tenant;
     if admission.is_crowded {
         return Err(tenant.busy("too many connections or requests for a live read", "share"));
@@ -277,9 +339,9 @@ pub(crate) fn follow(streams: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns the key of the running request's tenant.
+/// Returns the key of the tenant that the running request's streams and named readers count for.
 pub(crate) fn key() -> Option<Arc<str>> {
-    with_tenant(|it| Arc::clone(&it.key))
+    with_tenant(|it| Arc::clone(&it.outermost().key))
 }
 
 /// Returns the running request's tenant.
@@ -332,14 +394,16 @@ pub(crate) mod tests {
             share_percent,
             ..Quotas::DEFAULT.token
         };
-        Arc::new(Tenant::new(key.into(), quota)).admit(ROOM).ok()
+        Arc::new(Tenant::new(key.into(), quota, None))
+            .admit(ROOM)
+            .ok()
     }
 
     #[tokio::test(start_paused = true)]
     async fn tenants_are_forgotten_unless_they_are_busy_or_over_their_rate() {
         let (tenants, mut quotas) = (Tenants::default(), Quotas::DEFAULT);
         quotas.user.rate_max = 1;
-        let get = |key: &str| tenants.get(&key.into(), &quotas);
+        let get = |key: &str| tenants.get(&key.into(), &quotas, || None);
         let busy = get("token:busy");
         assert!(get("hasty").admit(ROOM).is_ok());
         (0..10_000).for_each(|it| drop(get(&it.to_string())));

@@ -85,7 +85,7 @@ pub(crate) fn head(client: &TcpStream) -> (u16, String) {
 }
 
 #[track_caller]
-fn eventually(is_true: impl Fn() -> bool) {
+fn eventually(mut is_true: impl FnMut() -> bool) {
     let began = Instant::now();
     while !is_true() {
         assert!(began.elapsed() < Duration::from_secs(120));
@@ -228,6 +228,61 @@ fn every_kind_of_live_read_counts_until_its_client_has_left() {
     drop(readers);
     eventually(|| head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200);
     assert_eq!([a.append("s", 1), head(&waiting).0], [204, 200]);
+}
+
+#[test]
+fn a_makers_users_have_their_own_limits_within_the_makers() {
+    let flags = "--user-live-readers-max 2 --token-live-readers-max 3 --token-streams-max 1 --memory-max 64M";
+    let site = site(&Vec::from_iter(flags.split(' ')));
+    let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
+    let tokens = Vec::from_iter((0..40).map(|user| {
+        let request = format!(r#"{{"user":"{user}","admin":["*"]}}"#);
+        let issued = a.ask("POST /v1/tokens", &[], &request).0.into_body();
+        issued.split('"').nth(3).unwrap().to_owned()
+    }));
+    let users = Vec::from_iter(tokens.iter().map(|it| Tenant(&site, it)));
+    let (al, bo) = (users[0], users[1]);
+    assert_eq!(
+        [al.create("s", &[]), bo.create("t", &[]), a.create("t", &[])],
+        [201, 507, 507]
+    );
+
+    let (events, poll) = (
+        "GET /v1/follow?stream=s",
+        "GET /v1/records/s?from=0&wait_ms=1",
+    );
+    let readers = [al, al, bo].map(|it| it.begin(events, "", b""));
+    assert_eq!(readers.each_ref().map(|it| head(it).0), [200; 3]);
+    assert_refused(&al.ask(poll, &[], ""), 429, "--user-live-readers-max");
+    for other in [bo, a] {
+        assert_refused(&other.ask(poll, &[], ""), 429, "--token-live-readers-max");
+    }
+    assert_eq!(b.status(poll, ""), 200);
+    drop(readers);
+    eventually(|| [al, a].map(|it| it.status(poll, "")) == [200; 2]);
+
+    // Bodies have 16 MiB. Unfinished uploads fill one user's share, and then the maker's.
+    let upload = |user: Tenant<'_>, bytes| {
+        user.begin(
+            "POST /v1/stream/s",
+            "Content-Length: 4000000\r\n",
+            &vec![b' '; bytes],
+        )
+    };
+    let mut uploads = Vec::new();
+    eventually(|| {
+        uploads.push(upload(al, 500_000));
+        al.append("s", 500_000) == 429
+    });
+    assert_eq!([bo.append("s", 500_000), a.append("s", 500_000)], [204; 2]);
+    let mut others = users.iter().cycle();
+    eventually(|| {
+        uploads.push(upload(*others.next().unwrap(), 500_000));
+        a.append("s", 500_000) == 429
+    });
+    assert_eq!(b.append("s", 500_000), 204);
+    drop(uploads);
+    eventually(|| [al, a].map(|it| it.append("s", 500_000)) == [204; 2]);
 }
 
 #[test]

@@ -457,6 +457,16 @@ fn a_producer_belongs_to_its_user() {
             assert_eq!(info["producer"]["sequence"], sequence);
         }
     }
+    for (token, sequence) in [(al, 10), (bo, 5), (&users.ops, 1)] {
+        assert_eq!(
+            users.json(token, "GET /producers/cA", "")["sequence"],
+            sequence
+        );
+        assert_eq!(
+            users.json(token, "POST /producers/cA/records", "")["sequence"],
+            sequence
+        );
+    }
     let stored = &users.json(al, "GET /v1/info?producer=cA", "")["producer_id"];
     assert_eq!(
         &users.json(bo, "GET /?offset=0", "")["record"]["producer"]["id"],

@@ -14,7 +14,7 @@ use std::{
 use futures_util::future::select;
 use tokio::{sync::Notify, time::sleep};
 
-use super::{LogName, Right, Rights};
+use super::{LogName, Right, Rights, TENANT_PREFIX};
 use crate::{Outcome, ServerError};
 
 /// The longest sleep of a wait for an expiry. Timers do not follow a change of the system's clock.
@@ -106,6 +106,11 @@ impl Caller {
     /// tokens of the file have no user.
     pub(crate) fn user(&self) -> Option<&Arc<str>> {
         self.user.as_ref()
+    }
+
+    /// Returns the key of the user if a token of the file has named her. She has limits of her own within its limits.
+    pub(crate) fn named_user(&self) -> Option<&Arc<str>> {
+        (self.user()).filter(|_| !self.name.is_empty() && self.tenant.starts_with(TENANT_PREFIX))
     }
 
     /// Returns `false` only for the tokens of the file.

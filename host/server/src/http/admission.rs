@@ -29,7 +29,7 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
     let Some(caller) = &call.caller else {
         return handler(call);
     };
-    let tenant = (call.server.tenants).get(caller.tenant(), call.server.quotas());
+    let tenant = (call.server.tenants).of(caller, call.server.quotas());
     let is_http1 = call.head.version <= Version::HTTP_11;
     let connections = || usize::try_from(METRICS.connections.get()).unwrap_or(0);
     let room = match is_http1 {

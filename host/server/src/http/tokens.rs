@@ -6,15 +6,15 @@ use super::{call::Call, json};
 use crate::{Outcome, ServerError};
 
 pub(super) async fn issue(mut call: Call) -> Outcome<Response> {
-    let body = call.small_body().await?;
-    let Some((verifier, maker)) = call.server.tokens.as_ref().zip(call.caller.as_ref()) else {
+    let Some((verifier, maker)) = call.server.tokens.clone().zip(call.caller.clone()) else {
         let message = "this server checks no tokens, so it makes none; start it with `proglog serve --tokens`";
         return Err(ServerError::protocol(404, "not_found", message));
     };
+    let body = call.small_body().await?;
     let request = serde_json::from_slice(&body.0).map_err(|error| {
         ServerError::invalid(format!(
             "{error}; send JSON like {{\"user\":\"alice\",\"read\":[\"user/alice/*\"],\"ttl_seconds\":600}}"
         ))
     })?;
-    json(&verifier.issue(request, maker).await?)
+    json(&verifier.issue(request, &maker).await?)
 }

@@ -117,17 +117,25 @@ impl Held {
         Ok(())
     }
 
-    /// Adds `more` bytes to the tenant's count and rate, unless that exceeds its share.
+    /// Adds `more` bytes to the counts and rates of the tenant and its maker, unless that exceeds the share of either.
     fn count(&self, more: usize, free: usize) -> bool {
-        let add = |all: usize| {
-            let fits = all + more <= self.tenant.share_of(free + all);
-            (fits || all == self.bytes).then_some(all + more)
+        let add_to = |tenant: &Tenant| {
+            let add = |all: usize| {
+                let fits = all + more <= tenant.share_of(free + all);
+                (fits || all == self.bytes).then_some(all + more)
+            };
+            let bytes = &tenant.memory.portions[self.purpose as usize].bytes;
+            bytes.fetch_update(SeqCst, SeqCst, add).is_ok()
         };
-        let added = self.portion().bytes.fetch_update(SeqCst, SeqCst, add);
-        added.is_ok_and(|_| {
-            self.tenant.rate.spend(more as u64, REQUEST_BYTES);
-            true
-        })
+        if !add_to(&self.tenant) {
+            return false;
+        }
+        if !self.tenant.maker.as_deref().is_none_or(add_to) {
+            self.portion().bytes.fetch_sub(more, SeqCst);
+            return false;
+        }
+        (self.tenant.and_maker()).for_each(|it| it.rate.spend(more as u64, REQUEST_BYTES));
+        true
     }
 
     /// Returns the error for a tenant that has used up its share.
@@ -161,8 +169,8 @@ impl Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        let portion = self.portion();
-        if self.bytes > 0 {
+        for tenant in self.tenant.and_maker().filter(|_| self.bytes > 0) {
+            let portion = &tenant.memory.portions[self.purpose as usize];
             portion.bytes.fetch_sub(self.bytes, SeqCst);
             portion.releases.fetch_add(1, SeqCst);
             if portion.is_awaited.load(SeqCst) {
