@@ -53,6 +53,15 @@ export function isLoss({ status, text }) {
 }
 
 /**
+ * Returns whether the server refuses some of the request's records for good, but would take others.
+ *
+ * @param {Answer} answer
+ */
+export function refusesRecords({ status, text, waitMs }) {
+  return [400, 409, 413].includes(status) && waitMs === undefined && !/"kind"\s*:\s*"closed"/.test(text);
+}
+
+/**
  * Returns the last record that the server has of the request's source, if it has any.
  *
  * @param {Answer} answer

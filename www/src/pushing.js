@@ -5,7 +5,7 @@
 // sequences that it has, so any request may be repeated. The log keeps a receipt for the last acknowledged record of
 // each source. Every request names the newest receipt, and a server that has lost that record refuses the request.
 
-import { Passing, checkStatus, isLoss, lastIn, numberIn, senseless } from "./answer.js";
+import { Passing, checkStatus, isLoss, lastIn, numberIn, refusesRecords, senseless } from "./answer.js";
 import { ProglogError } from "./error.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
@@ -54,8 +54,6 @@ const RETRY_MS_MAX = 30_000;
 /** While there is nothing to send, the newest receipt is checked at intervals that grow from the one to the other. */
 const CHECK_MS_MIN = 15_000;
 const CHECK_MS_MAX = 300_000;
-/** The statuses with which a server refuses particular records. */
-const OF_RECORDS = [400, 409, 413];
 
 export class Pushing {
   #target;
@@ -219,14 +217,14 @@ export class Pushing {
       const answer = yield* this.#transmit(id, frames, last);
       if (!answer) continue;
       if (isLoss(answer)) throw new Passing("the server has lost records that it had acknowledged; they are sent again");
-      const isRefused = OF_RECORDS.includes(answer.status) && answer.waitMs === undefined;
+      const isRefused = refusesRecords(answer);
       if (isRefused && batches > 1 && batchBytes > 1) {
         // Narrow it down, so that the records before the refused one arrive.
         batchBytes = Math.max(Math.min(batchBytes, frames.length) >> 1, 1);
         continue;
       }
       const which = first === last ? `the record at offset ${first}` : `the records at the offsets ${first} to ${last}`;
-      checkStatus(answer, isRefused ? `; it refuses ${which}: to go on without, redact and call syncTo again` : "");
+      checkStatus(answer, isRefused ? `; it refuses ${which}; call syncTo again after a \`redact\`, or once the server allows it` : "");
       const acknowledged = lastIn(answer);
       if (!acknowledged) throw senseless("does not say which record it has");
       if (acknowledged.sequence < last) throw new Passing(`the server has records up to ${acknowledged.sequence}, not ${last}`);

@@ -183,7 +183,6 @@ test("a worker that is ended in the middle of appends leaves all that was acknow
       // Read only the latest records again in later rounds, to save time.
       while (held.size > 60) held.delete(held.keys().next().value);
       torn += (await log.recoveryReport()).segments.length;
-      const end = performance.now() + (round % 10) * 3;
       for (let n = 0; n < 40; n++) {
         const value = `${round} ${n} ${"x".repeat((n * 13) % 97)}`;
         const appended = n % 3 === 0
@@ -192,7 +191,7 @@ test("a worker that is ended in the middle of appends leaves all that was acknow
         appended.catch(() => {});
         if (n % 5 === 4) await appended.catch(() => {});
         if (n % 7 === 6) await new Promise((resolve) => setTimeout(resolve));
-        if (performance.now() > end && round % 10) break;
+        if (round % 10 && n >= 4 * (round % 10)) break;
       }
       for (let n = 0; n < 20; n++) {
         const value = `${round} at last ${n} ${"y".repeat(100)}`;

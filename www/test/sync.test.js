@@ -242,8 +242,11 @@ test("a refused record is named, the records before it arrive, and the later one
   await log.redact(2n);
   await assert.rejects(log.syncTo(url), { kind: "Refused", message: /reserved.*record at offset 4/ });
   await log.redact(4n);
-  await new Syncing(log, url).send();
+  await (await new Syncing(log, url).send()).stop();
   assert.deepEqual(await (await fetch(`${url}?offset=-1`)).json(), [1, 2, 3, 5]);
+  await fetch(url, { method: "POST", headers: { "stream-closed": "true" } });
+  await log.append("6");
+  await assert.rejects(log.syncTo(url), { kind: "Refused", message: /is closed.*no more records are sent$/ });
   await assert.rejects(log.syncTo(`${url}/missing`), { kind: "Refused", message: /does not exist/ });
   await log.close();
 });
