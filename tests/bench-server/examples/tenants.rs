@@ -23,9 +23,9 @@ const JWTS: [&str; 2] = [
     "eyJhbGciOiJIUzI1NiJ9.eyJpc3MiOiJpIiwiYXVkIjoiYSIsInN1YiI6Im1vZGVzdCIsImV4cCI6NDEwMjQ0NDgwMH0.xCMGUz6vhdxWy7fmKaM6s-VFulgH8oRFInP5XoiMHIU",
 ];
 /// Limits whose defaults would take too long to reach. All others keep theirs.
-const LIMITS: [(&str, &str); 3] = [("streams", "5000"), ("forks", "50"), ("bytes", "128M")];
+const LIMITS: [(&str, &str); 3] = [("streams", "1000"), ("forks", "50"), ("bytes", "128M")];
 const BUDGET_MIB: u64 = 1024;
-const PHASE: Duration = Duration::from_secs(7);
+const PHASE: Duration = Duration::from_secs(5);
 /// The modest tenant appends and reads this often. Each tenth time it also reads a large message.
 const PACE: Duration = Duration::from_millis(4);
 const LARGE_BYTES: usize = 1_000_000;
@@ -46,13 +46,14 @@ struct Tenant {
     token: String,
 }
 
-struct Connection<'a>(&'a Tenant, BufReader<TcpStream>);
+/// A connection, and whether the server has said that it closes it.
+struct Connection<'a>(&'a Tenant, BufReader<TcpStream>, bool);
 
 impl Tenant {
     fn connect(&self) -> io::Result<Connection<'_>> {
         let socket = TcpStream::connect(&self.address)?;
         socket.set_nodelay(true)?;
-        Ok(Connection(self, BufReader::new(socket)))
+        Ok(Connection(self, BufReader::new(socket), false))
     }
 }
 
@@ -81,6 +82,7 @@ impl Connection<'_> {
         let status = lines.next().context("no answer")??[9..12].parse()?;
         let mut bytes = 0;
         for line in lines.map_while(Result::ok).take_while(|it| !it.is_empty()) {
+            self.2 |= line == "connection: close";
             bytes = line
                 .strip_prefix("content-length: ")
                 .map_or(Ok(bytes), str::parse)?;
@@ -238,31 +240,30 @@ fn store(tenant: &Tenant) -> Result<()> {
 /// Uses up a tenant's shares of memory, live readers and connections, and returns the connections that hold them.
 fn hold(tenant: &Tenant) -> Result<Vec<Connection<'_>>> {
     let mut held = Vec::new();
-    // Between them, these exceed the whole budget for responses, and that for bodies.
-    for last in (0..300).map(|it| 30 + it % 100) {
+    // Without shares, these would take all memory for large responses, and all for bodies.
+    for last in (0..200).map(|it| 30 + it % 100) {
         held.push(tenant.connect()?);
         let request = format!("GET /v1/stream/full?live=sse&last={last}");
         held.last_mut()
             .context("none")?
             .send(&request, "", b"", 0)?;
     }
-    for _ in 0..300 {
+    for _ in 0..270 {
         let mut upload = tenant.connect()?;
         // A refused upload may be cut off.
         let sent = upload.send("POST /v1/stream/full", "", &[b'x'; LARGE_BYTES], 1);
         held.extend(sent.ok().map(|()| upload));
     }
     for request in ["GET /v1/stream/s0?live=sse&offset=now", "GET /v1/stream/s0"] {
-        // A refusal for the rate passes. One for the share stays.
-        let (before, mut refusals) = (held.len(), 0);
-        while refusals < 10 {
+        let before = held.len();
+        loop {
             let mut connection = tenant.connect()?;
-            if connection.ask(request, "", b"")? == 200 {
-                held.push(connection);
-                refusals = 0;
-            } else {
-                refusals += 1;
-                thread::sleep(Duration::from_millis(150));
+            match connection.ask(request, "", b"")? {
+                200 => held.push(connection),
+                // Only a refusal for the share closes the connection. One for the rate passes.
+                429 if connection.2 => break,
+                429 => thread::sleep(Duration::from_millis(20)),
+                status => bail!("{request}: {status}"),
             }
         }
         println!("held: {} connections after {request}", held.len() - before);

@@ -106,8 +106,6 @@ impl Uploads {
         let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| it.tenant()));
         let key = (call.param("name").into(), tenant.cloned(), source.clone());
         body.0.shrink_to_fit();
-        // A small body may have come without a share.
-        BUDGET.bodies.try_grow(&mut body.1, body.0.len())?;
         let (mut uploads, expires) = (lock(&self.0), Instant::now() + PAUSE_MAX);
         let is_same = |it: &Parts| (it.next.last, it.next.bytes) == (part.last, part.bytes);
         if part.position == 0 && !uploads.get(&key).is_some_and(is_same) {
