@@ -61,6 +61,12 @@ pub fn limit_memory(bytes: u64) -> bool {
     MEMORY_BYTES.set(bytes).is_ok()
 }
 
+/// Returns the whole limit on memory.
+pub(crate) fn memory_bytes() -> usize {
+    let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
 /// The limits on memory and file descriptors. Memory is split into pools by purpose, so that one kind of work cannot
 /// starve or deadlock another.
 pub(crate) struct Budget {

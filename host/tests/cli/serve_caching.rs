@@ -67,6 +67,8 @@ fn changes_heed_their_conditions() {
             assert_eq!(append().status(), 412);
         }
     }
+    let delete = |end| site.send("DELETE /v1/stream/a", &[("if-match", &at(end))], "");
+    assert_eq!([delete(2).status(), delete(3).status()], [412, 204]);
 }
 
 #[test]
@@ -96,6 +98,26 @@ fn caches_may_reuse_only_messages_at_a_fixed_offset() {
     let other = get(&site, "a", &[("origin", "https://other.example")]);
     assert_eq!(other.header("access-control-allow-origin"), "");
     assert_eq!(other.header("vary"), "accept, origin");
+}
+
+#[test]
+fn an_empty_long_poll_is_reused_briefly_and_only_with_a_cursor() {
+    let mut site = Site::new("native", &["--cache-seconds", "60"]);
+    site.create("a", &[], "");
+    let polls = ["", "&cursor=1"].map(|cursor| {
+        let url = site.url(&format!("a?live=long-poll&offset={}{cursor}", at(0)));
+        std::thread::spawn(|| ureq::get(url).call().unwrap().into_parts().0)
+    });
+    while site.metric("waiting_readers") < 2 {
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    // A stop ends long polls as their timeout does.
+    site.end(Signal::TERM);
+    for (poll, expected) in polls.into_iter().zip(["no-store", "public, max-age=2"]) {
+        let head = poll.join().unwrap();
+        assert_eq!(head.status, 204);
+        assert_eq!(head.headers["cache-control"], expected);
+    }
 }
 
 #[test]

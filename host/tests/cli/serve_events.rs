@@ -266,6 +266,21 @@ fn one_request_follows_a_thousand_streams_until_the_server_stops() {
 }
 
 #[test]
+fn the_memory_limit_bounds_the_followed_streams() {
+    let site = Site::new("native", &["--memory-max", "16M"]);
+    site.create("0", &[], "");
+    let streams = (0..1000).map(|n| (n.to_string(), json!("now")));
+    let listed = json!({ "streams": Value::Object(streams.collect()) });
+    let running = [(); 4].map(|()| Events::post(&site, &listed).unwrap());
+    assert_eq!(Events::post(&site, &listed).err(), Some(503));
+    site.close("0", "");
+    assert!(running.map(Iterator::count).iter().all(|&it| it >= 1000));
+    assert!(Events::post(&site, &listed).is_ok());
+    let long = json!({"streams": {"x".repeat(1025): "now"}});
+    assert_eq!(Events::post(&site, &long).err(), Some(400));
+}
+
+#[test]
 fn live_reads_check_each_stream_and_end_with_their_token() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("tokens");

@@ -29,5 +29,6 @@ pub(super) fn is_known(request: &HeaderMap, etag: &str) -> bool {
 pub(super) fn tags(request: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lists = request.get_all(name).into_iter();
     let lists = lists.filter_map(|it| it.to_str().ok());
-    lists.flat_map(|it| it.split(',')).map(str::trim)
+    let elements = lists.flat_map(|it| it.split(',')).map(str::trim);
+    elements.filter(|it| !it.is_empty())
 }

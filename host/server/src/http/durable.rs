@@ -127,6 +127,15 @@ fn check_reserved(call: &Call) -> Outcome<()> {
 
 pub(super) async fn delete(call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
+    if let Ok(stream) = call.stream()
+        && let Some(expected) = cache::expected_end(&call.head.headers, &stream)?
+    {
+        let bounds = stream.log().bounds().await?;
+        if !cache::is_end(&bounds, expected) {
+            let next = bounds.lives.cursor(bounds.end());
+            return Err(ServerError::NotAtEnd { next });
+        }
+    }
     let name = call.param("name").to_owned();
     call.with_streams(move |streams| streams.delete(&name))
         .await?;

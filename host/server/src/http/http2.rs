@@ -28,8 +28,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::App;
-use crate::{ServerError, budget::BUDGET};
+use super::{App, serve::WRITE_WAIT};
+use crate::{ServerError, budget::memory_bytes};
 
 /// The most requests on a connection at the same time. Chromium sends no more.
 const REQUESTS_MAX: u32 = 256;
@@ -40,6 +40,8 @@ const OWN_REQUESTS: usize = 6;
 const CONNECTION_WINDOW_BYTES: u32 = 512 << 10;
 /// The same for one request, so that it cannot block the others.
 const REQUEST_WINDOW_BYTES: u32 = CONNECTION_WINDOW_BYTES / 2;
+/// The limit for a request's headers, which may have large cookies and tokens.
+const HEAD_BYTES_MAX: u32 = 48 << 10;
 /// A response is passed to the connection in pieces of this size, which shows its progress.
 const PIECE_BYTES: usize = 16 << 10;
 /// A piece of up to this size is copied.
@@ -55,7 +57,7 @@ tokio::task_local! {
 
 /// Returns the size of [`PLACES`]: one for each 64 KiB of the memory budget.
 pub(super) fn places() -> usize {
-    BUDGET.bodies.size >> 14
+    memory_bytes() >> 16
 }
 
 /// Sets the limits, and makes the connection send a ping after `silence`.
@@ -64,25 +66,23 @@ pub(super) fn configure(mut builder: Http2Builder<'_, Executor>, silence: Durati
         .timer(TokioTimer::new())
         .keep_alive_interval(silence)
         .max_concurrent_streams(REQUESTS_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(REQUEST_WINDOW_BYTES);
 }
 
-/// Runs each request as a task. Resets a request whose client takes nothing of its response for `write_wait`.
+/// Runs each request as a task. Resets a request whose client takes nothing of its response for [`WRITE_WAIT`].
 #[derive(Clone)]
-pub(super) struct Executor {
-    pub(super) write_wait: Duration,
-}
+pub(super) struct Executor;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, request: F) {
-        let write_wait = self.write_wait;
         tokio::spawn(TAKEN.scope(Cell::new(None), async move {
-            let (mut request, mut timer) = (pin!(request), pin!(sleep(write_wait)));
+            let (mut request, mut timer) = (pin!(request), pin!(sleep(WRITE_WAIT)));
             let watched = poll_fn(
                 |cx| match (request.as_mut().poll(cx), TAKEN.with(Cell::get)) {
                     (Poll::Pending, Some(taken)) => {
-                        timer.as_mut().reset(taken + write_wait);
+                        timer.as_mut().reset(taken + WRITE_WAIT);
                         timer.as_mut().poll(cx)
                     }
                     (polled, _) => polled,

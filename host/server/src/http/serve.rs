@@ -46,7 +46,7 @@ const HEAD_WAIT: Duration = Duration::from_secs(75);
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
 /// How long a write to a client may stall.
-const WRITE_WAIT: Duration = Duration::from_secs(30);
+pub(super) const WRITE_WAIT: Duration = Duration::from_secs(30);
 /// How long running requests may take to finish once the server begins to stop. Docker kills a container ten seconds
 /// after the request to stop, and the log must be closed by then.
 pub const GRACE: Duration = Duration::from_secs(6);
@@ -221,8 +221,7 @@ async fn answer(
     app: App,
     mut watcher: watch::Receiver<()>,
 ) {
-    let write_wait = WRITE_WAIT;
-    let mut builder = auto::Builder::new(http2::Executor { write_wait });
+    let mut builder = auto::Builder::new(http2::Executor);
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -38,7 +38,7 @@ pub(super) fn etag(
     format!("\"{content:x}-{from}-{}-{place}{form}\"", cursor_text(to))
 }
 
-/// Returns where an append's `If-Match` expects the stream to end. The header has offsets, or the ETags of answers that
+/// Returns where `If-Match` expects the stream to end. The header has offsets, or the ETags of answers that
 /// ended there.
 pub(super) fn expected_end(request: &HeaderMap, stream: &Stream) -> Outcome<Option<Cursor>> {
     if !request.contains_key(header::IF_MATCH) {
@@ -54,11 +54,12 @@ pub(super) fn expected_end(request: &HeaderMap, stream: &Stream) -> Outcome<Opti
         }
     }
     let bounds = stream.known_bounds();
-    let is_end = |it: Cursor| {
-        (bounds.as_ref()).is_some_and(|now| now.end() == it.offset && now.lives.has(it))
-    };
-    let likeliest = ends.into_iter().max_by_key(|&it| (is_end(it), it.offset));
-    Ok(Some(likeliest.unwrap_or(NO_END)))
+    let rank = |&end: &Cursor| (bounds.as_ref().map(|it| is_end(it, end)), end.offset);
+    Ok(Some(ends.into_iter().max_by_key(rank).unwrap_or(NO_END)))
+}
+
+pub(super) fn is_end(bounds: &Bounds, cursor: Cursor) -> bool {
+    bounds.end() == cursor.offset && bounds.lives.has(cursor)
 }
 
 /// Lets caches use an answer without asking again, for `--cache-seconds` but at most `seconds_max`. Returns `false` if

@@ -9,7 +9,7 @@ use std::{
     convert::Infallible,
     fmt::Write as _,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
     select,
-    sync::watch,
+    sync::{Semaphore, SemaphorePermit, watch},
     time::{Instant, Sleep, sleep},
 };
 
@@ -38,6 +38,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
+    budget::memory_bytes,
     http::{Server, call::Call},
     served::{Chunk, Cursor, InUse, ServedLog, Start},
 };
@@ -52,8 +53,13 @@ const BODY_BYTES_MAX: usize = 512 << 10;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a turn waits for a read that it shares with other readers, before it reads by itself.
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
+/// No stream has a longer name.
+const NAME_BYTES_MAX: usize = 1024;
 /// In an event's id, stands for a stream that has ended.
 const ENDED: &str = "x";
+
+/// Places for the streams of all requests: one for each 4 KiB of the memory budget.
+static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(memory_bytes() >> 12));
 
 /// The parameter `format`.
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -141,6 +147,14 @@ fn answer(
     wanted: Wanted,
     has_ids: bool,
 ) -> Outcome<Response> {
+    if streams.iter().any(|it| it.name.len() > NAME_BYTES_MAX) {
+        let message = format!("a name has over {NAME_BYTES_MAX} bytes; give the names of streams");
+        return Err(ServerError::invalid(message));
+    }
+    let _places = PLACES.try_acquire_many(streams.len() as u32).map_err(|_| {
+        let message = "the server follows too many streams; try again later, or raise `proglog serve --memory-max`";
+        ServerError::protocol(503, "busy", message)
+    })?;
     let unfinished = (0..streams.len()).filter(|&index| streams[index].start.is_some());
     let turns: FuturesUnordered<_> = unfinished.map(|index| turn(index, Wait::No)).collect();
     if turns.is_empty() {
@@ -157,6 +171,7 @@ fn answer(
         turns,
         keep_alive: Box::pin(sleep(KEEP_ALIVE)),
         unsent: VecDeque::new(),
+        _places,
     });
     let events = stream::unfold(state, async |mut state| {
         Some((Ok::<_, Infallible>(state.next().await?), state))
@@ -272,6 +287,7 @@ struct Turns {
     turns: FuturesUnordered<Waiting>,
     keep_alive: Pin<Box<Sleep>>,
     unsent: VecDeque<Bytes>,
+    _places: SemaphorePermit<'static>,
 }
 
 impl Turns {
