@@ -82,6 +82,17 @@ function eventsOf(response) {
 }
 
 /**
+ * Adds a token for a user's own streams to a file, and returns its header.
+ *
+ * @param {string} file
+ * @param {string} name
+ */
+function tokenOf(file, name) {
+  const token = execFileSync(PROGRAM, ["token", file, name, "--admin", `${name}/*`], { encoding: "utf8" });
+  return { authorization: `Bearer ${token.trim()}` };
+}
+
+/**
  * Waits until requests wait for the server's first stream.
  *
  * @param {{ url: string }} server
@@ -161,9 +172,7 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
     test(`a second user gets nothing of a guarded stream from the cache of ${kind}`, async (t) => {
       const scratch = new Scratch();
       const file = join(scratch.path, "tokens");
-      const [ann, bob] = ["ann", "bob"].map((name) => ({
-        authorization: `Bearer ${execFileSync(PROGRAM, ["token", file, name, "--admin", `${name}/*`], { encoding: "utf8" }).trim()}`,
-      }));
+      const [ann, bob] = ["ann", "bob"].map((name) => tokenOf(file, name));
       const server = await startServer(t, [...CACHED, "--tokens", file], scratch);
       const stream = `${await through(t, kind, config, server)}v1/stream/ann/a`;
       await send("PUT", stream, ["secret"], ann);
@@ -191,6 +200,24 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
     const append = session.request({ ":path": path, ":method": "POST", "stream-closed": "true", ...JSON_TYPE }).end(message);
     equal((await once(append, "response"))[0][":status"], 204);
     ok((await received).every((it) => it.includes(`data:[${message}]\n`)));
+  });
+
+  test("a tenant's HTTP/2 connections leave room for others", async (t) => {
+    const scratch = new Scratch();
+    const file = join(scratch.path, "tokens");
+    const [ann, bob] = ["ann", "bob"].map((name) => tokenOf(file, name));
+    const server = await startServer(t, ["--tokens", file, "--descriptors-max", "128"], scratch);
+    await send("PUT", `${server.url}v1/stream/ann/a`, undefined, ann);
+    const statuses = new Set();
+    // The server takes 64 connections.
+    for (let n = 0; n < 80; n++) {
+      const session = connect(server.url).on("error", () => {});
+      t.after(() => session.destroy());
+      const request = session.request({ ":path": "/v1/stream/ann/a?offset=-1&live=sse", ...ann }).on("error", () => {});
+      statuses.add((await once(request.resume(), "response"))[0][":status"]);
+    }
+    deepEqual(statuses, new Set([200, 429]));
+    await send("PUT", `${server.url}v1/stream/bob/a`, undefined, bob);
   });
 
   test("in Chromium", async (t) => {

@@ -11,10 +11,9 @@ mod memory;
 mod rate;
 
 use std::{
-    cell::RefCell,
     collections::HashMap,
     sync::{
-        Arc, PoisonError, RwLock,
+        Arc, Mutex, PoisonError, RwLock,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
@@ -27,6 +26,7 @@ use self::{memory::Memory, rate::Rate};
 use crate::{
     Outcome, Quota, Quotas, ServerError,
     access::Caller,
+    lock,
     quota::{self, raise},
 };
 
@@ -44,7 +44,7 @@ const REST_MAX: Duration = Duration::from_secs(1);
 tokio::task_local! {
     static ADMISSION: Option<Arc<Admission>>;
     /// The tenant that sent the last request on this task's connection.
-    static CONNECTION: RefCell<Option<Connected>>;
+    static CONNECTION: Arc<Mutex<Option<Connected>>>;
 }
 
 /// The tenants that have sent requests lately.
@@ -90,11 +90,11 @@ pub(crate) struct Admission {
 
 /// What a request competes for with those of other tenants.
 #[derive(Clone, Copy)]
-pub(crate) enum Room {
-    /// It has its connection to itself. The server could accept this many more.
-    Connections { free: usize },
-    /// It shares its connection. The server has places for this many such requests.
-    Requests { all: usize },
+pub(crate) struct Room {
+    /// How many connections the server could still accept.
+    pub(crate) free_connections: usize,
+    /// How many requests the server takes at a time, if the request's protocol has a limit of its own.
+    pub(crate) requests: Option<usize>,
 }
 
 /// A request that was not admitted.
@@ -169,8 +169,7 @@ impl Tenant {
 
     /// Admits a request, or refuses it.
     pub(crate) fn admit(self: Arc<Self>, room: Room) -> Result<Arc<Admission>, Refusal> {
-        let has_own_connection = matches!(room, Room::Connections { .. });
-        let is_new = has_own_connection.then(|| self.connect()).flatten();
+        let is_new = self.connect();
         // The user comes first, so that her refused requests cost the maker nothing.
         let mut admission = self.admit_alone(room, is_new)?;
         if let Some(maker) = admission.tenant.maker.clone() {
@@ -192,16 +191,15 @@ impl Tenant {
             delay: self.refusals.queue(REFUSAL_DELAY_MAX),
             closes,
         };
-        let (free_connections, requests) = match room {
-            Room::Connections { free } => (Some(free), REQUESTS),
-            Room::Requests { all } => (None, all),
-        };
+        let (free, requests) = (room.free_connections, room.requests.unwrap_or(REQUESTS));
         let is_nearly = |count: usize, count_max: usize| count > count_max - count_max / 8;
         let mut is_crowded = false;
-        if let Some((free, is_new)) = free_connections.zip(is_new) {
+        if let Some(is_new) = is_new {
             let connections = self.connections.load(SeqCst);
             let connections_max = self.share_of(free + connections).max(CONNECTIONS_MIN);
             if is_new && connections > connections_max {
+                // On HTTP/2 further requests may have arrived already. They are refused too.
+                drop(CONNECTION.try_with(|last| lock(last).take()));
                 return Err(refusal(self.busy("too many connections", "share"), true));
             }
             is_crowded = is_nearly(connections, connections_max);
@@ -243,8 +241,8 @@ impl Tenant {
     /// Counts this task's connection for the tenant. Returns whether it did not count before, or `None` if the task has
     /// no connection.
     fn connect(self: &Arc<Self>) -> Option<bool> {
-        let connect = |last: &RefCell<Option<Connected>>| {
-            let last = &mut *last.borrow_mut();
+        let connect = |last: &Arc<Mutex<Option<Connected>>>| {
+            let last = &mut *lock(last);
             let is_new = last.as_ref().is_none_or(|it| !Arc::ptr_eq(&it.0, self));
             if is_new {
                 for tenant in self.and_maker() {
@@ -373,7 +371,12 @@ pub(crate) fn sync_scope<T>(admission: Option<Arc<Admission>>, work: impl FnOnce
 
 /// Runs a connection. It counts for the tenant of its last request, also while it is idle.
 pub(crate) fn connection<F: Future>(connection: F) -> impl Future<Output = F::Output> {
-    CONNECTION.scope(RefCell::new(None), connection)
+    CONNECTION.scope(Arc::default(), connection)
+}
+
+/// Makes a request that will run in a task of its own a part of this task's connection.
+pub(crate) fn on_connection<F: Future>(request: F) -> impl Future<Output = F::Output> {
+    CONNECTION.scope(CONNECTION.try_with(Arc::clone).unwrap_or_default(), request)
 }
 
 /// Adds to a count and returns the sum, unless that would exceed `sum_max`.
@@ -386,7 +389,10 @@ fn add_within(count: &AtomicUsize, more: usize, sum_max: usize) -> Option<usize>
 pub(crate) mod tests {
     use super::*;
 
-    const ROOM: Room = Room::Requests { all: REQUESTS };
+    const ROOM: Room = Room {
+        free_connections: 0,
+        requests: Some(REQUESTS),
+    };
 
     /// Returns a request of a new tenant with this share.
     pub(crate) fn admitted(key: &str, share_percent: u8) -> Option<Arc<Admission>> {

@@ -30,15 +30,10 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
         return handler(call);
     };
     let tenant = (call.server.tenants).of(caller, call.server.quotas());
-    let is_http1 = call.head.version <= Version::HTTP_11;
-    let connections = || usize::try_from(METRICS.connections.get()).unwrap_or(0);
-    let room = match is_http1 {
-        true => Room::Connections {
-            free: BUDGET.connections_max.saturating_sub(connections()),
-        },
-        false => Room::Requests {
-            all: http2::places(),
-        },
+    let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
+    let room = Room {
+        free_connections: BUDGET.connections_max.saturating_sub(connections),
+        requests: (call.head.version > Version::HTTP_11).then(http2::places),
     };
     match tenant.admit(room) {
         Ok(admission) => {
@@ -47,7 +42,7 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
                 let answer = tenant::scope(Some(Arc::clone(&admission)), answer);
                 let response = answer.await.into_response();
                 let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
-                let closes = is_refused && is_http1 && admission.is_crowded();
+                let closes = is_refused && admission.is_crowded();
                 Ok(close_if(closes, response).map(|body| Admitted::wrap(body, admission)))
             })
         }

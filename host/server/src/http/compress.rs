@@ -16,6 +16,7 @@ use super::cors::add_vary;
 use crate::{
     blocking,
     budget::{BUDGET, Charged},
+    tenant::{self, Work},
 };
 
 /// A smaller body fits into one packet anyway.
@@ -82,10 +83,11 @@ impl Coding {
 
     async fn compress(self, body: Bytes) -> Option<Bytes> {
         let take = |bytes| BUDGET.responses(bytes).try_take(bytes);
-        let held = (
-            THREADS.try_acquire().ok()?,
-            take(body.len() + ENCODER_BYTES)?,
-        );
+        let turn = tenant::current().map(|it| it.turns(Work::Thread).try_acquire_owned());
+        let turn = turn.transpose().ok()?;
+        // The encoder's memory does not count for the tenant's rate: a small read would cost as much as five.
+        let memory = tenant::sync_scope(None, || take(body.len() + ENCODER_BYTES))?;
+        let held = (turn, THREADS.try_acquire().ok()?, memory);
         let encode = move || {
             if body.len() > 4 * SAMPLE_BYTES {
                 self.encode(&body[..SAMPLE_BYTES])?;

@@ -19,17 +19,18 @@ use std::{
 use axum::{
     body::{Body, Bytes, HttpBody},
     extract::Request,
+    http::header,
     response::{IntoResponse, Response},
 };
 use hyper::body::{Frame, SizeHint};
 use hyper_util::{rt::TokioTimer, server::conn::auto::Http2Builder};
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::{Notify, Semaphore, SemaphorePermit},
     time::{Instant, sleep},
 };
 
 use super::{App, serve::WRITE_WAIT};
-use crate::{ServerError, budget::memory_bytes};
+use crate::{ServerError, budget::memory_bytes, tenant};
 
 /// The most requests on a connection at the same time. Chromium sends no more.
 const REQUESTS_MAX: u32 = 256;
@@ -77,6 +78,7 @@ pub(super) struct Executor;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, request: F) {
+        let request = tenant::on_connection(request);
         tokio::spawn(TAKEN.scope(Cell::new(None), async move {
             let (mut request, mut timer) = (pin!(request), pin!(sleep(WRITE_WAIT)));
             let watched = poll_fn(
@@ -98,6 +100,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 pub(super) struct Requests {
     begun: AtomicUsize,
     ended: AtomicUsize,
+    /// Notified by an answer with `Connection: close`, a header that HTTP/2 does not have.
+    pub(super) closing: Notify,
 }
 
 /// A guard that counts a request until its response has been passed on.
@@ -128,7 +132,11 @@ impl Requests {
             let Some((running, answer)) = admitted else {
                 return Ok(ServerError::Busy.into_response());
             };
-            Ok(answer.await?.map(|body| {
+            let mut response = answer.await?;
+            if response.headers_mut().remove(header::CONNECTION).is_some() {
+                running.requests.closing.notify_one();
+            }
+            Ok(response.map(|body| {
                 Body::new(Pieces {
                     body,
                     rest: Bytes::new(),

@@ -252,6 +252,7 @@ async fn answer(
         biased;
         _ = &mut connection => return,
         _ = watcher.changed() => {}
+        () = requests.closing.notified() => {}
         () = idle() => {}
     }
     connection.as_mut().graceful_shutdown();
@@ -348,7 +349,7 @@ mod tests {
             while let Some(data) = slow.data().await {
                 let bytes = data.unwrap().len();
                 received += bytes;
-                tokio::time::sleep(Duration::from_micros(500) * bytes as u32).await;
+                tokio::time::sleep(Duration::from_micros(500 * bytes as u64)).await;
                 slow.flow_control().release_capacity(bytes).unwrap();
             }
             assert_eq!((received, room.available_permits()), (BYTES, 2));

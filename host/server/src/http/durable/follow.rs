@@ -151,7 +151,8 @@ fn answer(
         let message = format!("a name has over {NAME_BYTES_MAX} bytes; give the names of streams");
         return Err(ServerError::invalid(message));
     }
-    let _places = PLACES.try_acquire_many(streams.len() as u32).map_err(|_| {
+    let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
+    let _places = PLACES.try_acquire_many(count).map_err(|_| {
         let message = "the server follows too many streams; try again later, or raise `proglog serve --memory-max`";
         ServerError::protocol(503, "busy", message)
     })?;
