@@ -67,7 +67,7 @@ export class Pushing {
   /** Whether the newest source was just created, so that the server cannot have records of it. */
   #isRenewed = false;
   #shipped = 0n;
-  /** Oldest first. @type {Receipt[]} */
+  /** In the order in which their sources began. @type {Receipt[]} */
   #receipts = [];
   /** What the server has said in this round, by the id of the source. @type {Map<string, Last | undefined>} */
   #lasts = new Map();
@@ -116,8 +116,8 @@ export class Pushing {
     this.#shipped = shippedBy(this.#receipts, sources);
     this.#lasts.clear();
     yield* this.#checkReceipts(sources);
-    // The sources before that of the newest receipt were sent to their ends.
-    const left = sources.slice(Math.max(indexOf(sources, this.#receipts.at(-1)), 0));
+    // The sources before one with a receipt were sent to their ends.
+    const left = sources.slice(Math.max(0, ...this.#receipts.map((receipt) => indexOf(sources, receipt))));
     /** @type {bigint | undefined} */
     let from = left[0]?.from ?? 0n;
     for (const [n, source] of left.entries()) {
@@ -337,8 +337,10 @@ export class Pushing {
    * @param {Last} last
    */
   *#note(id, first, last) {
-    const before = this.#receipts[indexOf(this.#receipts, { id })];
-    yield* this.#keep([...this.#receipts.filter((other) => other !== before), { id, first: before?.first ?? first, ...last }]);
+    const [receipts, n] = [[...this.#receipts], indexOf(this.#receipts, { id })];
+    // A late request can add records of an old source. Its receipt must not become the newest one by that.
+    receipts[n < 0 ? receipts.length : n] = { id, first: receipts[n]?.first ?? first, ...last };
+    yield* this.#keep(receipts);
   }
 
   /** @param {Receipt[]} receipts */
@@ -390,10 +392,10 @@ function shippedBy(receipts, sources) {
 
 /**
  * @param {{ id: Uint8Array }[]} all
- * @param {{ id: Uint8Array } | undefined} one
+ * @param {{ id: Uint8Array }} one
  */
 function indexOf(all, one) {
-  return all.findIndex(({ id }) => `${id}` === `${one?.id}`);
+  return all.findIndex(({ id }) => `${id}` === `${one.id}`);
 }
 
 /** @param {bigint} a @param {bigint} b */

@@ -218,5 +218,7 @@ test("each record arrives once and in order, or its loss is reported, whatever h
       throw new Error(`PROGLOG_SEED=${seed}: ${cause}`, { cause });
     }
   }
+  // Here a late request once made an old source's receipt the newest.
+  run(12_942);
   assert.ok(gaps >= Math.floor(SEEDS / 20), `${gaps}`);
 });
