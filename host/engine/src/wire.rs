@@ -12,7 +12,13 @@ pub use error::{ConflictJson, kind_name};
 pub use record::RecordJson;
 #[doc(hidden)]
 pub use record::RecordView;
-pub use time::{parse_since, time_of};
+pub use time::{parse_duration, parse_since, parse_time, time_of};
+
+/// Removes UTF-8's byte-order mark, which Windows programs write before JSON.
+#[doc(hidden)]
+pub fn without_bom(text: &[u8]) -> &[u8] {
+    text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
+}
 
 /// Returns the cryptography provider for all TLS connections.
 #[cfg(feature = "tls")]

@@ -4,7 +4,9 @@ use std::{path::Path, time::Duration};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
-use proglog_host::http::parse_since;
+use proglog_host::http;
+
+use crate::cli::output::note;
 
 /// The size of an index entry, in bytes.
 pub(crate) const ENTRY_BYTES: u64 = 12;
@@ -122,7 +124,8 @@ pub(crate) fn parse_number(text: &str) -> Result<u64, String> {
     number.map_err(|_| format!("give a whole number, from 0 to {}", u64::MAX))
 }
 
-/// Parses a number of bytes: `65536`, `64K`, `1.5G`. `K` and `KiB` are 1,024 bytes, `KB` is 1,000, and so on up to `T`.
+/// Parses a number of bytes: `65536`, `64K`, `1.5G`. `K`, `Ki` and `KiB` are 1,024 bytes, `KB` is 1,000, and so on
+/// up to `T`.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     const HOW: &str = "give a number of bytes, such as 65536, 64K, 1.5G or 10GB";
     let is_of_number = |c: char| c.is_ascii_digit() || c == '.';
@@ -131,7 +134,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     let (power, base) = match (unit.strip_suffix("ib"), unit.strip_suffix('b')) {
         (Some(prefix), _) => (prefix, 1024_u128),
         (None, Some(prefix)) => (prefix, 1000),
-        (None, None) => (&*unit, 1024),
+        (None, None) => (unit.strip_suffix('i').unwrap_or(&unit), 1024),
     };
     let power = match power {
         "" if base != 1024 || unit.is_empty() => 0,
@@ -155,23 +158,22 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    let advice = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
-    // Reject numbers that would be timestamps before 1973. The user probably meant seconds, minutes or a date.
-    if text
-        .parse()
-        .is_ok_and(|ms: u64| (1..100_000_000_000).contains(&ms))
-    {
-        return Err(format!(
-            "a bare number means milliseconds since 1970, and this value is too small; {advice}"
-        ));
-    }
-    parse_since(text).ok_or_else(|| advice.to_owned())
+    http::parse_time(text).inspect(|_| note_months(text))
 }
 
 /// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = humantime::parse_duration(text);
-    duration.map_err(|_| "give a duration, such as 90s, 36h or 7d".to_owned())
+    let duration = http::parse_duration(text).inspect(|_| note_months(text));
+    duration.ok_or_else(|| "give a duration, such as 90s, 36h or 7d".to_owned())
+}
+
+fn note_months(text: &str) {
+    let mut units = text.split(|c: char| !c.is_alphabetic());
+    if units.any(|unit| unit == "M") {
+        note(&format!(
+            "the M in {text} means months; for minutes, write m"
+        ));
+    }
 }
 
 #[cfg(test)]
@@ -188,6 +190,7 @@ mod tests {
             ("64K", 65536),
             ("16M", 16 << 20),
             ("1GiB", 1 << 30),
+            ("10Gi", 10 << 30),
             ("10g", 10 << 30),
             ("10GB", 10_000_000_000),
             ("1.5G", 3 << 29),
@@ -206,6 +209,7 @@ mod tests {
             ".5G",
             "1.G",
             "1ib",
+            "1i",
             "1E",
             "1x",
             "18446744073709551615K",

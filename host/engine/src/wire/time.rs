@@ -2,26 +2,113 @@
 
 use std::time::{Duration, SystemTime};
 
-/// Parses a time for the command line and the server: a duration before now (`90m`, `7d`), a time in RFC 3339
-/// (`2026-12-31T23:59:59Z`), a date or a time in UTC (`2026-12-31`, `2026-12-31 23:59:59`), or milliseconds since 1970.
-/// Returns milliseconds since 1970.
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Parses a time for the command line and the server, and returns milliseconds since 1970. It may be:
+///
+/// * a duration before now (`90m`, `7d`), `now`, or the start of `today` or `yesterday` in UTC;
+/// * a date or a time, in UTC unless it has a zone: `2026-12-31`, `2026-12-31 23:59`, `2026-12-31T23:59:59+0100`,
+///   `20261231235959`;
+/// * milliseconds since 1970; with 16 digits microseconds, and with 19 nanoseconds.
 #[must_use]
 pub fn parse_since(text: &str) -> Option<u64> {
-    if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return text.parse().ok();
-    }
-    let time = match humantime::parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
-        Ok(ago) => SystemTime::now().checked_sub(ago)?,
-        Err(_) => time_of(text).or_else(|| time_in_utc(text))?,
+    let now = SystemTime::now();
+    let today = || now - Duration::from_millis(milliseconds(now) % 86_400_000);
+    let time = match &*text.trim().to_ascii_lowercase() {
+        digits if digits.bytes().all(|byte| byte.is_ascii_digit()) => {
+            let (number, date) = (digits.parse::<u64>().ok()?, calendar_time(digits));
+            match (digits.len(), date) {
+                // As milliseconds, 12 digits that look like a date are in 1976, and 14 are after 2500.
+                (12 | 14, Some(date)) if digits.starts_with("20") => date,
+                (16, _) => return Some(number / 1000),
+                (19, _) => return Some(number / 1_000_000),
+                _ => return Some(number),
+            }
+        }
+        "now" => now,
+        "today" => today(),
+        "yesterday" => today() - DAY,
+        _ => match parse_duration(text.strip_suffix(" ago").unwrap_or(text)) {
+            Some(ago) => now.checked_sub(ago)?,
+            None => calendar_time(text.trim())?,
+        },
     };
-    let since = time.duration_since(SystemTime::UNIX_EPOCH);
-    let since = since.unwrap_or(Duration::ZERO).as_millis();
-    u64::try_from(since).ok()
+    Some(milliseconds(time))
 }
 
-fn time_in_utc(text: &str) -> Option<SystemTime> {
-    let parse = |rest| humantime::parse_rfc3339_weak(&format!("{text}{rest}")).ok();
-    ["", ":00", " 00:00:00"].into_iter().find_map(parse)
+/// Like [`parse_since`], for what people type: also takes a date such as `20261231`, and refuses numbers that are
+/// unlikely to be meant as milliseconds.
+///
+/// # Errors
+///
+/// Returns the cause and advice.
+#[doc(hidden)]
+pub fn parse_time(text: &str) -> Result<u64, String> {
+    const ADVICE: &str = "give a duration such as 90m or 7d, or a time in UTC such as 2026-12-31 or 2026-12-31T23:59:59Z";
+    let ms = parse_since(text).ok_or(ADVICE)?;
+    let size = match ms {
+        _ if text.parse::<u64>().is_err() => return Ok(ms),
+        _ if let (8, Some(date)) = (text.len(), calendar_time(text)) => {
+            return Ok(milliseconds(date));
+        }
+        // Before 1973, or after 2286.
+        1..100_000_000_000 => "small",
+        10_000_000_000_000.. => "large",
+        _ => return Ok(ms),
+    };
+    Err(format!(
+        "a bare number means milliseconds since 1970, and this value is too {size}; {ADVICE}"
+    ))
+}
+
+/// Parses a duration such as `90s`, `7D` or `1h 30m`. The case of a unit matters only for `m`, minutes, and `M`,
+/// months.
+#[doc(hidden)]
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let words = text.as_bytes();
+    let words = words.chunk_by(|a, b| a.is_ascii_alphabetic() == b.is_ascii_alphabetic());
+    let lower = words.flat_map(|word| match word {
+        b"M" => word.to_vec(),
+        _ => word.to_ascii_lowercase(),
+    });
+    humantime::parse_duration(&String::from_utf8(lower.collect()).ok()?).ok()
+}
+
+fn milliseconds(time: SystemTime) -> u64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH);
+    u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Parses a date, with an optional time and zone, in the extended or the basic form of ISO 8601.
+fn calendar_time(text: &str) -> Option<SystemTime> {
+    let text = text.to_ascii_uppercase();
+    let date_bytes = if text.get(4..5)? == "-" { 10 } else { 8 };
+    let (date, rest) = text.split_at_checked(date_bytes)?;
+    let rest = rest.strip_prefix(['T', ' ']).unwrap_or(rest);
+    let rest = rest.trim_end_matches("UTC").trim_end_matches('Z');
+    let (clock, zone) = rest.split_at(rest.find(['+', '-']).unwrap_or(rest.len()));
+    let clock = clock.trim_end();
+    let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, "0"));
+    // Returns `count` pairs of digits with `separator` between them. Missing pairs are zeros.
+    let pairs = |text: &str, separator: &str, count: usize| {
+        let mut pairs = Vec::new();
+        let mut rest = text;
+        while !rest.is_empty() {
+            let (pair, after) = rest.split_at_checked(2)?;
+            pairs.push(pair.to_owned());
+            rest = after.strip_prefix(separator).unwrap_or(after);
+        }
+        pairs.resize(count.max(pairs.len()), "00".to_owned());
+        (pairs.len() == count).then(|| pairs.join(separator))
+    };
+    let (year, month_and_day) = date.split_at_checked(4)?;
+    let month_and_day = pairs(month_and_day.trim_start_matches('-'), "-", 2)?;
+    let (sign, zone) = zone.split_at_checked(1).unwrap_or(("+", "00"));
+    let (clock, zone) = (pairs(clock, ":", 3)?, pairs(zone, ":", 2)?);
+    let is_number = !fraction.is_empty() && fraction.bytes().all(|it| it.is_ascii_digit());
+    let whole = format!("{year}-{month_and_day}T{clock}.{fraction}{sign}{zone}");
+    time_of(&whole).filter(|_| is_number)
 }
 
 /// Parses a time in RFC 3339, such as `2026-12-31T23:59:59Z` or `2026-12-31T23:59:59+01:00`.
@@ -49,6 +136,48 @@ pub fn time_of(text: &str) -> Option<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn typed_times_are_understood_or_refused() {
+        const NOON: u64 = 1_577_880_000_000;
+        for text in [
+            "2020-01-01T12:00:00Z",
+            "2020-01-01 12:00",
+            "2020-01-01 12:00:00 UTC",
+            "2020-01-01T13:00:00+0100",
+            "2020-01-01 13:00:00 +0100",
+            "2020-01-01T13:00+01",
+            "2020-01-01t10:30:00,000-01:30",
+            "20200101120000",
+            "202001011200",
+            "20200101T120000Z",
+            "1577880000000",
+            "1577880000000000",
+            "1577880000000000000",
+        ] {
+            assert_eq!(parse_time(text), Ok(NOON), "{text}");
+        }
+        for text in ["20200101", "2020-01-01"] {
+            assert_eq!(parse_time(text), Ok(NOON - 12 * 3_600_000), "{text}");
+        }
+        for (text, cause) in [
+            ("1577880000", "too small"),
+            ("20201301120000", "too large"),
+            ("157788000000000", "too large"),
+            ("", "give a"),
+            ("2020-02-30", "give a"),
+            ("2020-01-01T12:00:00+1", "give a"),
+            ("2020-01-01T12:00:00:00", "give a"),
+            ("2020é1-01", "give a"),
+        ] {
+            assert!(parse_time(text).unwrap_err().contains(cause), "{text}");
+        }
+        let yesterday = parse_time("Yesterday").unwrap();
+        assert_eq!(yesterday % 86_400_000, 0);
+        assert!((1..=2).contains(&((parse_time("now").unwrap() - yesterday) / 86_400_000)));
+        assert_eq!(parse_duration("7D 1H 1MIN"), parse_duration("169h 1m"));
+        assert_eq!(parse_duration("1M"), parse_duration("1 Month"));
+    }
 
     #[test]
     fn times_may_have_a_zone() {

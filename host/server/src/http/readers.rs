@@ -8,6 +8,7 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Location, Offset, ProducerLast, Retention, SegmentSummary};
+use proglog_engine::wire::without_bom;
 use serde::{Deserialize, Serialize};
 
 use super::{book::parse_producer_id, call::Call, durable::parse_cursor, json};
@@ -149,8 +150,8 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
         const EXPECTED: &'static str = "an object with `offset`";
     }
     let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
-    let Object::<PositionRequest>(request) = serde_json::from_slice(&call.small_body().await?.0)
-        .map_err(|_| {
+    let Object::<PositionRequest>(request) =
+        serde_json::from_slice(without_bom(&call.small_body().await?.0)).map_err(|_| {
             ServerError::invalid(
                 "invalid position; send the next offset to read, such as {\"offset\":42}",
             )

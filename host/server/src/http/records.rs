@@ -7,6 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
+use proglog_engine::wire::without_bom;
 use serde::Serialize;
 
 use super::{LINES, RecordJson, call::Call, compress::Coding, durable, json, query::Query};
@@ -216,7 +217,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
 
 /// Parses one record per line. Unless `are_copies` is set, drops `appended_ms` and refuses reserved headers.
 fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<PostedRecord>> {
-    let (mut records, mut start) = (Vec::new(), 0);
+    let (mut records, mut start, body) = (Vec::new(), 0, without_bom(body));
     let ends = memchr::memchr_iter(b'\n', body).chain([body.len()]);
     let lines = ends.map(|end| &body[std::mem::replace(&mut start, end + 1)..end]);
     for (line, number) in lines
@@ -317,7 +318,7 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
 
 pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     let (log, _) = call.log()?;
-    let compaction = match &*call.small_body().await?.0 {
+    let compaction = match without_bom(&call.small_body().await?.0) {
         [] => Compaction::new(),
         bytes => serde_json::from_slice(bytes).map_err(|error| {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
@@ -349,7 +350,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     };
     let (effects, _memory) = call
         .parse(body, true, move |body| {
-            serde_json::from_slice(body).map_err(invalid)
+            serde_json::from_slice(without_bom(body)).map_err(invalid)
         })
         .await?;
     call.log()?

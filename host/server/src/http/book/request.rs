@@ -10,6 +10,7 @@ use base64::{
     },
 };
 use proglog::Offset;
+use proglog_engine::wire::without_bom;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use crate::{
@@ -105,8 +106,7 @@ fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Outcome<T> {
     if body.is_empty() {
         return Err(wrong(&"the body is empty"));
     }
-    serde_json::from_slice(body).map_err(|error| match body {
-        [0xef, 0xbb, 0xbf, ..] => wrong(&"the body begins with a byte-order mark"),
+    serde_json::from_slice(without_bom(body)).map_err(|error| match body {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] => {
             wrong(&"the body is UTF-16, not UTF-8")
         }

@@ -6,6 +6,7 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
+use proglog_engine::wire::without_bom;
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, SeqAccess, Visitor},
@@ -131,7 +132,7 @@ fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
     let invalid = |error: serde_json::Error| {
         ServerError::invalid(format!("the body is not valid JSON: {error}"))
     };
-    let value: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
+    let value: &RawValue = serde_json::from_slice(without_bom(body)).map_err(invalid)?;
     if !value.get().starts_with('[') {
         return Ok(vec![value.get().as_bytes().to_vec()]);
     }
@@ -142,7 +143,7 @@ fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
 
 /// Parses the body as one JSON value per line.
 fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
-    let lines = serde_json::Deserializer::from_slice(body).into_iter::<&RawValue>();
+    let lines = serde_json::Deserializer::from_slice(without_bom(body)).into_iter::<&RawValue>();
     let mut values = Vec::new();
     for value in lines {
         let value = value.map_err(|error| {
