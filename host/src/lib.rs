@@ -27,6 +27,8 @@ pub use proglog_modules::{browser_js, browser_wasm, guest_wasm};
 pub use proglog_nats::{NatsCluster, NatsOptions};
 #[doc(inline)]
 pub use proglog_sandbox::{Limits, WasmLog};
+#[doc(hidden)]
+pub use proglog_server::positions;
 #[doc(inline)]
 pub use proglog_server::{
     EngineKind, Home, IdentityProvider, Mirror, Mirrored, ProviderKeys, Quota, Quotas, Rights,

@@ -8,6 +8,7 @@ use proglog::{
     SegmentSummary,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::{Error, ErrorKind, Result, scan::scan_batches};
 
@@ -91,6 +92,13 @@ pub trait Engine: Send + Sync {
     fn adopt_effects(&self, effects: &str) -> Result<()> {
         let _ = effects;
         Ok(())
+    }
+    /// Sends a request to `/v1/positions`, and returns the response. Returns `None` unless the log is on
+    /// a server that has this route.
+    #[doc(hidden)]
+    fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {
+        let _ = request;
+        Ok(None)
     }
     /// Returns the default durability of appends.
     fn durability(&self) -> Durability {

@@ -18,7 +18,7 @@ use proglog::{
     Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use ureq::http::Method;
 
 pub use self::agent::{RemoteAccess, agent, describe};
@@ -260,7 +260,7 @@ impl Engine for RemoteLog {
         // The route does not exist for the log at `/`, or on older servers.
         match self
             .connection
-            .json::<Vec<serde_json::Value>>(Method::GET, "effects", "", &[])
+            .json::<Vec<Value>>(Method::GET, "effects", "", &[])
         {
             Err(error) if error.server_kind() == Some("not_found") => Ok(None),
             effects => Ok(Some(json!(effects?).to_string()).filter(|it| it != "[]")),
@@ -273,6 +273,14 @@ impl Engine for RemoteLog {
                 .change(Method::POST, "effects", effects.as_bytes())?;
         }
         Ok(())
+    }
+
+    fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {
+        let body = request.to_string().into_bytes();
+        match self.connection.json(Method::POST, "positions", "", &body) {
+            Err(error) if error.server_kind() == Some("not_found") => Ok(None),
+            answer => answer.map(Some),
+        }
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {

@@ -23,6 +23,7 @@ mod http2;
 mod observe;
 mod openapi;
 mod page;
+mod positions;
 mod query;
 mod readers;
 mod records;
@@ -46,6 +47,8 @@ use axum::{
 };
 #[doc(inline)]
 pub use proglog_engine::wire::{ConflictJson, RecordJson, kind_name, parse_since};
+#[doc(hidden)]
+pub use proglog_engine::wire::{parse_duration, parse_time, without_bom};
 use serde::Serialize;
 use tokio::sync::{Semaphore, watch};
 

@@ -10,6 +10,8 @@ pub mod journal;
 pub mod metadata;
 mod metrics;
 mod mirror;
+#[doc(hidden)]
+pub mod positions;
 mod quota;
 mod served;
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Checks and repairs the metadata files that a server keeps beside its logs: `stream.json`, `state.json`,
-//! `readers.json` and `clock.json`. `proglog verify` and `proglog repair` use this.
+//! `readers.json`, `positions.json` and `clock.json`. `proglog verify` and `proglog repair` use this.
 
 use std::{
     collections::BTreeMap,
@@ -16,6 +16,7 @@ use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     home::{CONFIG_FILE, corrected},
     journal::{Backlog, created_streams, wait_for_files, wait_for_stream},
+    positions,
     served::{Position, READERS_FILE, sound_records},
     streams::{Config, checkpoint, clock, directory_name},
 };
@@ -34,7 +35,7 @@ pub struct DamagedFile {
 
 type Check = fn(&Home, &str) -> Result<()>;
 
-const FILES: [(&str, Check, &str); 4] = [
+const FILES: [(&str, Check, &str); 5] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
@@ -50,6 +51,11 @@ const FILES: [(&str, Check, &str); 4] = [
         READERS_FILE,
         parses::<BTreeMap<String, Position>>,
         "the positions of named readers; they begin again at the lowest offset",
+    ),
+    (
+        positions::FILE,
+        parses::<positions::Checkpoint>,
+        "the positions of followed files whose records were removed; those files are appended again",
     ),
     (
         clock::FILE,

@@ -46,7 +46,7 @@ use crate::{
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
-pub(crate) const FILES: [&str; 2] = [checkpoint::FILE, READERS_FILE];
+pub(crate) const FILES: [&str; 3] = [checkpoint::FILE, READERS_FILE, crate::positions::FILE];
 
 /// How many threads read the streams' configurations at the start.
 const READ_AT_ONCE: usize = 4;

@@ -158,7 +158,7 @@ pub(crate) fn open_to_write(
 }
 
 /// Does the work of [`open_to_write`] for a log in a directory or on NATS.
-fn open_in_home(
+pub(crate) fn open_in_home(
     engine: &EngineArgs,
     directory: &Path,
     open: impl FnOnce(&Home) -> proglog_host::Result<Box<dyn Engine>>,

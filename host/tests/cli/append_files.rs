@@ -28,13 +28,13 @@ on_both_engines!(
     names_tell_the_order_of_parts,
 );
 
-fn gzip(text: &[u8]) -> Vec<u8> {
+pub(crate) fn gzip(text: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
     encoder.write_all(text).unwrap();
     encoder.finish().unwrap()
 }
 
-fn add(file: &Path, text: &str) {
+pub(crate) fn add(file: &Path, text: &str) {
     let mut file = fs::File::options().append(true).create(true).open(file);
     file.as_mut().unwrap().write_all(text.as_bytes()).unwrap();
 }
@@ -160,18 +160,19 @@ fn a_part_is_known_once_it_is_compressed(engine: &str) {
 fn one_bad_file_stops_no_other(engine: &str) {
     let log = NewLog::new(engine);
     let (bad, good) = (log.path().join("bad"), log.path().join("good"));
-    fs::write(&bad, format!("a\n{}\n", "b".repeat(2000))).unwrap();
-    fs::write(&good, "c\n").unwrap();
-    let limit = ["--record-bytes-max", "1000"];
-    let mut resume = log.verb("append", &[&bad, &good, &"--resume"]);
-    resume.args(limit);
-    let (exit, told) = failed(resume, b"");
+    let resume = || log.verb("append", &[&bad, &good, &"--resume"]);
+    fs::write(&bad, &gzip(b"a\n")[..12]).unwrap();
+    fs::write(&good, "b\n").unwrap();
+    let (exit, told) = failed(resume(), b"");
     assert_eq!(exit, 4);
-    assert!(told.contains("the line at byte 2 of "), "{told}");
-    let all = String::from_utf8(log.all(&[])).unwrap();
-    assert_eq!(all, "a\nc\n");
-    printed(log.verb("append", &[&bad, &good, &"--resume"]), b"");
-    assert_eq!(log.all(&[]).len(), 4 + 2001);
+    assert!(
+        told.contains("could not read") && told.contains("bad"),
+        "{told}"
+    );
+    assert_eq!(log.all(&[]), b"b\n");
+    fs::write(&bad, "a\n").unwrap();
+    printed(resume(), b"");
+    assert_eq!(log.all(&[]), b"b\na\n");
 }
 
 fn names_tell_the_order_of_parts(engine: &str) {
@@ -470,7 +471,7 @@ fn a_file_that_is_rotated_before_its_server_starts_loses_no_line() {
 }
 
 #[test]
-fn lines_that_are_left_out_or_may_come_again_are_reported() {
+fn lines_that_are_left_out_are_reported() {
     let log = NewLog::new("native");
     let (file, path) = (log.path().join("a.log"), |name: &str| log.path().join(name));
     let resume = || stderr(&run(log.verb("append", &[&file, &"--resume"]), b"")).to_owned();
@@ -493,5 +494,6 @@ fn lines_that_are_left_out_or_may_come_again_are_reported() {
     assert_eq!(log.all(&[]), b"1\n2\n");
     assert_eq!(resume(), "");
     printed(log.verb("truncate", &[&"--before", &"2"]), b"");
-    assert!(resume().contains("are appended again"));
+    assert_eq!(resume(), "");
+    assert_eq!(log.info()["next_offset"], 2);
 }

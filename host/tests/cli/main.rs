@@ -11,6 +11,7 @@ mod server;
 mod append_again;
 mod append_and_read;
 mod append_files;
+mod append_following;
 mod client;
 mod compact;
 mod crowd;

@@ -62,6 +62,7 @@ const ROUTES: &[Route] = &[
     ("POST", "/v1/records/mine/a?copied=true", "", &["admin"]),
     ("DELETE", "/v1/records/mine/a?before=0", "", &["admin"]),
     ("GET", "/v1/info/mine/a", "", &RIGHTS),
+    ("POST", "/v1/positions/mine/a", "{}", &["append", "admin"]),
     ("GET", "/v1/effects/mine/a", "", &["read", "admin"]),
     ("POST", "/v1/effects/mine/a", "[]", &["admin"]),
     ("DELETE", "/v1/readers/r/mine/a", "", &["read", "admin"]),

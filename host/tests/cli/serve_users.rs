@@ -477,6 +477,32 @@ fn a_producer_belongs_to_its_user() {
 }
 
 #[test]
+fn each_user_has_her_own_positions_of_followed_files() {
+    let users = Users::start();
+    let [al, bo] = [json!({}), json!({"sub": "bo"})].map(|it| users.key.token(it));
+    let resume = |token: &str, input: &[u8]| {
+        let (url, file) = (users.site.url("app/chat"), input_file(&users, input));
+        let mut append = proglog("native", "append", &[&url, &file, &"--resume"]);
+        assert!(
+            append
+                .env("PROGLOG_TOKEN", token)
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
+    };
+    resume(&al, b"1\n");
+    resume(&al, b"1\n2\n");
+    resume(&bo, b"1\n2\n");
+    // The records alone restore a position.
+    users.site.cut_short("app%2fchat", "positions.json");
+    resume(&al, b"1\n2\n3\n");
+    let messages = users.json(&al, "GET /v1/stream/app/chat", "");
+    assert_eq!(messages, json!([1, 2, 1, 2, 3]));
+}
+
+#[test]
 fn the_command_line_finds_the_records_of_its_users_producer() {
     let users = Users::start();
     let al = users.key.token(json!({}));

@@ -72,6 +72,7 @@ pub fn agent(url: &str, access: &RemoteAccess) -> Result<Agent> {
     let tunnel = proxy.as_ref().filter(|_| is_encrypted);
     let config = Agent::config_builder()
         .http_status_as_error(false)
+        .max_idle_connections_per_host(8)
         .max_redirects(0)
         .max_redirects_will_error(false)
         .user_agent(concat!("proglog/", env!("CARGO_PKG_VERSION")))

@@ -15,7 +15,7 @@ use super::grpc;
 use super::{
     Server, access, admission, book,
     call::{Call, Params},
-    durable, health, openapi, readers, records, tokens,
+    durable, health, openapi, positions, readers, records, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -80,6 +80,7 @@ pub(super) const REST: &[Route] = routes! {
     POST   "/v1/producers/{id}/{*name}"      APPEND         book::ship,        "Append the records of another log to a stream";
     GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
     POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state";
+    POST   "/v1/positions[/{*name}]"         APPEND         positions::exchange, "Store and get the positions of followed files";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
     GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";
     PUT    "/v1/readers/{reader}[/{*name}]"  READ           readers::store,    "Store a reader's position";

@@ -105,7 +105,7 @@ impl Readers {
     }
 
     /// Returns the home of the log.
-    pub(super) fn home(&self) -> Option<&Home> {
+    pub(crate) fn home(&self) -> Option<&Home> {
         self.home.as_ref()
     }
 
@@ -146,6 +146,15 @@ impl Readers {
             // Ignore a damaged file: it must not block appends, and no reader can get a position from it.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
             moved => moved,
+        }
+    }
+
+    /// Replaces another metadata file of the log, unless the log was closed for good.
+    pub(crate) fn write_beside(&self, file: &str, content: &impl Serialize) -> Result<()> {
+        let state = lock(&self.file);
+        match self.home.as_ref().filter(|_| *state != FileState::Closed) {
+            Some(home) => home.write_json(file, content).map(drop),
+            None => Err(proglog::Error::Closed.into()),
         }
     }
 

@@ -351,6 +351,12 @@ impl Audit<'_> {
             };
             require(is_right, || "a named reader's position is wrong")?;
         }
+        if let Some(number) = log.followed {
+            let call = Call::new("POST", path("positions", name));
+            let answer = self.ask(call.body(r#"{"origins":[""]}"#.to_owned()));
+            let is_right = answer.json()["files"][0]["path"] == *number.to_string();
+            require(is_right, || "a followed file's position is wrong")?;
+        }
         Ok(())
     }
 

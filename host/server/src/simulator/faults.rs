@@ -164,7 +164,7 @@ impl Simulation {
         for mut request in failed {
             let mut logs = self.models.iter().flat_map(|it| &it.logs[request.name]);
             let is_repeated = match &mut request.change {
-                Change::Position { .. } => true,
+                Change::Position { .. } | Change::Follow(_) => true,
                 // The server cannot finish deleting a stream that it does not know.
                 Change::Delete => logs.any(|log| log.has_damaged_config) || random.bool(),
                 Change::Create(create) => {

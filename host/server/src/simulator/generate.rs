@@ -124,6 +124,7 @@ impl Simulation {
             },
             Action::Redact => Change::Redact(self.offset(random, name).saturating_sub(1)),
             Action::Compact => Change::Compact,
+            Action::Position if one_in(random, 4) => Change::Follow(self.next_number()),
             Action::Position => Change::Position {
                 reader: random.usize(..READERS),
                 at: Some(self.bookmark(random, name)).filter(|_| !one_in(random, 8)),

@@ -93,6 +93,8 @@ pub(super) struct Log {
     pub(super) written: usize,
     pub(super) synced: usize,
     pub(super) readers: [Option<usize>; READERS],
+    /// The number in the stored position of a followed file.
+    pub(super) followed: Option<u32>,
     /// Whether the stream is kept only for its forks.
     pub(super) is_deleted: bool,
     pub(super) has_damaged_config: bool,

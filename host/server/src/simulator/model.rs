@@ -176,6 +176,9 @@ impl Model {
             }
             Change::Compact => outcomes.push(done(&[200], &compact)),
 
+            Change::Follow(number) => {
+                outcomes.push(done(&[200], &|log| log.followed = Some(number)))
+            }
             Change::Position { reader, ref at } => {
                 let (may, must) = at.as_ref().map_or((true, true), |at| log.accepts(at));
                 let offset = at.as_ref().map(|at| at.offset);

@@ -41,6 +41,8 @@ pub(super) enum Change {
         reader: usize,
         at: Option<Bookmark>,
     },
+    /// Stores the position of a followed file, with this number as its path.
+    Follow(u32),
 }
 
 #[derive(Clone, Debug)]
@@ -161,6 +163,11 @@ impl Request {
             Change::Cut { end } => to("DELETE", "records", &format!("?after={}", end - 1)),
             Change::Redact(offset) => to("DELETE", "records", &format!("?offset={offset}")),
             Change::Compact => to("POST", "compact", ""),
+            Change::Follow(number) => {
+                let file =
+                    json!({"id": "f#0123456789ab", "origin": "", "path": number.to_string()});
+                to("POST", "positions", "").body(json!({ "files": [file] }).to_string())
+            }
             Change::Position { reader, at } => {
                 let route = format!("readers/r{reader}");
                 let Some(at) = at else {

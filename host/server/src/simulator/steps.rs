@@ -258,9 +258,8 @@ impl Simulation {
             self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();
         }
         let [from, to] = [DIRECTORY, SNAPSHOT].map(|path| home(&self.disk, path));
-        self.disk
-            .snapshot_log(DIRECTORY.as_ref(), SNAPSHOT.as_ref())
-            .unwrap();
+        let copy = || (self.disk).snapshot_log(DIRECTORY.as_ref(), SNAPSHOT.as_ref());
+        crate::positions::copy_with(&from, &to, copy).unwrap();
         if let Err(error) = snapshot_home(&from, &to) {
             return violation("a snapshot fails", error);
         }

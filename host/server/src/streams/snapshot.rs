@@ -6,6 +6,7 @@ use super::{Config, checkpoint, clock, home_of};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
     journal::{Backlog, created_streams},
+    positions,
     served::READERS_FILE,
 };
 
@@ -78,16 +79,17 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         };
         let to = home_of(server, &config.name)?;
         let unfinished = Home::of(to.backend.begin(config.id)?);
-        // Read the readers' positions before copying the records. Copy the checkpoint after the records, so that it
+        // Read the positions of readers and files before copying the records. Copy the checkpoint after the records, so that it
         // covers every record removed meanwhile.
         let readers = from.backend.read(READERS_FILE)?;
+        let positions = from.backend.read(positions::FILE)?;
         let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
         let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
         if Config::read(from)?.as_ref() == Some(&config) {
             copied?;
-            readers
-                .map(|it| unfinished.backend.write(READERS_FILE, &it))
-                .transpose()?;
+            for (file, content) in [(READERS_FILE, readers), (positions::FILE, positions)] {
+                content.map_or(Ok(()), |it| unfinished.backend.write(file, &it))?;
+            }
             config.write(&unfinished)?;
             return to.backend.finish(config.id).map(|()| true);
         }

@@ -2,9 +2,7 @@
 
 mod appender;
 mod args;
-mod followed_file;
 mod following;
-mod parts;
 mod producer_history;
 
 use self::appender::{Appender, not_acknowledged};

@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Args;
-use proglog_host::{journal, snapshot_streams};
+use proglog_host::{journal, positions, snapshot_streams};
 use serde_json::json;
 
 use crate::cli::{
@@ -55,7 +55,8 @@ impl Snapshot {
         require_log(&self.engine, &self.dir)?;
         // Fail before the copy exists, so that the command can be run again after `proglog checkpoint`.
         journal::check_server(&self.dir)?;
-        snapshot(&self.dir, &self.dest)?;
+        let (from, to) = (self.engine.home(&self.dir)?, self.engine.home(&self.dest)?);
+        positions::copy_with(&from, &to, || snapshot(&self.dir, &self.dest))?;
         let streams = snapshot_streams(&self.dir, &self.dest)?;
         let copy = open_to_read(&self.engine, &self.dest)?;
         let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);

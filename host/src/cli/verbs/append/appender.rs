@@ -1,6 +1,6 @@
 //! Appends the records of an input in batches.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::process::ExitCode;
 
 use proglog::{AppendOptions, Offset};
 use proglog_host::{Engine, Error, ErrorKind};
@@ -16,13 +16,10 @@ use crate::cli::{
 };
 
 /// Limits of a batch. Each batch is appended as a whole or not at all.
-const BATCH_BYTES_MAX: u64 = 1 << 20;
-const BATCH_RECORDS_MAX: u64 = 8192;
+pub(super) const BATCH_BYTES_MAX: u64 = 1 << 20;
+pub(super) const BATCH_RECORDS_MAX: u64 = 8192;
 /// How many characters of a line or value an error message shows.
 const SHOWN_CHARS: usize = 60;
-
-/// In a followed file's sequence numbers, this many low bits hold the byte position. The high bits count rotations.
-pub(super) const POSITION_BITS: u32 = 44;
 
 /// The state of a running append.
 pub(super) struct Appender<'a> {
@@ -31,8 +28,6 @@ pub(super) struct Appender<'a> {
     records: Records,
     /// The records appended so far.
     pub(super) appended: Appended,
-    /// With `--follow` or `--resume`, the file's producer and its last sequence.
-    pub(super) followed: Option<Followed>,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
     /// The records that earlier runs appended with the same `--producer-id`, if any.
@@ -42,13 +37,6 @@ pub(super) struct Appender<'a> {
     pub(super) progress: Progress,
 }
 
-/// The producer of a followed file. Each record's sequence encodes the file position at which its line ends.
-pub(super) struct Followed {
-    pub(super) path: PathBuf,
-    pub(super) id: String,
-    pub(super) sequence: u64,
-}
-
 impl<'a> Appender<'a> {
     pub(super) fn new(append: &'a Append, log: &'a dyn Engine, progress: Progress) -> Self {
         Self {
@@ -56,24 +44,10 @@ impl<'a> Appender<'a> {
             log,
             records: Records::new(append.delimiter()),
             appended: Appended::default(),
-            followed: None,
             taken: 0,
             history: None,
             passed_over: 0,
             progress,
-        }
-    }
-
-    /// Returns the producer id of the followed file.
-    pub(super) fn producer_id(&self) -> &str {
-        self.followed.as_ref().map_or("", |file| &file.id)
-    }
-
-    /// Discards buffered input and sets the sequence, to start reading another part (rotation) of the followed file.
-    pub(super) fn begin_part(&mut self, sequence: u64) {
-        self.records = Records::new(self.append.delimiter());
-        if let Some(file) = &mut self.followed {
-            file.sequence = sequence;
         }
     }
 
@@ -195,7 +169,7 @@ impl<'a> Appender<'a> {
         ))
     }
 
-    pub(super) fn take(&mut self, mut bytes: &[u8]) -> Result<(), Failure> {
+    fn take(&mut self, mut bytes: &[u8]) -> Result<(), Failure> {
         self.progress.advance(bytes.len() as u64);
         while !bytes.is_empty() {
             let (taken, is_whole) = self.records.take(bytes);
@@ -235,27 +209,15 @@ impl<'a> Appender<'a> {
         self.records.whole_bytes() as u64 + records * self.append.overhead_bytes()
     }
 
-    /// Appends all lines, including a last one without a newline.
-    pub(super) fn append_rest(&mut self) -> Result<(), Failure> {
-        self.records.finish();
-        self.append_whole()
-    }
-
-    pub(super) fn append_whole(&mut self) -> Result<(), Failure> {
+    fn append_whole(&mut self) -> Result<(), Failure> {
         self.append_first(self.records.len())
     }
 
     fn append_first(&mut self, records: usize) -> Result<(), Failure> {
         let records = self.skip_known(records)?;
-        let mut sequence = self.followed.as_ref().map_or(0, |file| file.sequence);
         let mut batch = Vec::with_capacity(records);
         for (value, before) in self.records.whole().take(records).zip(self.taken..) {
-            let mut record = self.append.new_record(value, before)?;
-            if let Some(file) = &self.followed {
-                sequence += value.len() as u64 + 1;
-                record = record.producer(&file.id, sequence);
-            }
-            batch.push(record);
+            batch.push(self.append.new_record(value, before)?);
         }
         if batch.is_empty() {
             return Ok(());
@@ -275,15 +237,10 @@ impl<'a> Appender<'a> {
             Err(error) if error.kind() == ErrorKind::TooLarge => {
                 return Err(self.too_large(&in_flags(&error)));
             }
-            // Omit the warning about duplicates: a retry first compares the followed file with the log.
-            Err(error) if self.followed.is_some() => return Err(error.into()),
             Err(error) => return Err(not_acknowledged(error)),
         };
         self.records.drop_first(records);
         self.appended.add(&offsets);
-        if let Some(file) = &mut self.followed {
-            file.sequence = sequence;
-        }
         self.taken += records as u64;
         self.append
             .print_ack(Offset(offsets.end.0.saturating_sub(1)))
@@ -292,13 +249,6 @@ impl<'a> Appender<'a> {
     /// Returns a failure saying that the next input record is too large.
     fn too_large(&self, what: &str) -> Failure {
         let (number, noun) = (self.taken + 1, self.append.noun());
-        if let Some(file) = &self.followed {
-            let (name, position) = (file.path.display(), position(file.sequence));
-            let message = format!(
-                "the {noun} at byte {position} of {name} is too large, and blocks the rest of the file: {what}"
-            );
-            return Failure::new("too_large", message);
-        }
         let before = match self.taken {
             0 => "nothing was appended".to_owned(),
             1 => format!("the {noun} before it was appended"),
@@ -318,9 +268,4 @@ pub(super) fn not_acknowledged(error: Error) -> Failure {
 "nothing more was acknowledged, but the log may have more records: check it with `proglog tail` before you \
          append them again",
 )
-}
-
-/// Extracts the byte position from the sequence of a followed file's record.
-pub(super) fn position(sequence: u64) -> u64 {
-    sequence & ((1 << POSITION_BITS) - 1)
 }

@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use clap::{Args, ValueHint};
+use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
 use proglog::{Header, NewRecord, Offset, Producer};
 use serde_json::json;
 
@@ -28,22 +28,24 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 /// pauses, all lines read so far are appended.
 ///
 /// With --follow the command keeps running, and appends new lines of the files as they are written. It appends each
-/// line exactly once, even across kills, because the log stores the position in each file. It follows rotations, by
-/// rename or by copy and truncate. After a restart it reads missed lines from the rotated files (parts), such as
-/// access.log.1 or access.log-20261231.gz. If the log cannot be written or the server is unreachable, it retries.
-/// --resume does the same, but exits once it has read the files to the end.
+/// line exactly once, even across kills and retention, because the log stores the position in each file with a
+/// fingerprint of its content. It follows rotations, moves and replacements. After a restart it reads missed lines from
+/// the rotated files (parts), such as access.log.1 or access.log-20261231.gz. A quoted pattern also finds files that
+/// appear later. If the log cannot be written or the server is unreachable, it retries. --resume does the same, but
+/// exits once it has read the files to the end.
 ///
 /// --producer-id numbers the lines of any input, such as a pipe, so that you can safely repeat the command: lines that
 /// the log already has are skipped. A line whose record was removed is skipped too, but only if the log has a later
 /// line of the same input. If the input does not match the log, as when you reuse an id for another input, nothing is
 /// appended and the exit code is 4.
 ///
-/// If the log has no recent record from the file or producer, the command first searches the whole log for one.
+/// If the log has no recent record from the producer, the command first searches the whole log for one.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   proglog append ./log monday.log tuesday.log
   proglog append ./log /var/log/nginx/access.log --follow
+  proglog append ./log '/var/log/pods/*/*/*.log' --follow --path-header file
   proglog append ./log access.log.2.gz --decompress
   printf 'a\\0b' | proglog append ./log --null
   echo paid | proglog append ./log --key order-7 --header trace=4bf9
@@ -53,23 +55,28 @@ pub(crate) struct Append {
     #[arg(value_hint = ValueHint::DirPath)]
     pub(super) dir: PathBuf,
     /// Files to append, one after the other, or - for standard input (the default)
+    ///
+    /// With --follow and --resume, a quoted pattern with *, ?, [a-z] or ** names all files that match, now or later.
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub(super) files: Vec<PathBuf>,
     /// Keep running, and append new lines as they are written
     ///
     /// A line without a newline at the end of a file is appended once its newline arrives or the file is replaced.
     /// Ctrl-C and SIGTERM end the command, with exit code 0.
-    #[arg(short, long, requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
+    #[arg(short, long, group = "following", requires = "files", conflicts_with_all = ["producer_id", "expect_next", "decompress"])]
     pub(super) follow: bool,
     /// Append the lines that are new since the last --resume or --follow, then exit
-    #[arg(long, requires = "files", conflicts_with_all = ["follow", "producer_id", "expect_next", "decompress"])]
+    #[arg(long, group = "following", requires = "files", conflicts_with_all = ["follow", "producer_id", "expect_next", "decompress"])]
     pub(super) resume: bool,
     /// With --follow and --resume, the name of this machine in the log [default: its host name, for a log on a server]
     ///
-    /// The log identifies a file by the machine name and the file's path. Give a name if the host name changes, as in
-    /// many containers.
+    /// The log keeps the files of different machines apart. Give a name if the host name changes, as in many
+    /// containers.
     #[arg(long, value_name = "NAME")]
     pub(super) origin: Option<String>,
+    /// With --follow and --resume, give each record this header, with its file's path
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), requires = "following")]
+    pub(super) path_header: Option<String>,
     /// Decompress gzip, zstd and xz, and convert UTF-16 to UTF-8
     ///
     /// Without this option, the bytes of such files are appended as they are, with a note.

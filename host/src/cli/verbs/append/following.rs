@@ -1,28 +1,54 @@
 //! `proglog append --follow` and `--resume`: appends each line of growing files once.
+//!
+//! A followed path is a sequence of *parts*, one for each rotation. Its records have a producer whose sequence is the
+//! number of the part and the position in it. The last record of a batch has a [`mark::Mark`], which finds the part again
+//! under any name. [`proglog_host::positions`] keeps both beyond retention.
+
+mod destination;
+mod family;
+mod followed_file;
+mod follower;
+mod last_lines;
+mod lines;
+mod listing;
+mod mark;
+#[cfg(all(test, unix))]
+mod model;
+mod name;
+mod notes;
+mod order;
+mod part;
+mod pattern;
+mod stored;
+mod watcher;
 
 use std::{
     process::ExitCode,
-    sync::mpsc::{Receiver, RecvTimeoutError, channel},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
-use super::{
-    args::Append,
-    followed_file::{FollowedFile, Start, Step},
-    parts,
-};
+#[cfg(all(test, unix))]
+use self::model::is_planted;
+use self::{destination::Destination, follower::Follower, watcher::Watcher};
+use super::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
-    offsets::Appended,
-    open::{Rollback, note_if_new, open_to_write},
+    open::{Rollback, note_if_new},
     output::note,
     signals::Stopped,
 };
 
-/// How often the files are polled for new lines.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait before trying again after a failure.
+/// How long to wait before trying again after a failure of the log.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long lines gather after a wake-up, so that a busy writer does not cause a sync for each.
+const GATHER: Duration = Duration::from_millis(20);
+/// How soon changed positions are stored, unless that would take more than a share of the time.
+const STORE_AFTER: Duration = Duration::from_secs(2);
+const STORE_SHARE: u32 = 50;
+/// How often files are searched where directories cannot be watched, and otherwise: a mount causes no event.
+const SEARCH_UNWATCHED: Duration = Duration::from_millis(500);
+const SEARCH_WATCHED: Duration = Duration::from_secs(300);
+const SEARCH_SHARE: u32 = 5;
 
 /// Appends the files' lines. Stops at the end of the files or, with `--follow`, when a signal arrives.
 pub(super) fn run(append: &Append) -> Done {
@@ -32,16 +58,17 @@ pub(super) fn run(append: &Append) -> Done {
         ));
     }
     let rollback = Rollback::before(&append.dir);
-    let (wake, woken) = channel::<()>();
-    let stopped = Stopped::listen(move || drop(wake))?;
+    let follower = Follower::new(append, descriptors())?;
+    let watcher =
+        Watcher::new().map_err(|it| Failure::new("io", format!("could not watch files: {it}")));
+    let (watcher, waker) = watcher?;
     let mut session = Session {
         append,
-        stopped,
-        woken,
-        appended: Appended::default(),
+        follower,
+        watcher,
+        stopped: Stopped::listen(move || drop(waker))?,
         has_begun: append.engine.is_remote(&append.dir),
         is_failing: false,
-        starts: append.files.iter().map(|it| Some(Start::of(it))).collect(),
     };
     let done = loop {
         match session.run() {
@@ -49,118 +76,144 @@ pub(super) fn run(append: &Append) -> Done {
                 if !std::mem::replace(&mut session.is_failing, true) {
                     note(&format!("{}; trying again until it works", failure.message));
                 }
-                if session.is_stopped(RETRY_AFTER) {
+                session.watcher.sleep(RETRY_AFTER);
+                if session.stopped.exit().is_some() {
                     break Err(failure);
                 }
             }
-            done => break done.inspect_err(|_| rollback.restore()),
+            done => break done.and(session.follower.failure.take().map_or(Ok(()), Err)),
         }
     };
-    append.print_summary(session.appended, done.is_ok())?;
+    if done.is_err() {
+        rollback.restore();
+    }
+    append.print_summary(session.follower.appended, done.is_ok())?;
     done.map(|()| ExitCode::SUCCESS)
 }
 
 /// Returns whether a retry may succeed: the disk or the server failed, or another writer holds the log's lock.
 fn is_transient(failure: &Failure) -> bool {
-    matches!(
-        failure.kind,
-        "io" | "poisoned" | "trapped" | "closed" | "locked" | "unavailable" | "full"
-    )
+    failure.may_pass()
+        || matches!(
+            failure.kind,
+            "io" | "poisoned" | "trapped" | "closed" | "locked" | "unavailable" | "full"
+        )
+}
+
+/// Returns how many files may stay open. An open file can be read to its end after it is deleted.
+fn descriptors() -> usize {
+    #[cfg(unix)]
+    let limit = {
+        super::super::serve::set_file_limit(None);
+        rustix::process::getrlimit(rustix::process::Resource::Nofile).current
+    };
+    #[cfg(not(unix))]
+    let limit = None::<u64>;
+    // Leave some to the log. At a rotation, a file needs two.
+    let files = limit.unwrap_or(u64::MAX).saturating_sub(64) / 3;
+    usize::try_from(files).unwrap_or(usize::MAX).min(16_384)
+}
+
+/// The seeded test plants bugs to show that it finds them.
+#[cfg(not(all(test, unix)))]
+const fn is_planted(_: &str) -> bool {
+    false
 }
 
 /// The state that is kept across retries. Each attempt reopens the log.
 struct Session<'a> {
     append: &'a Append,
+    follower: Follower<'a>,
+    watcher: Watcher,
     stopped: Stopped,
-    woken: Receiver<()>,
-    appended: Appended,
     /// Whether to retry failures. True once the log was opened, and always for a remote log, whose server may start
     /// later.
     has_begun: bool,
     /// Whether the last attempt failed.
     is_failing: bool,
-    /// For each file, its [`FollowedFile::start`].
-    starts: Vec<Option<Start>>,
 }
 
 impl Session<'_> {
-    fn is_stopped(&self, wait: Duration) -> bool {
-        self.woken.recv_timeout(wait) != Err(RecvTimeoutError::Timeout)
-    }
-
     fn run(&mut self) -> Result<(), Failure> {
-        let append = self.append;
-        let log = open_to_write(&append.engine, &append.dir, append.storage.options())?;
+        let to = Destination::open(self.append)?;
         self.has_begun = true;
-        let paths = append.files.iter().zip(&self.starts);
-        let mut files = paths
-            .map(|(path, &start)| FollowedFile::new(append, &*log, path, start))
-            .collect::<Result<Vec<_>, _>>()?;
-        refuse_overlap(&files)?;
-        if append.follow && !self.is_failing {
-            note_if_new(&*log, &append.dir);
+        if self.append.follow && !self.is_failing {
+            note_if_new(&*to.log, &self.append.dir);
         }
-        let done = self.append_all(&mut files);
-        for (file, start) in files.iter().zip(&mut self.starts) {
-            *start = file.start();
-            self.appended.include(&file.appender.appended);
-        }
-        drop(files);
-        let closed = log.close().map_err(Failure::from);
-        done.and(closed)
+        let done = self.follower.load(&to).and_then(|()| self.append_all(&to));
+        self.print_notes();
+        let stored = done.and_then(|()| self.follower.store(&to, Some(false)));
+        let closed = to.log.close().map_err(Failure::from);
+        stored.and(closed)
     }
 
-    fn append_all(&mut self, files: &mut [FollowedFile<'_>]) -> Result<(), Failure> {
-        let mut failed = None;
-        loop {
-            let (mut is_busy, mut has_ended) = (false, true);
-            for file in &mut *files {
-                if self.stopped.exit().is_some() {
-                    return file.appender.append_whole();
-                }
-                if file.is_suspended() {
-                    continue;
-                }
-                match file.step(&self.stopped) {
-                    Ok(step) => {
-                        is_busy |= step == Step::Read;
-                        has_ended &= step == Step::Ended;
-                    }
-                    Err(failure) if matches!(failure.kind, "unreadable" | "too_large") => {
-                        // Continue with the other files.
-                        file.suspend(&failure);
-                        failed.get_or_insert(failure);
-                    }
-                    Err(failure) => return Err(failure),
-                }
-            }
-            if self.is_failing && files.iter().any(|file| file.is_being_read()) {
-                self.is_failing = false;
-                note("appending again");
-            }
-            if has_ended && self.append.resume {
-                return failed.map_or(Ok(()), Err);
-            }
-            if !is_busy && self.is_stopped(POLL_INTERVAL) {
-                return Ok(());
-            }
-        }
+    fn print_notes(&mut self) {
+        self.follower.notes.drain(..).for_each(|it| note(&it));
     }
-}
 
-/// Fails if a file is listed twice or is a rotated part of another listed file, because its lines would be appended
-/// twice. A glob such as `access.log*` can cause this.
-fn refuse_overlap(files: &[FollowedFile<'_>]) -> Result<(), Failure> {
-    for (at, part) in files.iter().enumerate() {
-        let twice = files[..at].iter().find(|it| it.path == part.path);
-        let mut all = files.iter();
-        let whole = all.find(|it| parts::is_part_of(&part.path, &it.path));
-        if let Some(file) = twice.or(whole) {
-            let (part, file) = (part.path.display(), file.path.display());
-            return Err(Failure::usage(format!(
-                "the lines of {part} would be appended twice; give only {file}: its rotated parts are found automatically"
-            )));
+    fn append_all(&mut self, to: &Destination) -> Result<(), Failure> {
+        let is_following = self.append.follow;
+        // When the next search for files is due, and the earliest time for it.
+        let (mut search, mut search_earliest) = (Some(Instant::now()), Instant::now());
+        let (mut store, mut store_after, mut is_first) = (None, STORE_AFTER, true);
+        while self.stopped.exit().is_none() {
+            let now = Instant::now();
+            if search.is_some_and(|it| it <= now) {
+                let trail = self.follower.discover(to, std::mem::take(&mut is_first))?;
+                let is_watched =
+                    is_following && self.watcher.watch_only(trail, &self.follower.watched());
+                search_earliest = Instant::now() + now.elapsed() * SEARCH_SHARE;
+                let after = if is_watched {
+                    SEARCH_WATCHED
+                } else {
+                    SEARCH_UNWATCHED
+                };
+                search = is_following.then(|| search_earliest.max(now + after));
+            }
+            self.append_round(to)?;
+            let now = Instant::now();
+            if store.is_some_and(|it| it <= now) {
+                self.follower.store(to, None)?;
+                (store, store_after) = (None, STORE_AFTER.max(now.elapsed() * STORE_SHARE));
+            }
+            store = store.or(self
+                .follower
+                .has_unstored_positions()
+                .then(|| now + store_after));
+            if self.follower.has_missing {
+                search = Some(search_earliest);
+            }
+            let due = self.follower.due().into_iter().chain(search).min();
+            let Some(due) = due else { return Ok(()) };
+            let time = due
+                .min(store.unwrap_or(due))
+                .saturating_duration_since(Instant::now());
+            if !time.is_zero() {
+                self.follower.context.listings = Default::default();
+                self.watcher.sleep(time.min(GATHER));
+            }
+            let events = self.watcher.wait(time.saturating_sub(GATHER));
+            self.follower.wake(&events);
+            if events.has_moves {
+                search = Some(search_earliest);
+            }
         }
+        Ok(())
     }
-    Ok(())
+
+    fn append_round(&mut self, to: &Destination) -> Result<(), Failure> {
+        let watcher = Some(&mut self.watcher).filter(|_| self.append.follow);
+        let mut round = self.follower.read(to, watcher)?;
+        self.print_notes();
+        self.follower.open(to, &mut round)?;
+        let (outcomes, mut acknowledged) = (self.follower.send(to, &round), Vec::new());
+        let committed = self.follower.commit(to, round, outcomes, &mut acknowledged);
+        acknowledged
+            .into_iter()
+            .try_for_each(|it| self.append.print_ack(it))?;
+        if committed.is_ok() && std::mem::take(&mut self.is_failing) {
+            note("appending again");
+        }
+        committed
+    }
 }

@@ -67,11 +67,7 @@ impl<'a> ProducerHistory<'a> {
 
 /// Returns the last record of a producer. Uses the log's cache of recent producers. On a cache miss, searches the
 /// segments from newest to oldest.
-pub(super) fn last_of(
-    log: &dyn Engine,
-    id: &[u8],
-    stopped: &Stopped,
-) -> Result<Option<ProducerLast>> {
+fn last_of(log: &dyn Engine, id: &[u8], stopped: &Stopped) -> Result<Option<ProducerLast>> {
     let remembered = log.producer_last(id)?;
     if remembered.is_some() {
         return Ok(remembered);

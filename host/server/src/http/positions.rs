@@ -1,0 +1,43 @@
+//! Exchanges the positions of followed files with `proglog append --follow`.
+
+use axum::response::Response;
+
+use super::{call::Call, json};
+use crate::{Outcome, ServerError, positions, served::ServedLog};
+
+pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
+    let (log, stream) = call.log()?;
+    let owner = call.owner();
+    let now_ms = call.server.streams()?.wall_ms();
+    let body = call.records_body().await?;
+    let parse = |body: &[u8]| {
+        serde_json::from_slice(body).map_err(|error| {
+            ServerError::invalid(format!(
+                "{error}; send JSON like {{\"origins\":[\"HOST\"],\"files\":[]}}"
+            ))
+        })
+    };
+    let (request, _memory) = call.parse(body, false, parse).await?;
+    let exchange = move |log: &ServedLog| {
+        // Excludes cuts and other exchanges. Appends continue.
+        let _alone = log.pause_maintenance();
+        let (response, changed) = log.inspect(|engine, _| {
+            let end = engine.next_offset()?;
+            if engine.durable_offset()? < end {
+                log.flush()?;
+            }
+            let home = log.readers.home();
+            let stored_id = |id: &str| owner.producer_id(id.into()).ok();
+            Ok(positions::update(
+                engine, end, home, request, now_ms, &stored_id,
+            )?)
+        })?;
+        if let Some(changed) = changed {
+            log.readers.write_beside(positions::FILE, &changed)?;
+        }
+        Ok(response)
+    };
+    let mut response = log.call(exchange).await?;
+    response.is_json = stream.is_some_and(|it| it.is_json);
+    json(&response)
+}

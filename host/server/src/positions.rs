@@ -1,0 +1,398 @@
+//! `positions.json`: how far `proglog append --follow` has read each file. The command line uses this module.
+//!
+//! A position is atomic with its lines: each followed file has a producer, the sequence is the position, and the last
+//! record of each batch has the header [`MARK_HEADER`]. `positions.json` is a checkpoint of those records that outlives
+//! them. [`exchange`] brings it up to date from the log, so a follower that is killed between two checkpoints loses
+//! nothing. Only if retention removes records first is a position [in doubt](FilePosition::is_in_doubt).
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use proglog::{Frame, Offset, Record};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    Engine, Error, ErrorKind, Home, Result,
+    access::sha256,
+    served::{flush, sound_records},
+};
+
+pub(crate) const FILE: &str = "positions.json";
+/// The header with the follower's fingerprint of the file. Only the follower interprets its value.
+pub const MARK_HEADER: &str = "file-mark";
+const MARK_BYTES_MAX: usize = 128;
+const POSITION_BYTES_MAX: usize = 16 << 10;
+/// Beyond this size, the files that have been idle longest are forgotten. Each change rewrites the whole checkpoint.
+const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
+/// The approximate size of a position in JSON, without its texts.
+const POSITION_OVERHEAD_BYTES: usize = 140;
+const READ_BYTES: usize = 64 << 10;
+
+/// How far one followed file was appended.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FilePosition {
+    /// The producer of the file's records.
+    pub id: String,
+    /// That id in base64 as the records have it, if a user's token has changed it. Only the checkpoint has this.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stored_id: String,
+    /// The sequence of the file's last record, or 0.
+    pub sequence: u64,
+    /// The offset of that record.
+    pub offset: Option<Offset>,
+    /// The value of its [`MARK_HEADER`]. Empty if it has none, as in logs of the first release.
+    pub mark: String,
+    /// The name of the follower's machine. `None`, and the paths are empty, if only records mention the file.
+    pub origin: Option<String>,
+    /// The absolute path by which the file is followed.
+    pub path: String,
+    /// The file's path without symbolic links, if that differs.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub target: String,
+    /// Identifies the file's directory if that is moved. 0 if unknown.
+    pub directory: u64,
+    /// Whether a follower may append lines before it next updates the checkpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_open: bool,
+    /// Whether the file no longer exists, and was read to its end.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_gone: bool,
+    /// Whether records were removed unseen while the file was open, so that later lines may have been appended.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_in_doubt: bool,
+}
+
+/// What a follower sends.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Request {
+    /// Positions to store. The log's records take precedence.
+    pub files: Vec<FilePosition>,
+    /// Asks for the positions of these machines, and for those of unknown machines.
+    pub origins: Vec<String>,
+    /// Whether the follower is starting, or does not know whether its last append has succeeded.
+    pub is_loading: bool,
+}
+
+/// What a follower gets.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Response {
+    /// The positions that were asked for, and those that are ahead of the ones that were sent.
+    pub files: Vec<FilePosition>,
+    /// If set, a file that is older than this time may have had lines in the log although it has no position.
+    pub incomplete_ms: Option<u64>,
+    /// Whether the log is a stream that takes only JSON.
+    pub is_json: bool,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Checkpoint {
+    /// Sorted by [key](FilePosition::key).
+    files: Vec<FilePosition>,
+    incomplete_ms: Option<u64>,
+    /// The records below this offset are included.
+    end: Offset,
+    /// The hash of the record before `end`. It shows whether the log still has the same records.
+    last: Option<String>,
+}
+
+type Files = BTreeMap<String, FilePosition>;
+
+/// Brings the checkpoint in `home` up to date, stores the request's positions durably, and answers the request. The
+/// caller must be the log's writer. Without a `home`, searches the whole log and stores nothing.
+///
+/// # Errors
+///
+/// [`ErrorKind::InvalidArgument`] for an invalid position, and the errors of reading the log and writing the file.
+pub fn exchange(
+    log: &dyn Engine,
+    home: Option<&Home>,
+    request: Request,
+    now_ms: u64,
+) -> Result<Response> {
+    let end = log.next_offset()?;
+    if log.durable_offset()? < end {
+        flush(log)?;
+    }
+    let (response, changed) = update(log, end, home, request, now_ms, &|id| Some(id.into()))?;
+    if let Some((home, changed)) = home.zip(changed) {
+        home.write_json(FILE, &changed)?;
+    }
+    Ok(response)
+}
+
+/// Reads the checkpoint of the log in `from`, calls `copy_records`, and then writes the checkpoint to `to`. In this
+/// order the checkpoint is never ahead of the copied records.
+///
+/// # Errors
+///
+/// The error of `copy_records`, and [`ErrorKind::Io`].
+pub fn copy_with<E: From<Error>>(
+    from: &Home,
+    to: &Home,
+    copy_records: impl FnOnce() -> Result<(), E>,
+) -> Result<(), E> {
+    let content = from.backend.read(FILE)?;
+    copy_records()?;
+    Ok(content.map_or(Ok(()), |it| to.backend.write(FILE, &it))?)
+}
+
+/// Does the work of [`exchange`] for the durable records below `end`. Returns the checkpoint if it must be stored.
+/// `stored_id` returns the id that a producer of this follower has in records.
+pub(crate) fn update(
+    log: &dyn Engine,
+    end: Offset,
+    home: Option<&Home>,
+    request: Request,
+    now_ms: u64,
+    stored_id: &dyn Fn(&str) -> Option<Vec<u8>>,
+) -> Result<(Response, Option<Checkpoint>)> {
+    let key_of = |id: &str| Some(key(&stored_id(id)?).into_owned());
+    request
+        .files
+        .iter()
+        .try_for_each(|it| it.check(key_of(&it.id).is_some()))?;
+    let stored = match home.map_or(Ok(None), |home| home.read_json::<Checkpoint>(FILE)) {
+        // `read_json` has reported the damage. The search restores all positions whose records remain.
+        Err(error) if error.kind() == ErrorKind::Corrupt => None,
+        stored => stored?,
+    };
+    let is_new = stored.is_none();
+    let stored = stored.unwrap_or_default();
+    let by_id = stored
+        .files
+        .iter()
+        .map(|it| (it.key().to_owned(), it.clone()));
+    let (mut files, mut from): (Files, _) = (by_id.collect(), stored.end);
+    let last = hash_before(log, from)?;
+    if from > end || last.is_some() && stored.last.is_some() && last != stored.last {
+        forget_cut(log, end, &mut files)?;
+        from = log.lowest_offset()?;
+    }
+    let unseen = search(log, from, end, &mut files)?;
+    let is_stale = |it: &&mut FilePosition| unseen.is_some_and(|end| it.offset < Some(end));
+    for file in files.values_mut().filter(is_stale) {
+        file.is_in_doubt |= file.is_open;
+    }
+    let is_loading = request.is_loading;
+    let mut response = Response::default();
+    for mut sent in request.files {
+        let key = key_of(&sent.id).unwrap_or_default();
+        sent.stored_id = Some(key.clone())
+            .filter(|it| *it != sent.id)
+            .unwrap_or_default();
+        let (file, sequence) = (files.entry(key).or_default(), sent.sequence);
+        file.merge(sent, log, end, is_loading)?;
+        if !is_loading && file.sequence > sequence {
+            response.files.push(file.clone());
+        }
+    }
+    let mut files: Vec<_> = files.into_values().collect();
+    let is_incomplete = forget_idle(&mut files) || is_new && unseen.is_some();
+    response.incomplete_ms = is_incomplete.then_some(now_ms).or(stored.incomplete_ms);
+    let is_asked = |it: &&FilePosition| match &it.origin {
+        Some(origin) => request.origins.contains(origin),
+        None => !request.origins.is_empty(),
+    };
+    response
+        .files
+        .extend(files.iter().filter(is_asked).cloned());
+    // A user sees only her own files.
+    response
+        .files
+        .retain(|it| key_of(&it.id).as_deref() == Some(it.key()));
+    response
+        .files
+        .iter_mut()
+        .for_each(|it| it.stored_id.clear());
+    let checkpoint = Checkpoint {
+        files,
+        incomplete_ms: response.incomplete_ms,
+        end,
+        last: hash_before(log, end)?,
+    };
+    let is_changed = checkpoint != stored;
+    Ok((response, is_changed.then_some(checkpoint)))
+}
+
+impl FilePosition {
+    /// Identifies the producer of the file's records.
+    fn key(&self) -> &str {
+        if self.stored_id.is_empty() {
+            &self.id
+        } else {
+            &self.stored_id
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let origin = self.origin.as_ref().map_or(0, String::len);
+        let texts = self.id.len() + self.mark.len() + origin + self.path.len() + self.target.len();
+        POSITION_OVERHEAD_BYTES + texts
+    }
+
+    fn check(&self, is_allowed: bool) -> Result<()> {
+        if is_allowed && file_id(self.id.as_bytes()).is_some() && self.bytes() <= POSITION_BYTES_MAX
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "a position needs the id of a followed file, and may have up to {POSITION_BYTES_MAX} bytes; send \
+             positions as `proglog append --follow` does"
+        );
+        Err(Error::new(ErrorKind::InvalidArgument, message))
+    }
+
+    /// Takes over what a follower has sent. Moves the position only forward, and only to a record that was removed:
+    /// the search has found all others.
+    fn merge(&mut self, sent: Self, log: &dyn Engine, end: Offset, is_loading: bool) -> Result<()> {
+        let is_taken = match sent.offset {
+            _ if sent.sequence <= self.sequence => sent.sequence == self.sequence,
+            Some(offset) => offset < end && read(log, offset)?.is_none(),
+            None => false,
+        };
+        let known = std::mem::replace(self, sent);
+        self.is_in_doubt |= is_loading && known.is_in_doubt;
+        if !is_taken {
+            (self.sequence, self.offset, self.mark) = (known.sequence, known.offset, known.mark);
+            self.is_in_doubt = known.is_in_doubt;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a producer's id as text if it has the form of a followed file's: it ends with `#` and 12 hexadecimal digits.
+fn file_id(id: &[u8]) -> Option<&str> {
+    let (name, hash) = id.split_last_chunk::<12>().filter(|_| id.len() <= 32)?;
+    let is_of_file = name.ends_with(b"#") && hash.iter().all(u8::is_ascii_hexdigit);
+    str::from_utf8(id).ok().filter(|_| is_of_file)
+}
+
+fn key(producer: &[u8]) -> Cow<'_, str> {
+    file_id(producer).map_or_else(|| BASE64_STANDARD.encode(producer).into(), Cow::from)
+}
+
+/// Notes the positions in the records from `from` to `end`. If some of those were removed, returns their end.
+fn search(
+    log: &dyn Engine,
+    mut from: Offset,
+    end: Offset,
+    files: &mut Files,
+) -> Result<Option<Offset>> {
+    let mut unseen = None;
+    while from < end {
+        let mut frames = match log.read_batch(from, READ_BYTES) {
+            Err(error) if error.kind() == ErrorKind::OffsetOutOfRange => {
+                let lowest = log.lowest_offset()?;
+                if lowest <= from {
+                    return Err(error);
+                }
+                (from, unseen) = (lowest, Some(lowest));
+                continue;
+            }
+            Err(error) if error.kind() == ErrorKind::Corrupt => Default::default(),
+            frames => frames?,
+        };
+        let (before, mut last) = (from, None);
+        while let Some(Ok(frame)) = frames.next_frame()
+            && frame.offsets().start < end
+        {
+            from = frame.offsets().end;
+            if let Frame::Record(record) = frame {
+                note(&record, files);
+                last = Some(record);
+            }
+        }
+        if from == before {
+            // The slow way gets past damage.
+            sound_records(log, from..end, |record| note(record, files))?;
+            let lowest = log.lowest_offset()?;
+            return Ok(Some(lowest).filter(|&it| it > from).or(unseen));
+        }
+        // A batch has one producer, so its last record says all. Skip to that, unless it was removed.
+        if let Some(record) = last.filter(|it| (from..end).contains(&it.batch_last()))
+            && let Some(last) = read(log, record.batch_last())?
+            && u64::from(last.batch_records()) > last.offset().since(record.offset())
+        {
+            note(&last, files);
+            from = last.offset().next();
+        }
+    }
+    Ok(unseen)
+}
+
+fn note(record: &Record, files: &mut Files) {
+    let Some(producer) = record.producer() else {
+        return;
+    };
+    let (key, id) = (key(producer.id), file_id(producer.id));
+    let marks = record.headers().filter(|(name, _)| *name == MARK_HEADER);
+    let mark = marks.last().filter(|it| it.1.len() <= MARK_BYTES_MAX);
+    let file = match files.get_mut(&*key) {
+        Some(file) => file,
+        None if id.is_none() && mark.is_none() => return,
+        None => files.entry(key.to_string()).or_insert(FilePosition {
+            id: id.unwrap_or_default().to_owned(),
+            stored_id: if id.is_none() {
+                key.into_owned()
+            } else {
+                String::new()
+            },
+            ..FilePosition::default()
+        }),
+    };
+    if file.offset < Some(record.offset()) {
+        file.mark = mark.map_or(String::new(), |it| String::from_utf8_lossy(it.1).into());
+        (file.sequence, file.offset) = (producer.sequence, Some(record.offset()));
+        (file.is_in_doubt, file.is_gone) = (false, false);
+    }
+}
+
+/// Forgets the positions whose records were cut from the end of the log, so that their lines are appended again.
+fn forget_cut(log: &dyn Engine, end: Offset, files: &mut Files) -> Result<()> {
+    let has_removals = log.lowest_offset()? > Offset(0);
+    for file in files.values_mut() {
+        let Some(offset) = file.offset else { continue };
+        let is_same = |record: Record| {
+            let producer = record.producer();
+            producer.is_some_and(|it| key(it.id) == file.key() && it.sequence == file.sequence)
+        };
+        if offset >= end || !read(log, offset)?.is_none_or(is_same) {
+            (file.sequence, file.offset, file.mark) = (0, None, String::new());
+            (file.is_in_doubt, file.is_gone) = (has_removals, false);
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the checkpoint within its size. Returns whether a file that may still exist was forgotten.
+fn forget_idle(files: &mut Vec<FilePosition>) -> bool {
+    let mut bytes: usize = files.iter().map(FilePosition::bytes).sum();
+    let mut is_missed = false;
+    if bytes > CHECKPOINT_BYTES_MAX {
+        files.sort_by_key(|it| std::cmp::Reverse((!it.is_gone, it.is_open, it.offset)));
+        while let Some(file) = files.pop_if(|_| bytes > CHECKPOINT_BYTES_MAX) {
+            bytes -= file.bytes();
+            is_missed |= !file.is_gone;
+        }
+        files.sort_by(|a, b| a.key().cmp(b.key()));
+    }
+    is_missed
+}
+
+/// Reads a record. Returns `None` if it is missing, removed or damaged.
+fn read(log: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
+    use ErrorKind::{Corrupt, Gap, OffsetOutOfRange};
+    match log.read(offset) {
+        Err(error) if matches!(error.kind(), Corrupt | Gap | OffsetOutOfRange) => Ok(None),
+        record => record.map(Some),
+    }
+}
+
+fn hash_before(log: &dyn Engine, end: Offset) -> Result<Option<String>> {
+    let last = end.0.checked_sub(1);
+    let record = last.map_or(Ok(None), |last| read(log, Offset(last)))?;
+    Ok(record.map(|it| sha256(it.frame())))
+}

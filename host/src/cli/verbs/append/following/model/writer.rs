@@ -1,0 +1,420 @@
+//! A program that writes a log file, and what operators do to its files.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    fs::{self, File},
+    io::Write,
+    os::unix::fs::{FileExt, symlink},
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use flate2::{Compression, write::GzEncoder};
+
+/// Begins each part of some writers, so that their parts and files have equal beginnings.
+const BANNER: &str = "starting";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Scheme {
+    /// `app.log.1` is the newest part: logrotate, Python's `RotatingFileHandler`, Docker.
+    Numbered,
+    /// Likewise, by copy and truncation.
+    Copied,
+    /// Likewise, and the writer continues at its old position.
+    CopiedWithHole,
+    /// Likewise, in logrotate's `olddir`.
+    Subdirectory,
+    /// `app.1.log` is the newest part: logback's fixed window.
+    Window,
+    /// `app-1.log` is the oldest part: log4j.
+    Rising,
+    /// `app.2026-12-25.10.log`: logback and log4j.
+    DateAndCounter,
+    /// `app-12-30-2026-1.log`: log4j's example.
+    MonthFirst,
+    /// `app.log.2026-12-25_23`: Python's `TimedRotatingFileHandler`.
+    Timed,
+    /// `app.log.20261225-235959`: the kubelet.
+    Kubelet,
+    /// `app.log` is a link to `app-2026-12-25.log`.
+    Link,
+    /// The directory is a link that each deployment switches.
+    Deployment,
+}
+
+const SCHEMES: [Scheme; 12] = [
+    Scheme::Numbered,
+    Scheme::Copied,
+    Scheme::CopiedWithHole,
+    Scheme::Subdirectory,
+    Scheme::Window,
+    Scheme::Rising,
+    Scheme::DateAndCounter,
+    Scheme::MonthFirst,
+    Scheme::Timed,
+    Scheme::Kubelet,
+    Scheme::Link,
+    Scheme::Deployment,
+];
+
+pub(super) struct Writer {
+    number: usize,
+    directory: PathBuf,
+    is_pattern: bool,
+    scheme: Scheme,
+    /// How many rotations later a part is compressed.
+    compression_delay: Option<usize>,
+    keeps_times: bool,
+    has_banner: bool,
+    /// The rotated parts, oldest first, each without its compression's extension.
+    parts: Vec<PathBuf>,
+    position: u64,
+    /// The second half of a line that is half written.
+    rest: String,
+    written: Vec<String>,
+    /// The indexes in `written` of the lines whose part was deleted before it was rotated.
+    destroyed: HashSet<usize>,
+    /// The index of the current part's first line.
+    first: usize,
+    pub(super) was_destroyed: bool,
+    /// All lines that the log has ever had.
+    pub(super) appended: Vec<String>,
+    /// The start of a long line, by the sequence of its last piece.
+    pub(super) pieces: HashMap<u64, String>,
+}
+
+/// Waits until files get later times.
+pub(super) fn tick() {
+    thread::sleep(Duration::from_millis(11));
+}
+
+fn compressed(path: &Path) -> PathBuf {
+    path.with_added_extension("gz")
+}
+
+impl Writer {
+    pub(super) fn new(root: &Path, number: usize, is_pattern: bool, random: &mut Rng) -> Self {
+        let scheme = SCHEMES[random.usize(..SCHEMES.len())];
+        let mut this = Self {
+            number,
+            directory: root.join(format!("w{number}")),
+            is_pattern,
+            scheme,
+            compression_delay: [None, Some(0), Some(1)][random.usize(..3)],
+            keeps_times: random.bool(),
+            has_banner: random.bool(),
+            parts: Vec::new(),
+            position: 0,
+            rest: String::new(),
+            written: Vec::new(),
+            destroyed: HashSet::new(),
+            first: 0,
+            was_destroyed: false,
+            appended: Vec::new(),
+            pieces: HashMap::new(),
+        };
+        match scheme {
+            Scheme::Deployment => this.deploy(),
+            _ => fs::create_dir_all(this.directory.join("old")).unwrap(),
+        }
+        if scheme == Scheme::Link {
+            symlink(this.name(0), this.path()).unwrap();
+        }
+        this.begin_part();
+        this.add_line(10);
+        this
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.directory.join("app.log")
+    }
+
+    /// Returns whether a text mentions one of this writer's files.
+    pub(super) fn owns(&self, text: &str) -> bool {
+        text.contains(&format!("/w{}", self.number))
+    }
+
+    /// Returns the name of a part. `n` counts from the newest part or from the oldest, as the scheme does.
+    fn name(&self, n: usize) -> String {
+        match self.scheme {
+            Scheme::Numbered | Scheme::Copied | Scheme::CopiedWithHole | Scheme::Deployment => {
+                format!("app.log.{}", n + 1)
+            }
+            Scheme::Subdirectory => format!("old/app.log.{}", n + 1),
+            Scheme::Window => format!("app.{}.log", n + 1),
+            Scheme::Rising => format!("app-{}.log", n + 8),
+            Scheme::DateAndCounter if n < 3 => format!("app.2026-12-25.{}.log", n + 8),
+            Scheme::DateAndCounter => format!("app.2026-12-26.{}.log", n - 3),
+            Scheme::MonthFirst if n < 3 => format!("app-12-31-2026-{}.log", n + 8),
+            Scheme::MonthFirst => format!("app-01-01-2027-{}.log", n - 2),
+            Scheme::Timed => format!(
+                "app.log.2026-12-{}_{:02}",
+                25 + (n + 22) / 24,
+                (n + 22) % 24
+            ),
+            Scheme::Kubelet => format!("app.log.20261225-2359{n:02}"),
+            Scheme::Link => format!("app-2026-12-{:02}.log", n + 1),
+        }
+    }
+
+    fn add(&mut self, text: &str) {
+        let file = File::options().write(true).open(self.path()).unwrap();
+        file.write_all_at(text.as_bytes(), self.position).unwrap();
+        self.position += text.len() as u64;
+    }
+
+    fn new_line(&mut self, bytes: usize) -> String {
+        let line = format!(
+            "{}-{} {}",
+            self.number,
+            self.written.len(),
+            "é".repeat(bytes / 2)
+        );
+        self.written.push(line.clone());
+        line + "\n"
+    }
+
+    fn add_line(&mut self, bytes: usize) {
+        let line = self.new_line(bytes);
+        self.add(&line);
+    }
+
+    fn end_line(&mut self) {
+        let rest = std::mem::take(&mut self.rest);
+        if !rest.is_empty() {
+            self.add(&rest);
+        }
+    }
+
+    fn begin_part(&mut self) {
+        File::create(self.path()).unwrap();
+        self.first = self.written.len();
+        if self.scheme != Scheme::CopiedWithHole {
+            self.position = 0;
+        }
+        if self.has_banner {
+            self.written.push(BANNER.to_owned());
+            self.add(&format!("{BANNER}\n"));
+        }
+    }
+
+    /// Ends the part with a line of its own. Parts with exactly the same content cannot be told apart.
+    pub(super) fn finish(&mut self) {
+        self.end_line();
+        self.add_line(0);
+    }
+
+    pub(super) fn write(&mut self, random: &mut Rng) -> &'static str {
+        self.end_line();
+        for _ in 0..random.usize(1..5) {
+            self.add_line([0, 10, 10, 100, 700, 700, 5000][random.usize(..7)]);
+        }
+        if random.u8(..3) == 0 {
+            let line = self.new_line(0);
+            self.add(&line[..2]);
+            self.rest = line[2..].to_owned();
+        }
+        // Other programs write beside it.
+        for name in ["app.8080.log", "app-500.log", "app.log.4711"] {
+            let other = File::options()
+                .append(true)
+                .create(true)
+                .open(self.directory.join(name));
+            other
+                .unwrap()
+                .write_all(format!("{BANNER}\nof another program\n").as_bytes())
+                .unwrap();
+        }
+        "write"
+    }
+
+    fn deploy(&mut self) {
+        let release = format!("releases/w{}-{}", self.number, self.written.len());
+        fs::create_dir_all(self.directory.with_file_name(&release)).unwrap();
+        let _ = fs::remove_file(&self.directory);
+        symlink(release, &self.directory).unwrap();
+    }
+
+    pub(super) fn rotate(&mut self, random: &mut Rng) -> &'static str {
+        use Scheme::{Copied, CopiedWithHole, Deployment, Link, Numbered, Subdirectory, Window};
+        self.finish();
+        tick();
+        let (count, scheme) = (self.parts.len(), self.scheme);
+        let is_shifted = matches!(
+            scheme,
+            Numbered | Copied | CopiedWithHole | Subdirectory | Window | Deployment
+        );
+        for at in (0..count).filter(|_| is_shifted) {
+            let (old, new) = (self.directory.join(&self.parts[at]), self.name(count - at));
+            let to = self.directory.join(&new);
+            (fs::rename(&old, &to).or_else(|_| fs::rename(compressed(&old), compressed(&to))))
+                .unwrap();
+            self.parts[at] = new.into();
+        }
+        self.parts
+            .push(self.name(if is_shifted { 0 } else { count }).into());
+        let part = self.directory.join(&self.parts[count]);
+        match scheme {
+            Copied | CopiedWithHole => drop(fs::copy(self.path(), &part).unwrap()),
+            Link => {
+                fs::remove_file(self.path()).unwrap();
+                symlink(self.name(count + 1), self.path()).unwrap();
+            }
+            _ => fs::rename(self.path(), &part).unwrap(),
+        }
+        if !matches!(scheme, Copied | CopiedWithHole) && random.bool() {
+            // The writer has not reopened its file yet.
+            let line = self.new_line(10);
+            File::options()
+                .append(true)
+                .open(&part)
+                .unwrap()
+                .write_all(line.as_bytes())
+                .unwrap();
+        }
+        tick();
+        self.begin_part();
+        if let Some(at) = self
+            .compression_delay
+            .and_then(|delay| count.checked_sub(delay))
+        {
+            self.compress(&self.directory.join(&self.parts[at]));
+        }
+        tick();
+        "rotate"
+    }
+
+    fn compress(&self, path: &Path) {
+        let mut encoder =
+            GzEncoder::new(File::create(compressed(path)).unwrap(), Compression::fast());
+        encoder.write_all(&fs::read(path).unwrap()).unwrap();
+        let file = encoder.finish().unwrap();
+        if self.keeps_times {
+            file.set_modified(fs::metadata(path).unwrap().modified().unwrap())
+                .unwrap();
+        }
+        fs::remove_file(path).unwrap();
+    }
+
+    /// Returns whether only the marked content can prove that the parts are not the files of other programs.
+    fn is_named_like_workers(&self) -> bool {
+        matches!(self.scheme, Scheme::Window | Scheme::Rising) && self.compression_delay != Some(0)
+    }
+
+    /// Replaces the file by a longer copy, as rsync does, or an editor that keeps a backup.
+    pub(super) fn replace(&mut self, random: &mut Rng) -> &'static str {
+        if self.has_banner && self.is_named_like_workers() {
+            return "nothing";
+        }
+        let (path, new) = (
+            fs::canonicalize(self.path()).unwrap(),
+            self.directory.join(".new"),
+        );
+        fs::copy(&path, &new).unwrap();
+        if random.bool() {
+            fs::rename(&path, self.directory.join("app.log~")).unwrap();
+        }
+        fs::rename(&new, path).unwrap();
+        self.finish();
+        tick();
+        "replace"
+    }
+
+    /// Deletes or empties the file, with any lines that were not appended yet.
+    pub(super) fn destroy(&mut self, random: &mut Rng) -> &'static str {
+        if self.has_banner || self.is_named_like_workers() {
+            return "nothing";
+        }
+        self.finish();
+        self.destroyed.extend(self.first..self.written.len());
+        self.was_destroyed = true;
+        if random.bool() {
+            fs::remove_file(fs::canonicalize(self.path()).unwrap()).unwrap();
+        }
+        tick();
+        self.begin_part();
+        self.add_line(700);
+        "destroy"
+    }
+
+    pub(super) fn can_move(&self) -> bool {
+        self.scheme == Scheme::Deployment || self.is_pattern
+    }
+
+    /// Renames the directory, or switches its link to a new one.
+    pub(super) fn move_directory(&mut self) -> &'static str {
+        self.finish();
+        if self.scheme == Scheme::Deployment {
+            tick();
+            self.deploy();
+            self.parts.clear();
+            self.begin_part();
+            self.finish();
+            tick();
+            return "deploy";
+        }
+        let new = self.directory.with_added_extension("moved");
+        fs::rename(&self.directory, &new).unwrap();
+        self.directory = new;
+        "move"
+    }
+
+    /// Compares the appended lines with the written ones.
+    pub(super) fn check(&self, may_repeat: bool, is_loss_noted: bool) {
+        // Each reading of the lines so far: the index of the next written line, and of the first that never came.
+        let mut readings = BTreeSet::from([(0, 0)]);
+        let is_destroyed = |at: usize| self.destroyed.contains(&at);
+        // The loss of a part needs a note if the follower has read from it.
+        let may_skip = |from: usize, to: usize| {
+            (from..to).all(is_destroyed)
+                && (is_loss_noted || may_repeat || from == 0 || !is_destroyed(from - 1))
+        };
+        for (number, line) in self.appended.iter().enumerate() {
+            let places = (0..self.written.len()).filter(|&at| self.written[at] == *line);
+            let steps =
+                places.flat_map(|at| readings.iter().map(move |&(next, end)| (at, next, end)));
+            let allowed = steps.filter(|&(at, next, end)| {
+                at == next || at <= end && may_repeat || at > end && may_skip(end, at)
+            });
+            readings = allowed
+                .map(|(at, _, end)| (at + 1, end.max(at + 1)))
+                .collect();
+            assert!(
+                !readings.is_empty(),
+                "writer {}: line {number} is out of place",
+                self.number
+            );
+        }
+        let is_complete = readings.iter().any(|it| it.1 == self.written.len());
+        assert!(
+            is_complete,
+            "writer {}: the last lines are missing",
+            self.number
+        );
+    }
+
+    pub(super) fn progress(&self) -> String {
+        format!("{}/{}", self.appended.len(), self.written.len())
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Self {
+            number,
+            scheme,
+            is_pattern,
+            compression_delay,
+            keeps_times,
+            ..
+        } = self;
+        let lines: Vec<_> = self
+            .appended
+            .iter()
+            .filter_map(|it| it.split(' ').next())
+            .collect();
+        format!(
+            "writer {number}: {scheme:?}, pattern {is_pattern}, compression {compression_delay:?}, times kept {keeps_times}; appended {lines:?}"
+        )
+    }
+}

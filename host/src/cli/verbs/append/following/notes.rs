@@ -1,0 +1,117 @@
+//! The notes about followed files. Each names the file, and says which lines may be missing, repeated or changed.
+
+use std::{io, path::Path};
+
+use super::{lines::Change, part::OpenPart};
+use crate::cli::{input::coded::recognize, text::count};
+
+pub(super) fn change(file: &Path, change: &Change) -> String {
+    let file = file.display();
+    match change {
+        Change::Skipped(hole) => format!(
+            "skipped {} of zeros at byte {} of {file}; such a hole arises if a file is truncated and its writer does \
+             not use O_APPEND",
+            count(hole.end - hole.start, "byte"),
+            hole.start
+        ),
+        Change::Split { position } => format!(
+            "the line at byte {position} of {file} does not fit into one record, and becomes several with the header \
+             line-piece"
+        ),
+        Change::Quoted { position, lines: 1 } => {
+            format!(
+                "the line at byte {position} of {file} is not JSON, and is appended as a JSON string"
+            )
+        }
+        Change::Quoted { position, lines } => format!(
+            "the line at byte {position} of {file} and {} after it are not JSON, and are appended as JSON strings",
+            lines - 1
+        ),
+    }
+}
+
+pub(super) fn encoding(part: &OpenPart) -> io::Result<Option<String>> {
+    let (coding, _) = recognize(&part.read(0, 16)?[..])?;
+    Ok(coding.map(|coding| {
+        let (file, what) = (part.part.path.display(), coding.describe());
+        format!("{file} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines")
+    }))
+}
+
+pub(super) fn lost(file: &Path, next: Option<&Path>) -> String {
+    let next = next.map_or(String::new(), |next| {
+        format!(
+            "; continuing at the start of {}, which may repeat lines",
+            next.display()
+        )
+    });
+    format!(
+        "the last part of {} that was read no longer exists, so any later lines in it are missing{next}",
+        file.display()
+    )
+}
+
+pub(super) fn replaced(file: &Path, next: &Path) -> String {
+    format!(
+        "{} was replaced by another file; continuing at the start of {}, which may repeat lines",
+        file.display(),
+        next.display()
+    )
+}
+
+pub(super) fn in_doubt(file: &Path) -> String {
+    format!(
+        "the log's last line of {} is not known for certain, so lines may be appended again",
+        file.display()
+    )
+}
+
+pub(super) fn forgotten(file: &Path) -> String {
+    format!(
+        "the log has no line of {}, so the file is appended from its start; any lines that were removed from the log \
+         are appended again",
+        file.display()
+    )
+}
+
+pub(super) fn left_out(file: &Path, older: &Path) -> String {
+    format!(
+        "the log has no line of {} yet, so older parts such as {} are left out; to add them, run `proglog append` on \
+         them without --follow or --resume",
+        file.display(),
+        older.display()
+    )
+}
+
+pub(super) fn skipped(other: &Path, file: &Path) -> String {
+    format!(
+        "{} was not appended: it looks like a backup of {} or another program's file, or its compression is not \
+         supported; if you need its lines, append it separately",
+        other.display(),
+        file.display()
+    )
+}
+
+pub(super) fn taken_for_part(other: &Path, file: &Path) -> String {
+    format!(
+        "{} is named like a rotated part of {}, and is not followed itself; if another program writes it, follow it \
+         with another command",
+        other.display(),
+        file.display()
+    )
+}
+
+pub(super) fn maybe_moved(file: &Path, old: &str) -> String {
+    format!(
+        "{} begins like {old}, which is gone, but may be another file; it is appended from its start, which may repeat \
+         lines",
+        file.display()
+    )
+}
+
+pub(super) fn copied(file: &Path, old: &str) -> String {
+    format!(
+        "{} has the lines of {old}, which is gone; continuing after them",
+        file.display()
+    )
+}

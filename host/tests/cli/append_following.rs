@@ -1,0 +1,523 @@
+//! `append --follow` and `--resume` in trouble: retention, moves, replacements, other programs' files, lines that fit
+//! into no record, and very many files. `verbs/append/following/model.rs` combines these at random.
+
+use std::{
+    fs,
+    io::Write,
+    ops::ControlFlow,
+    os::unix::fs::{FileExt, symlink},
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::Duration,
+};
+
+use proglog::{Log, NewRecord, Options};
+use proglog_host::{EngineKind, Home, Mirror};
+use rustix::process::Signal;
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use crate::{
+    append_files::{add, gzip},
+    program::{NewLog, Running, base64, failed, json_lines, printed, proglog, run, stderr},
+    remote::Served,
+    served::Site,
+};
+
+/// A log, and a directory for the files that it gets.
+struct Files {
+    log: NewLog,
+    file: PathBuf,
+}
+
+impl Files {
+    fn new() -> Self {
+        let log = NewLog::new("native");
+        fs::create_dir(log.path().join("logs")).unwrap();
+        let file = log.path().join("logs/app.log");
+        Self { log, file }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.log.path().join("logs").join(name)
+    }
+
+    /// Appends the new lines of `app.log`, and returns the notes.
+    #[track_caller]
+    fn resume(&self) -> String {
+        self.resume_with(&self.file, &[])
+    }
+
+    #[track_caller]
+    fn resume_with(&self, file: &Path, args: &[&str]) -> String {
+        resume(&self.log.dir, file, args)
+    }
+
+    fn follow(&self, files: &[&Path]) -> Running {
+        let mut follow = self.log.verb("append", &[&"--follow", &"--acks"]);
+        follow.args(files);
+        Running::start(follow)
+    }
+
+    fn lines(&self) -> String {
+        lines(&self.log.dir)
+    }
+
+    /// Removes all records, as retention does.
+    fn remove_records(&self) {
+        let next = self.log.info()["next_offset"].to_string();
+        printed(self.log.verb("truncate", &[&"--before", &next]), b"");
+        assert_eq!(self.lines(), "");
+    }
+}
+
+#[track_caller]
+fn resume(log: &Path, file: &Path, args: &[&str]) -> String {
+    let mut command = proglog("native", "append", &[&log, &file, &"--resume"]);
+    command.args(args);
+    let output = run(command, b"");
+    assert!(output.status.success(), "{output:?}");
+    stderr(&output)
+}
+
+/// Returns the last records of a log, with spaces between them.
+fn lines(log: &Path) -> String {
+    let all = printed(proglog("native", "tail", &[&log, &"-n", &"100000"]), b"");
+    String::from_utf8(all)
+        .unwrap()
+        .trim_end()
+        .replace('\n', " ")
+}
+
+/// Waits until the follower has acknowledged an offset.
+#[track_caller]
+fn wait_for(follower: &mut Running, offset: u64) {
+    while follower.line().trim_end().parse::<u64>().unwrap() < offset {}
+}
+
+/// Waits until files get later times.
+fn tick() {
+    thread::sleep(Duration::from_millis(30));
+}
+
+#[test]
+fn a_position_outlives_retention_and_goes_with_copies_of_the_log() {
+    let files = Files::new();
+    add(&files.file, "monday-1\nmonday-2\n");
+    files.resume();
+    files.remove_records();
+    let [snapshot, mirror] = ["snapshot", "mirror"].map(|name| files.log.path().join(name));
+    printed(files.log.verb("snapshot", &[&snapshot]), b"");
+    let [from, to] = [&files.log.dir, &mirror].map(|it| Home::directory(EngineKind::Native, it));
+    Mirror::new(from, to, Options::new())
+        .catch_up(&mut |_| ControlFlow::Continue(()))
+        .unwrap();
+    add(&files.file, "monday-3\n");
+    fs::rename(&files.file, files.path("app.log.1")).unwrap();
+    add(&files.file, "tuesday-1\n");
+    for log in [files.log.dir.clone(), snapshot, mirror] {
+        assert_eq!(resume(&log, &files.file, &[]), "");
+        assert_eq!(lines(&log), "monday-3 tuesday-1");
+    }
+}
+
+#[test]
+fn a_stream_keeps_positions_through_retention_kills_and_snapshots() {
+    let mut site = Site::new("native", &["--segment-bytes-max", "1000"]);
+    let file = site.beside("app.log");
+    site.create("s", &[], "");
+    add(&file, "1\n2\n");
+    resume(site.url("s").as_ref(), &file, &[]);
+    site.ok("DELETE /v1/records/s?before=2", "");
+    site.kill_and_start();
+    let copy = site.beside("copy");
+    assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, 0);
+    add(&file, "3\n");
+    for log in [site.url("s").into(), copy.join("streams/s")] {
+        assert_eq!(resume(&log, &file, &[]), "");
+        assert_eq!(lines(&log), "3");
+    }
+    // A cut takes the position back, as it does with the lines.
+    add(&file, "4\n");
+    resume(site.url("s").as_ref(), &file, &[]);
+    site.ok("DELETE /v1/records/s?after=2", "");
+    site.append("s", "0");
+    resume(site.url("s").as_ref(), &file, &[]);
+    assert_eq!(lines(site.url("s").as_ref()), "3 0 4");
+    site.cut_short("s", "positions.json");
+    add(&file, "5\n");
+    resume(site.url("s").as_ref(), &file, &[]);
+    assert_eq!(lines(site.url("s").as_ref()), "3 0 4 5");
+    let invalid = json!({"files": [{"id": "no file's"}]}).to_string();
+    assert_eq!(
+        site.send("POST /v1/positions/s", &[], &invalid).status(),
+        400
+    );
+}
+
+#[test]
+fn without_a_position_whole_lines_come_again_with_a_note() {
+    let files = Files::new();
+    add(&files.file, "1\n2\n");
+    files.resume();
+    files.remove_records();
+    fs::remove_file(files.log.dir.join("positions.json")).unwrap();
+    assert!(files.resume().contains("are appended again"));
+    // A position is not used in another file.
+    fs::write(&files.file, "fresh-1\nfresh-2\n").unwrap();
+    assert!(files.resume().contains("no longer exists"));
+    assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
+}
+
+#[test]
+fn a_log_of_the_first_release_continues() {
+    for (last, rest) in [("3\n", "4\n"), ("3", "")] {
+        let files = Files::new();
+        let path = fs::canonicalize(files.path("")).unwrap().join("app.log");
+        let hash = Sha256::digest([b"\0", path.as_os_str().as_encoded_bytes()].concat());
+        let hash: String = hash[..6].iter().map(|it| format!("{it:02x}")).collect();
+        let id = format!("app.log#{hash}");
+        add(&files.path("app.log.1"), "1\n");
+        tick();
+        add(&files.file, &format!("2\n{last}"));
+        let log = Log::open(&files.log.dir, Options::new()).unwrap();
+        for (line, sequence) in [("1", 2), ("2", (1 << 44) + 2), ("3", (1 << 44) + 4)] {
+            log.append(NewRecord::new(line).producer(&id, sequence))
+                .unwrap();
+        }
+        log.close().unwrap();
+        tick();
+        add(&files.file, rest);
+        fs::rename(files.path("app.log.1"), files.path("app.log.2")).unwrap();
+        fs::write(
+            files.path("app.log.1.gz"),
+            gzip(&fs::read(&files.file).unwrap()),
+        )
+        .unwrap();
+        fs::write(&files.file, "5\n").unwrap();
+        assert_eq!(files.resume() + &files.resume(), "");
+        assert_eq!(files.lines(), format!("1 2 3 {}5", rest.replace('\n', " ")));
+    }
+}
+
+#[test]
+fn a_redacted_last_line_stays_out_whether_or_not_the_file_keeps_it() {
+    for text in ["1\nsecret\n2\n", "1\n2\n"] {
+        let files = Files::new();
+        add(&files.file, "1\nsecret\n");
+        files.resume();
+        run(files.log.verb("redact", &[&"1"]), b"");
+        fs::write(&files.file, text).unwrap();
+        files.resume();
+        assert_eq!(files.log.all(&[]), b"1\n2\n");
+    }
+}
+
+#[test]
+fn a_moved_or_linked_file_continues_and_equal_files_stay_two() {
+    let files = Files::new();
+    let path = |name: &str| files.log.path().join(name);
+    add(&files.file, "1\n");
+    files.resume();
+    fs::rename(path("logs"), path("moved")).unwrap();
+    symlink("moved", path("link")).unwrap();
+    for (directory, line) in [("moved", "2\n"), ("link", "3\n"), ("moved", "4\n")] {
+        let file = path(directory).join("app.log");
+        add(&file, line);
+        assert_eq!(files.resume_with(&file, &[]), "");
+    }
+    fs::create_dir(path("logs")).unwrap();
+    fs::copy(path("moved/app.log"), &files.file).unwrap();
+    assert_eq!(files.resume(), "");
+    assert_eq!(files.lines(), "1 2 3 4 1 2 3 4");
+}
+
+#[test]
+fn a_follower_continues_in_a_longer_copy_and_behind_a_switched_link() {
+    let files = Files::new();
+    let path = |name: &str| files.log.path().join(name);
+    symlink("logs", path("current")).unwrap();
+    add(&files.file, "a\nb\n");
+    let mut follower = files.follow(&[&path("current/app.log")]);
+    wait_for(&mut follower, 1);
+    add(&files.path("new"), "a\nb\nc\n");
+    fs::rename(files.path("new"), &files.file).unwrap();
+    wait_for(&mut follower, 2);
+    fs::write(&files.file, "a\nb\nc\nd\n").unwrap();
+    wait_for(&mut follower, 3);
+    fs::create_dir(path("next")).unwrap();
+    fs::remove_file(path("current")).unwrap();
+    symlink("next", path("current")).unwrap();
+    add(&files.file, "e\n");
+    add(&path("next/app.log"), "f\n");
+    wait_for(&mut follower, 5);
+    assert_eq!(files.lines(), "a b c d e f");
+}
+
+#[test]
+fn the_names_of_other_loggers_lose_no_part() {
+    for names in [
+        ["app-2026-03-01-10.log.gz", "app-2026-03-02-1.log.gz"],
+        ["app.2026-12-25.9.log.gz", "app.2026-12-25.10.log.gz"],
+        ["app-1.log.gz", "app-2.log.gz"],
+        ["app.log.1.gz", "app.log.gz"],
+    ] {
+        let files = Files::new();
+        add(&files.path("app.8080.log"), "of another program\n");
+        add(&files.file, "a\n");
+        files.resume();
+        for (name, line) in names.into_iter().zip(["b\n", "c\n"]) {
+            tick();
+            fs::write(files.path(name), gzip(&fs::read(&files.file).unwrap())).unwrap();
+            fs::remove_file(&files.file).unwrap();
+            add(&files.file, line);
+            add(&files.path("app.8080.log"), "of another program\n");
+        }
+        assert_eq!(files.resume(), "", "{names:?}");
+        assert_eq!(files.lines(), "a b c", "{names:?}");
+    }
+}
+
+#[test]
+fn a_long_line_becomes_marked_records_also_if_only_the_server_has_the_limit() {
+    let files = Files::new();
+    let limit = ["--record-bytes-max", "1000"];
+    let site = Site::new("native", &limit);
+    let long = "é".repeat(1500);
+    add(&files.file, &format!("a\n{long}\nb\n"));
+    for (log, args) in [
+        (files.log.dir.clone(), &limit[..]),
+        (site.url("s").into(), &[]),
+    ] {
+        let notes = resume(&log, &files.file, args);
+        assert!(notes.contains("the line at byte 2 of "), "{notes}");
+        assert_eq!(lines(&log).replace(' ', ""), format!("a{long}b"));
+        let records = printed(
+            proglog("native", "tail", &[&log, &"-n", &"99", &"--json"]),
+            b"",
+        );
+        let records = json_lines(&records);
+        let piece = |at: usize| records[at]["headers"][0].clone();
+        for (at, name) in [(1, "first"), (2, "middle"), (records.len() - 2, "last")] {
+            assert_eq!(
+                piece(at),
+                json!({"name": "line-piece", "value": base64(name)})
+            );
+        }
+    }
+    let mut plain = files.log.verb("append", &[&files.file]);
+    plain.args(limit);
+    assert_eq!(failed(plain, b"").0, 4);
+}
+
+#[test]
+fn holes_are_skipped() {
+    let files = Files::new();
+    let file = fs::File::create(&files.file).unwrap();
+    file.write_all_at(b"a\n", 0).unwrap();
+    files.resume();
+    fs::copy(&files.file, files.path("app.log.1")).unwrap();
+    file.set_len(0).unwrap();
+    file.write_all_at(b"b\n", 20_000_000).unwrap();
+    file.write_all_at(b"c\nd", 21_000_000).unwrap();
+    file.set_len(60_000_000).unwrap();
+    let notes = files.resume();
+    assert!(
+        notes.contains("zeros at byte 0 of") && notes.contains("at byte 20000002 of"),
+        "{notes}"
+    );
+    // A writer with a memory map fills the zeros at the end.
+    file.write_all_at(b"e\n", 21_000_003).unwrap();
+    assert_eq!(files.resume(), "");
+    assert_eq!(files.lines(), "a b c de");
+}
+
+#[test]
+fn a_json_stream_gets_text_as_strings_and_json_without_its_mark() {
+    let site = Site::new("native", &[]);
+    let file = site.beside("app.log");
+    site.create("s", &[], "\u{feff}0");
+    let text = b"\xef\xbb\xbf{\"n\":1}\nstarting \"up\"\ncaf\xe9\n{\"n\":2}\n";
+    fs::File::create(&file).unwrap().write_all(text).unwrap();
+    let notes = resume(site.url("s").as_ref(), &file, &[]);
+    assert!(
+        notes.contains("the line at byte 11 of ") && notes.contains("app.log"),
+        "{notes}"
+    );
+    site.ok("POST /v1/stream/s", "\u{feff}[3]");
+    site.ok("POST /v1/records/s", "\u{feff}\"NA==\"");
+    let expected = json!([0, {"n": 1}, "starting \"up\"", "café", {"n": 2}, 3, 4]);
+    assert_eq!(site.ok("GET /v1/stream/s", ""), expected);
+}
+
+#[test]
+fn a_missing_directory_stops_no_other_file() {
+    let files = Files::new();
+    let missing = files.path("later/app.log");
+    add(&files.file, "a\n");
+    let (exit, told) = failed(
+        files
+            .log
+            .verb("append", &[&missing, &files.file, &"--resume"]),
+        b"",
+    );
+    assert!(exit == 4 && told.contains("later/app.log"), "{told}");
+    let mut follower = files.follow(&[&missing, &files.file]);
+    add(&files.file, "b\n");
+    wait_for(&mut follower, 1);
+    fs::create_dir(files.path("later")).unwrap();
+    add(&missing, "c\n");
+    wait_for(&mut follower, 2);
+    assert_eq!(files.lines(), "a b c");
+}
+
+#[test]
+fn a_pattern_finds_later_files_and_records_name_them() {
+    let files = Files::new();
+    let pod = |name: &str, text: &str| {
+        fs::create_dir_all(files.path(name)).unwrap();
+        add(&files.path(name).join("0.log"), text);
+    };
+    pod("a/web", "up\n");
+    let pattern = files.path("*/*/*.log*");
+    let mut follower = files.follow(&[&pattern, "--path-header".as_ref(), "file".as_ref()]);
+    wait_for(&mut follower, 0);
+    fs::rename(
+        files.path("a/web/0.log"),
+        files.path("a/web/0.log.20261225-120000"),
+    )
+    .unwrap();
+    pod("a/web", "rotated\n");
+    wait_for(&mut follower, 1);
+    fs::remove_dir_all(files.path("a")).unwrap();
+    pod("b/web", "up\n");
+    wait_for(&mut follower, 2);
+    follower.signal(Signal::TERM);
+    assert_eq!(follower.end().0, Some(0));
+    files.resume_with(&files.path("**/0.log"), &[]);
+    assert_eq!(files.lines(), "up rotated up");
+    let last = json_lines(&files.log.all(&["--json"])).remove(2);
+    let path = base64(files.path("b/web/0.log").to_str().unwrap());
+    assert_eq!(last["headers"][0], json!({"name": "file", "value": path}));
+}
+
+#[test]
+fn more_files_are_followed_than_descriptors_and_remembered_producers() {
+    const FILES: usize = 1500;
+    let files = Files::new();
+    // The positions do not fit into one request.
+    let site = Site::new("native", &["--body-bytes-max", "200K"]);
+    for (round, log) in [files.log.dir.clone(), site.url("s").into()]
+        .iter()
+        .enumerate()
+    {
+        for line in ["first", "second"] {
+            for file in 0..FILES {
+                add(
+                    &files.path(&format!("{round}x{file}.log")),
+                    &format!("{line}\n"),
+                );
+            }
+            let mut command = Command::new("sh");
+            command.args([
+                "-c",
+                r#"ulimit -n 80 && exec "$0" append "$1" "$2" --resume"#,
+            ]);
+            command.arg(env!("CARGO_BIN_EXE_proglog")).arg(log);
+            let output = command
+                .arg(files.path(&format!("{round}x*.log")))
+                .output()
+                .unwrap();
+            assert!(
+                output.status.success() && output.stderr.is_empty(),
+                "{output:?}"
+            );
+        }
+        assert_eq!(
+            lines(log),
+            ("first ".repeat(FILES) + &"second ".repeat(FILES)).trim_end()
+        );
+    }
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_deleted_file_is_read_to_its_end_and_closed() {
+    let files = Files::new();
+    add(&files.file, "a\n");
+    let mut follower = files.follow(&[&files.file]);
+    wait_for(&mut follower, 0);
+    let mut file = fs::File::options().append(true).open(&files.file).unwrap();
+    file.write_all(b"b\nc").unwrap();
+    fs::remove_file(&files.file).unwrap();
+    while !follower.error_line().contains("waiting for") {}
+    let open = fs::read_dir(format!("/proc/{}/fd", follower.id())).unwrap();
+    let mut targets = open.filter_map(|it| fs::read_link(it.ok()?.path()).ok());
+    assert!(!targets.any(|it| it.to_string_lossy().contains("app.log")));
+    assert_eq!(files.lines(), "a b c");
+}
+
+#[test]
+fn two_followers_and_kills_of_their_server_double_no_line() {
+    let files = Files::new();
+    let mut server = Served::start("native", &files.log.dir, "127.0.0.1:0", &[]);
+    let (url, mut written) = (server.url.clone(), Vec::new());
+    add(&files.file, "");
+    resume(url.as_ref(), &files.file, &[]);
+    let follow = || {
+        Running::start(proglog(
+            "native",
+            "append",
+            &[&url, &files.file, &"--follow"],
+        ))
+    };
+    let mut followers = [follow(), follow()];
+    for line in 0..400 {
+        written.push(line.to_string());
+        add(&files.file, &format!("{line}\n"));
+        thread::sleep(Duration::from_millis(5));
+        match line % 150 {
+            40 | 90 => followers[line / 50 % 2] = follow(),
+            100 => {
+                drop(server);
+                server = Served::start(
+                    "native",
+                    &files.log.dir,
+                    url.trim_start_matches("http://"),
+                    &[],
+                );
+            }
+            _ => {}
+        }
+    }
+    drop(followers);
+    resume(url.as_ref(), &files.file, &[]);
+    assert_eq!(lines(url.as_ref()), written.join(" "));
+}
+
+#[test]
+fn typed_times_are_understood_and_months_get_a_note() {
+    let log = NewLog::new("native");
+    log.append(&[], b"a\n");
+    let since = |time: &str| run(log.verb("tail", &[&"--since", &time]), b"");
+    for time in [
+        "20200101120000",
+        "1577880000000000",
+        "7D",
+        "yesterday",
+        "2020-01-01T13:00:00+0100",
+    ] {
+        let output = since(time);
+        assert_eq!(
+            (&*output.stdout, &*stderr(&output)),
+            (&b"a\n"[..], ""),
+            "{time}"
+        );
+    }
+    assert_eq!(
+        stderr(&since("30M")),
+        "proglog: the M in 30M means months; for minutes, write m\n"
+    );
+    assert_eq!(since("157788000000000").status.code(), Some(2));
+}
