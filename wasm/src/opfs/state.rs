@@ -272,7 +272,9 @@ impl<H: Handle> State<H> {
     /// Writes the manifest to a copy that is neither the durable nor the latest one. Those two stay whole if a kill or
     /// a power cut interrupts the write.
     pub(super) fn write_manifest(&mut self) -> io::Result<()> {
-        self.generation += 1;
+        // A copy whose generation had wrapped around would count as the oldest.
+        let generation = self.generation.checked_add(1);
+        self.generation = generation.ok_or(io::ErrorKind::InvalidData)?;
         let copy = self.copy_to_write();
         write_all(&self.copies[copy], &self.manifest().encode(), 0)?;
         self.latest = copy;
