@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proglog::{Drafts, Header, NewRecord, Offset, Record};
+use proglog::{Drafts, Frames, Header, NewRecord, Offset, Record};
 use proglog_wasm::{Failure, Input, Memory, Session, abi};
 
 use crate::input::{SEAL, join, options, sample_frames, sealed, split};
@@ -80,6 +80,8 @@ struct Caller {
     log: i32,
     /// The values that were acknowledged, and not removed on request.
     values: BTreeMap<i64, Vec<u8>>,
+    /// Whether `append_verbatim` has stored invalid drafts, as it is documented to do.
+    is_damaged: bool,
 }
 
 /// A refused call appends nothing. Acknowledged records stay, and the log is sound when it is opened again.
@@ -92,6 +94,7 @@ pub(crate) fn check(input: &[u8]) {
         session,
         log,
         values,
+        is_damaged: false,
     };
     for call in calls {
         let next = caller.session.next_offset(caller.log).unwrap();
@@ -107,12 +110,16 @@ pub(crate) fn check(input: &[u8]) {
                 "{failure:?}"
             );
         }
+        if caller.is_damaged {
+            return;
+        }
     }
     caller.call(0, b"o").unwrap();
     let Caller {
         mut session,
         log,
         values,
+        ..
     } = caller;
     for (offset, value) in values {
         let frame = session.read(log, offset).unwrap();
@@ -150,8 +157,11 @@ impl Caller {
                 session.append_drafts(log, span, promise, expected)?;
             }
             b'v' => {
-                let promise = narrow(rest);
-                session.append_verbatim(log, Input::Bytes(&sealed(flags, rest)), promise)?;
+                let (promise, drafts) = (narrow(rest), sealed(flags, rest));
+                let next = Offset(session.next_offset(log)?.cast_unsigned());
+                let is_appended =
+                    session.append_verbatim(log, Input::Bytes(&drafts), promise)? == 1;
+                self.is_damaged = is_appended && Frames::new(drafts).checked_from(next).is_err();
             }
             b'f' => session.append_frames(log, Input::Bytes(&sealed(flags, rest)))?,
             b'p' => _ = session.producer_last(log, Input::Bytes(rest))?,

@@ -1,13 +1,13 @@
 //! `proglog import`. The flags choose its options, and the first part is its input.
 
-use std::{fs, io::Write, path::Path};
+use std::{fs, path::Path};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Log, Offset, Options, Record};
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::input::{SEAL, contents, join, sample_log, sealed, split};
+use crate::input::{SEAL, compressed, contents, join, sample_log, sealed, split};
 
 const BINARY: u8 = 2;
 const KEEP_GAPS: u8 = 4;
@@ -51,9 +51,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         assert!(proglog("export", log.path(), &file, &format(flags)));
         fs::read(file).unwrap()
     });
-    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
-    gzip.write_all(&lines).unwrap();
-    let level = ruzstd::encoding::CompressionLevel::Fastest;
+    let [(_, gzip), (_, zstd)] = compressed(&lines);
     let text = format!("\u{feff}{}", str::from_utf8(&lines).unwrap());
     let rare = br#"{"export_begin":7,"export_end":7,"removed_effects":[{"offset":1}]}
 {"damaged":{"first":7,"last":8}}
@@ -63,8 +61,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         join(RENUMBER, &[&lines]),
         join(BINARY | SEAL, &[frames]),
         join(KEEP_GAPS | CUT_BATCH, &[rare]),
-        join(0, &[gzip.finish().unwrap()]),
-        join(0, &[ruzstd::encoding::compress_to_vec(&lines[..], level)]),
+        join(0, &[gzip]),
+        join(0, &[zstd]),
         join(
             0,
             &[Vec::from_iter(

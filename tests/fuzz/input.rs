@@ -1,5 +1,7 @@
 //! The form that all inputs share: a byte of flags, then parts with a separator between them.
 
+use std::io::Write;
+
 use memchr::memmem;
 use proglog::{Backend, Clock, GapCause, Header, Log, MemoryBackend, NewRecord, Offset, Options};
 use xxhash_rust::xxh3::xxh3_64;
@@ -52,6 +54,17 @@ pub(crate) fn sealed(flags: u8, frames: &[u8]) -> Vec<u8> {
     sealed
 }
 
+/// Returns the bytes in gzip and in zstd, each with that name.
+pub(crate) fn compressed(bytes: &[u8]) -> [(&'static str, Vec<u8>); 2] {
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), Default::default());
+    gzip.write_all(bytes).unwrap();
+    let level = ruzstd::encoding::CompressionLevel::Fastest;
+    [
+        ("gzip", gzip.finish().unwrap()),
+        ("zstd", ruzstd::encoding::compress_to_vec(bytes, level)),
+    ]
+}
+
 pub(crate) fn options() -> Options {
     Options::new().clock(Clock::NONE).segment_bytes_max(300)
 }
@@ -80,9 +93,9 @@ pub(crate) fn sample_log() -> MemoryBackend {
 
 /// Returns the frames of [`sample_log`].
 pub(crate) fn sample_frames() -> Vec<u8> {
-    let log = Log::open_read_only_on(sample_log(), options()).unwrap();
-    let store = |it: proglog::SegmentSummary| format!("{}.store", it.base);
     let files = sample_log();
+    let log = Log::open_read_only_on(files.clone(), options()).unwrap();
+    let store = |it: proglog::SegmentSummary| format!("{}.store", it.base);
     let stores = log.segments().into_iter().map(store);
     stores.flat_map(|name| files.get(&name).unwrap()).collect()
 }

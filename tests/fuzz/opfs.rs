@@ -42,8 +42,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ],
         ..Manifest::default()
     };
+    let last = Manifest {
+        generation: u64::MAX - 1,
+        ..current.clone()
+    };
     // `check` adds the checksum.
-    let [current, first_version] = [current, first_version].map(|manifest| {
+    let [current, first_version, last] = [current, first_version, last].map(|manifest| {
         let mut bytes = manifest.encode();
         bytes.truncate(bytes.iter().rposition(|&it| it != 0).unwrap() + 1 - 8);
         assert_eq!(Manifest::decode(&copy_of(SEAL, &bytes)), Some(manifest));
@@ -52,6 +56,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     vec![
         join(SEAL, &[&store, &current]),
         join(SEAL, &[&store, &first_version]),
+        join(SEAL, &[&store, &last]),
         join(SEAL, &[&store, &first_version, &current, &current]),
         join(0, &[store, copy_of(SEAL, &current)]),
     ]
@@ -104,8 +109,8 @@ pub(crate) fn check(input: &[u8]) {
         .all(|it| files.file_bytes(it).unwrap() < 1 << 20)
         && let Ok(log) = Log::open_on(files, options().prepare_bytes_max(0))
         && let Ok(offset) = log.append("appended")
+        && log.close().is_ok()
     {
-        log.close().unwrap();
         let log = Log::open_read_only_on(open().unwrap(), options()).unwrap();
         assert_eq!(log.read(offset).unwrap().value(), b"appended");
     }

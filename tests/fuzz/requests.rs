@@ -4,7 +4,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use percent_encoding::percent_decode;
 
 use crate::{
-    input::{halves, has_any, join, split},
+    input::{compressed, halves, has_any, join, split},
     server::{Server, sample_directory},
 };
 
@@ -82,7 +82,12 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             "DELETE /v1/readers/r/s",
         ],
     ];
-    seeds.iter().map(|it| join(0, it)).collect()
+    let encoded = compressed(b"[1,\"two\"]").map(|(encoding, body)| {
+        let head = format!("PUT /v1/stream/z\n{json}\nContent-Encoding: {encoding}\n\n");
+        let read = format!("GET /v1/stream/z?offset=-1\nAccept-Encoding: br;q=1, {encoding};q=0.5");
+        join(0, &[[head.as_bytes(), &body].concat(), read.into()])
+    });
+    seeds.iter().map(|it| join(0, it)).chain(encoded).collect()
 }
 
 /// No request is the server's fault. A read or a refused request changes no record, an acknowledged message can be read,
