@@ -46,6 +46,7 @@ pub(crate) struct ProducerSeq {
 #[serde(default)]
 pub(crate) struct Effect {
     /// The offset of the request's last record.
+    #[serde(deserialize_with = "whole_offset")]
     pub(crate) offset: Offset,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) producer: Option<ProducerSeq>,
@@ -58,6 +59,10 @@ pub(crate) struct Effect {
     /// Whether the record only marks the closure, and carries no message.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_marker: bool,
+}
+
+fn whole_offset<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Offset, D::Error> {
+    crate::posted::WholeNumber::deserialize(from).map(|it| Offset(it.0))
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
