@@ -95,12 +95,20 @@ impl Connection {
         (is_ours.then_some(())).ok_or_else(|| self.foreign(answer.status()))
     }
 
-    /// Reads records. Returns their frames, and the offset at which the next read begins.
-    pub(super) fn frames(&self, query: &str, silence_max: Duration) -> Result<(Vec<u8>, u64)> {
+    /// Reads records. Returns their frames, and the offset at which the next read begins. The first release
+    /// does not send that offset.
+    pub(super) fn frames(
+        &self,
+        query: &str,
+        silence_max: Duration,
+    ) -> Result<(Vec<u8>, Option<u64>)> {
         let mut answer = self.ask(Method::GET, "records", query, &[], silence_max)?;
         let next = answer.headers().get("next-offset");
         let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
-        let next = next.ok_or_else(|| self.foreign(answer.status()))?;
+        let content_type = answer.headers().get(header::CONTENT_TYPE);
+        if next.is_none() && content_type.is_none_or(|it| it != "application/octet-stream") {
+            return Err(self.foreign(answer.status()));
+        }
         let body = answer.body_mut().with_config().limit(FRAMES_BYTES_MAX);
         let frames = body.read_to_vec().map_err(|it| self.unanswered(&it))?;
         Ok((frames, next))

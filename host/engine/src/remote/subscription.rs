@@ -102,7 +102,7 @@ fn poll(connection: &Connection, from: Offset, wanted: &Weak<()>) -> Polled {
     let mut failing_since = None;
     loop {
         let error = match connection.frames(&query, SILENCE_MAX) {
-            Ok((frames, next)) => return Ok((Frames::new(frames), Offset(next))),
+            Ok((frames, next)) => return Ok((Frames::new(frames), next.map_or(from, Offset))),
             Err(error) => error,
         };
         // A limit is no outage: it is waited for as long as the server names it.
