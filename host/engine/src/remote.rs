@@ -30,7 +30,7 @@ use self::{
 };
 use crate::{
     Copies, Engine, Error, ErrorKind, Mode, Result, Subscription, gap_error, scan::next_frame,
-    wire::RecordView,
+    wire::write_posted,
 };
 
 /// A log on a server started with `proglog serve`.
@@ -179,11 +179,10 @@ impl Engine for RemoteLog {
         if options.copied {
             query += "&copied=true";
         }
-        let mut lines = Vec::new();
+        let bytes = records.iter().map(|it| it.value.len() / 3 * 4 + 128);
+        let mut lines = Vec::with_capacity(bytes.sum());
         for record in records {
-            serde_json::to_writer(&mut lines, &RecordView::posted(record))
-                .map_err(|error| invalid(error.to_string()))?;
-            lines.push(b'\n');
+            write_posted(record, &mut lines).map_err(|error| invalid(error.to_string()))?;
         }
         self.post(&query, &lines)
     }

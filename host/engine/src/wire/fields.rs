@@ -226,12 +226,11 @@ fn decode<E: de::Error>(text: &str, is_strict: bool) -> Result<Vec<u8>, E> {
         &alphabet::STANDARD,
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
     );
-    let decoded = if is_strict {
-        STANDARD.decode(text)
-    } else if text.contains(['\r', '\n']) {
-        GO_STANDARD.decode(text.replace(['\r', '\n'], ""))
-    } else {
-        GO_STANDARD.decode(text)
+    let decoded = match is_strict {
+        true => STANDARD.decode(text),
+        // Line breaks are rare, and the search for them takes longer than decoding.
+        false => (GO_STANDARD.decode(text))
+            .or_else(|_| GO_STANDARD.decode(text.replace(['\r', '\n'], ""))),
     };
     decoded.map_err(|error| {
         let what = match error {

@@ -1,6 +1,6 @@
 //! Writes records as JSON: in responses, in exports and in append requests.
 
-use base64::{display::Base64Display, engine::general_purpose::STANDARD};
+use base64::{Engine as _, display::Base64Display, engine::general_purpose::STANDARD};
 use proglog::{NewRecord, Offset, Producer, Record};
 use serde::{Serialize, Serializer};
 
@@ -87,6 +87,26 @@ impl<'a> RecordView<'a> {
             ..Self::default()
         }
     }
+}
+
+/// Adds the line of an append request for a record.
+pub(crate) fn write_posted(record: &NewRecord<'_>, lines: &mut Vec<u8>) -> serde_json::Result<()> {
+    // Encode the value in place: base64 needs no escapes, and serde would search it for them.
+    lines.extend_from_slice(b"{\"value\":\"");
+    let start = lines.len();
+    lines.resize(start + record.value.len().div_ceil(3) * 4, 0);
+    let encoded = STANDARD.encode_slice(record.value, &mut lines[start..]);
+    encoded.map_err(serde::ser::Error::custom)?;
+    lines.push(b'"');
+    let (brace, mut others) = (lines.len(), RecordView::posted(record));
+    others.value = None;
+    serde_json::to_writer(&mut *lines, &others)?;
+    match &lines[brace..] {
+        b"{}" => drop(lines.remove(brace)),
+        _ => lines[brace] = b',',
+    }
+    lines.push(b'\n');
+    Ok(())
 }
 
 #[derive(Serialize)]
