@@ -38,6 +38,7 @@ use crate::cli::{
 /// How often files are polled that cannot be watched, and how much longer it takes for each further file.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_PER_FILE: Duration = Duration::from_micros(100);
+const MISSING_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before retrying a file that was unreadable.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// The limits of the batches that share a sync.
@@ -277,7 +278,8 @@ impl<'a> Follower<'a> {
                 Ok(Step::Missing { has_part }) => {
                     self.has_missing |= !was_missing;
                     turn.missing = Some(has_part);
-                    None
+                    // A deleted directory causes no event while another program has a file in it open.
+                    watcher.is_some().then(|| poll + MISSING_INTERVAL)
                 }
                 Err(Trouble::File(error)) => {
                     let message = format!("could not read {}: {error}", turn.file.path.display());

@@ -35,7 +35,7 @@ struct Wildcard {
 /// The directory entries that lead to the files.
 #[derive(Default)]
 pub(super) struct Trail {
-    /// Each directory, with the name that matters, or `None` for all names.
+    /// Each directory, with the name that matters, or `None` for all names. An empty name means the directory itself.
     pub(super) entries: Vec<(PathBuf, Option<OsString>)>,
     seen: HashSet<PathBuf>,
 }
@@ -157,9 +157,16 @@ impl Trail {
             if !self.seen.insert(path.to_owned()) {
                 return;
             }
-            self.entries
-                .push((directory.to_owned(), Some(name.to_owned())));
-            if let Some(target) = fs::read_link(path).ok().filter(|_| links < LINKS_MAX) {
+            // A directory reports its own move, which spares the events of its neighbours.
+            let kind = path.symlink_metadata().map(|it| it.file_type()).ok();
+            self.entries.push(match kind.is_some_and(|it| it.is_dir()) {
+                true => (path.to_owned(), Some(OsString::new())),
+                false => (directory.to_owned(), Some(name.to_owned())),
+            });
+            if kind.is_some_and(|it| it.is_symlink())
+                && links < LINKS_MAX
+                && let Ok(target) = fs::read_link(path)
+            {
                 self.add(&directory.join(target), links + 1);
             }
         }

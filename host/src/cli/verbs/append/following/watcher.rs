@@ -120,19 +120,27 @@ mod system {
             for (directory, name) in trail.entries {
                 names.entry(directory).or_default().insert(name);
             }
-            let flags =
-                WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::ONLYDIR;
+            let own = WatchFlags::MOVE_SELF
+                | WatchFlags::DELETE_SELF
+                | WatchFlags::ONLYDIR
+                | WatchFlags::MASK_ADD;
+            let all = own | WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE;
             let (mut directories, mut is_complete) = (HashMap::<_, HashSet<_>>::new(), true);
             for (directory, names) in names {
-                match self.add(&directory, flags) {
+                let has_entries = names
+                    .iter()
+                    .any(|it| it.as_ref().is_none_or(|it| !it.is_empty()));
+                match self.add(&directory, if has_entries { all } else { own }) {
                     Ok(watch) => {
                         let known = self.directories.get(&watch);
                         is_complete &=
                             known.is_some_and(|it| it.contains(&None) || it.is_superset(&names));
                         directories.entry(watch).or_default().extend(names);
                     }
-                    // The watch of its parent reports when it appears.
-                    Err(Errno::NOENT | Errno::NOTDIR) => {}
+                    // The watch of its parent reports when it appears, unless it has vanished just now.
+                    Err(Errno::NOENT | Errno::NOTDIR) => {
+                        is_complete &= !names.contains(&Some(OsString::new()))
+                    }
                     Err(_) => is_complete = false,
                 }
             }
