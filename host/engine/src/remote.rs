@@ -96,6 +96,16 @@ pub fn short_lived_token(
     Ok(issued.token)
 }
 
+/// Fails if the server forbids an import into the stream at `url`, which does not exist yet. Creates nothing.
+pub fn check_import(url: &str, access: &RemoteAccess) -> Result<()> {
+    let connection = Connection::new(Address::parse(url)?, access)?;
+    // This request needs the same right as an import, and the server checks that before it looks for the stream.
+    match connection.change(Method::POST, "effects", b"[]") {
+        Err(error) if error.server_kind() == Some("forbidden") => Err(error),
+        _ => Ok(()),
+    }
+}
+
 impl RemoteLog {
     /// Connects to a log. A URL such as `http://127.0.0.1:8080` selects the server's own log, and
     /// `http://127.0.0.1:8080/v1/stream/orders` selects a stream. In [`Mode::Write`] a missing stream is created.

@@ -26,7 +26,7 @@ use std::{
 use sha2::{Digest, Sha256};
 
 pub(crate) use self::{
-    caller::{Caller, unknown_token, while_valid},
+    caller::{Caller, missing_token, while_valid},
     file::TENANT_PREFIX,
     owner::{Owner, split_owner},
     rights::{LogName, Right},
@@ -95,7 +95,7 @@ impl Tokens {
     ///
     /// Returns a message if the file has only invalid lines or a token of the same name, or cannot be read or written.
     pub fn add(file: &Path, token: &Token) -> Result<(), String> {
-        file::add(file, token, &[])
+        file::add(file, token, &[], false)
     }
 
     /// Like [`Tokens::add`]. The token may also create the streams that match one of `create`.
@@ -104,7 +104,16 @@ impl Tokens {
     ///
     /// Returns the errors of [`Tokens::add`].
     pub fn add_with_create(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
-        file::add(file, token, create)
+        file::add(file, token, create, false)
+    }
+
+    /// Like [`Tokens::add_with_create`], but the file may have tokens of the same name. They share limits and users.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message if the file has only invalid lines, or cannot be read or written.
+    pub fn add_another(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
+        file::add(file, token, create, true)
     }
 }
 

@@ -141,9 +141,11 @@ fn router(server: &Arc<Server>, hosts: &[String]) -> Router {
             )
         })
         .method_not_allowed_fallback(async |method: Method| {
-            let message = format!(
-                "{method} is not supported at this path; use a method from the Allow header"
-            );
+            let advice = match method {
+                Method::OPTIONS => "to answer a browser's preflight, allow its page with `proglog serve --allow-origin`",
+                _ => "use a method from the Allow header",
+            };
+            let message = format!("{method} is not supported at this path; {advice}");
             ServerError::protocol(405, "method_not_allowed", message)
         });
     if !server.options.allowed_origins.is_empty() {

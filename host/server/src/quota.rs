@@ -99,10 +99,14 @@ fn is_token(tenant: &str) -> bool {
     tenant.starts_with(TENANT_PREFIX)
 }
 
+/// Returns what messages and flags call a tenant.
+pub(crate) fn noun(tenant: &str) -> &'static str {
+    if is_token(tenant) { "token" } else { "user" }
+}
+
 /// Returns the advice to raise a tenant's limit. `limit` is the end of the flag, such as `streams-max`.
 pub(crate) fn raise(tenant: &str, limit: &str) -> String {
-    let kind = if is_token(tenant) { "token" } else { "user" };
-    format!("raise `proglog serve --{kind}-{limit}`")
+    format!("raise `proglog serve --{}-{limit}`", noun(tenant))
 }
 
 /// Returns the error for a limit that waiting does not lift.

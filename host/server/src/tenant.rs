@@ -27,7 +27,7 @@ use crate::{
     Outcome, Quota, Quotas, ServerError,
     access::Caller,
     lock,
-    quota::{self, raise},
+    quota::{self, noun, raise},
 };
 
 /// A tenant may have its share of this many HTTP/1 requests at the same time.
@@ -206,7 +206,8 @@ impl Tenant {
         }
         if let Err(wait) = self.rate.admit() {
             let message = format!(
-                "the token is over its limit of {} requests a second; slow down, or {}",
+                "the {} is over its limit of {} requests a second; slow down, or {}",
+                noun(&self.key),
                 self.quota.rate_max,
                 raise(&self.key, "rate-max")
             );
@@ -272,9 +273,9 @@ impl Tenant {
 
     /// Returns the error for a tenant that has `what`. `limit` is the end of the flag that raises the limit.
     pub(crate) fn busy(&self, what: &str, limit: &str) -> ServerError {
-        let advice = raise(&self.key, limit);
+        let (who, advice) = (noun(&self.key), raise(&self.key, limit));
         ServerError::TooManyRequests {
-            message: format!("the token has {what}; try again when some have ended, or {advice}"),
+            message: format!("the {who} has {what}; try again when some have ended, or {advice}"),
             seconds: 1,
         }
     }
@@ -324,9 +325,9 @@ fn count_readers(admission: &Admission, streams: usize) -> Outcome<()> {
     }
     let readers_max = usize::try_from(tenant.quota.live_readers_max).unwrap_or(usize::MAX);
     if streams > readers_max {
-        let advice = raise(&tenant.key, "live-readers-max");
+        let (who, advice) = (noun(&tenant.key), raise(&tenant.key, "live-readers-max"));
         let message =
-            format!("the token may follow {readers_max} streams; ask for fewer, or {advice}");
+            format!("the {who} may follow {readers_max} streams; ask for fewer, or {advice}");
         return Err(quota::exceeded(message));
     }
     if add_within(&tenant.live_readers, streams, readers_max).is_none() {

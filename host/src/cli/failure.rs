@@ -71,8 +71,9 @@ impl Failure {
     /// Returns a "not found" failure for a directory that contains no log.
     pub(crate) fn no_log(directory: &Path) -> Self {
         let name = directory.display();
-        let message = format!("there is no log in {name}; `proglog append {name}` creates one");
-        Self::new("not_found", message)
+        let advice = super::options::scheme_advice(directory);
+        let advice = advice.unwrap_or_else(|| format!("`proglog append {name}` creates one"));
+        Self::new("not_found", format!("there is no log in {name}; {advice}"))
     }
 
     /// Rewords a "not found" failure to ask for an existing log, instead of suggesting to create one. Returns other

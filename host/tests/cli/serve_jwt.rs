@@ -192,6 +192,8 @@ fn each_algorithm_works_with_its_own_keys_only() {
             .unwrap()
             .ends_with("the previous keys remain valid")
     );
+    fs::write(&file, r#"{"jwks_uri":"https://id.example/keys"}"#).unwrap();
+    assert!(server.tokens.reload().unwrap().contains("`jwks_uri`"));
     assert_eq!(accepted(), ["PS384"]);
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::tempdir;
 
 use crate::{
-    program::{failed, printed, proglog},
+    program::{failed, printed, proglog, run, stderr},
     provider::{AUDIENCE, ISSUER, Key, Provider, now},
     served::{Answer, Site},
 };
@@ -114,6 +114,155 @@ fn without_backend(text: String) -> Vec<u8> {
 }
 
 #[test]
+fn a_token_is_replaced_by_another_of_its_name() {
+    let users = Users::start();
+    let args = format!(
+        "{} backend --read app/*",
+        users.site.beside("tokens").display()
+    );
+    let (code, told) = failed(token_command(&args, ""), b"");
+    assert!(code == 4 && told.contains("--another"), "{told}");
+    let new = token(&format!("{args} --another"), "");
+    let issue = |maker| users.issue(maker, json!({"read": ["app/*"]}));
+    let all = [&users.backend, &issue(&users.backend), &new, &issue(&new)];
+    assert_eq!(all.map(|it| users.read(it)), [200; 4]);
+    users.edit(|text| text.replace(text.lines().nth(1).unwrap(), "").into());
+    assert_eq!(all.map(|it| users.read(it)), [401, 401, 200, 200]);
+}
+
+#[test]
+fn a_right_that_cannot_match_as_meant_gets_a_note() {
+    let root = tempdir().unwrap();
+    for (log, expected) in [
+        ("user/*/answers", "only at the end"),
+        ("user/{sub}/*", "--jwt-"),
+        ("/v1/stream/a", "the stream's name"),
+        ("user/alice/*", ""),
+        ("/", ""),
+        ("*", ""),
+    ] {
+        let args = format!("{}/tokens a --another --read {log}", root.path().display());
+        let output = run(token_command(&args, ""), b"");
+        let told = stderr(&output);
+        assert!(output.status.success() && told.contains(expected), "{told}");
+        assert_eq!(told.is_empty(), expected.is_empty(), "{told}");
+    }
+}
+
+#[test]
+fn a_refusal_names_what_is_missing() {
+    let users = Users::start();
+    let reader = users.issue(&users.backend, json!({"user": "al", "read": ["app/*"]}));
+    let in_url = format!("POST /v1/stream/app/chat?access_token={reader}");
+    for (token, request, status, expected) in [
+        (
+            &*users.backend,
+            "GET /v1/info/other",
+            403,
+            "`append` or `read`",
+        ),
+        (&users.backend, "DELETE /v1/stream/app/chat", 403, "`admin`"),
+        (&reader, "PUT /v1/stream/app/new", 403, "`create`"),
+        ("wrong", "GET /v1/streams", 401, "does not know the token"),
+        (&reader, &in_url, 401, "only for GET and HEAD"),
+        (
+            &reader,
+            "OPTIONS /v1/stream/app/chat",
+            405,
+            "--allow-origin",
+        ),
+        (
+            &reader,
+            "GET /v1/follow?stream=app/chat&last=1",
+            400,
+            "`last`",
+        ),
+        (
+            &reader,
+            "GET /v1/follow?stream=app/chat&since=1h",
+            400,
+            "`since`",
+        ),
+    ] {
+        let answer = users.send(token, request, &[], "");
+        assert_eq!(answer.status(), status, "{request}");
+        assert!(answer.0.body().contains(expected), "{}", answer.0.body());
+    }
+    let answer = users.site.send("GET /v1/streams", &[], "");
+    assert!(answer.0.body().contains("needs a token"));
+    let origins = [
+        ("origin", "http://page.example"),
+        ("x-forwarded-host", "logs.example"),
+    ];
+    let answer = users.send(&users.backend, "POST /v1/stream/app/chat", &origins, "x");
+    let told = answer.0.body();
+    assert!(
+        told.contains("http://page.example") && told.contains("http://logs.example"),
+        "{told}"
+    );
+
+    let url = users.site.url("app/chat");
+    let too_long = token_command(&format!("{url} --expires 31d --read app/*"), &users.backend);
+    assert!(failed(too_long, b"").1.contains("--expires"));
+    if cfg!(feature = "tls") {
+        let mut info = proglog("native", "info", &[&url.replace("http:", "https:")]);
+        info.env("no_proxy", "*");
+        let (_, told) = failed(info, b"");
+        assert!(told.contains("try http://"), "{told}");
+    }
+}
+
+#[test]
+fn a_refused_import_creates_no_stream() {
+    let users = Users::start();
+    let import = |token: &str| {
+        let mut command = proglog("native", "import", &[&users.site.url("app/copy")]);
+        command.env("PROGLOG_TOKEN", token);
+        command
+    };
+    let line = br#"{"offset":0,"value":"aGk="}"#;
+    let (_, told) = failed(import(&users.backend), line);
+    assert!(told.contains("`admin`"), "{told}");
+    assert_eq!(users.status(&users.ops, "GET /v1/stream/app/copy", ""), 404);
+    printed(import(&users.ops), line);
+}
+
+#[test]
+fn a_url_without_its_scheme_does_not_become_a_directory() {
+    let root = tempdir().unwrap();
+    let command = |verb, log: &str| {
+        let mut command = proglog("native", verb, &[&log]);
+        command.current_dir(root.path());
+        command
+    };
+    for url in [
+        "127.0.0.1:1/logs/v1/stream/x",
+        "localhost:1",
+        "[::1]:1",
+        "logs.example:1/",
+        "box:1/v1/stream/x",
+    ] {
+        for verb in ["append", "info"] {
+            let (_, told) = failed(command(verb, url), b"x\n");
+            assert!(
+                told.contains(&format!("did you mean http://{url}")),
+                "{told}"
+            );
+        }
+    }
+    assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+    for directory in [
+        "./localhost:1",
+        "localhost:1",
+        "12:30/a",
+        "app.log:1",
+        "v1.2:3/a",
+    ] {
+        printed(command("append", directory), b"x\n");
+    }
+}
+
+#[test]
 fn a_new_token_works_at_once_and_a_bad_byte_spoils_its_line_only() {
     let mut users = Users::start();
     let file = users.site.beside("tokens");
@@ -196,7 +345,7 @@ fn a_short_lived_token_has_no_more_than_its_maker() {
 
     for (args, code) in [
         (format!("{url} al --read app/*"), 2),
-        (format!("{url} --expires 1y --read app/*"), 4),
+        (format!("{url} --expires 1y --read app/*"), 2),
         ("tokens al --expires 1h --read app/*".to_owned(), 2),
         (format!("{url} --expires 1h --admin app/*"), 4),
     ] {

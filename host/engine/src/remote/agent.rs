@@ -137,11 +137,16 @@ impl Route {
             message += &format!(", through {proxy}");
         }
         #[cfg(feature = "tls")]
-        if let ureq::Error::Io(error) = &error
-            && let Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) =
-                error.get_ref().and_then(|it| it.downcast_ref())
-        {
-            message += "; trust the certificate's authority, for instance with SSL_CERT_FILE";
+        if let ureq::Error::Io(error) = &error {
+            message += match error.get_ref().and_then(|it| it.downcast_ref()) {
+                Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) => {
+                    "; trust the certificate's authority, for instance with SSL_CERT_FILE"
+                }
+                Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+                    "; this port does not speak TLS, so try http://"
+                }
+                _ => "",
+            };
         }
         io::Error::other(Unconnected(message)).into()
     }

@@ -71,16 +71,28 @@ impl Caller {
 
     /// Fails with status 403 unless the token has this right.
     pub(crate) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
+        self.require_any(&[right], log)
+    }
+
+    /// Fails with status 403 unless the token has one of these rights. An empty list asks for none.
+    pub(crate) fn require_any(&self, rights: &[Right], log: LogName<'_>) -> Outcome<()> {
+        if rights.is_empty() || rights.iter().any(|&it| self.allows(it, log)) {
+            return Ok(());
+        }
         let log = match log {
-            _ if self.allows(right, log) => return Ok(()),
             LogName::Root => "/",
             LogName::Stream(name) => name,
         };
-        let (name, action) = (&self.name, right.action());
+        let either = |text: fn(Right) -> &'static str| {
+            Vec::from_iter(rights.iter().map(|&it| text(it))).join(" or ")
+        };
+        let (name, action, right) = (&self.name, either(Right::action), either(Right::quoted));
         let message = match self.is_user() {
-            true => format!("this token may not {action} {log}; get one that has this right"),
+            true => {
+                format!("this token may not {action} {log}; get one that has the right {right}")
+            }
             false => format!(
-                "the token of {name} may not {action} {log}; give it that right in the server's tokens file"
+                "the token of {name} may not {action} {log}; give it the right {right} in the server's tokens file"
             ),
         };
         Err(ServerError::protocol(403, "forbidden", message))
@@ -163,10 +175,14 @@ pub(crate) async fn while_valid<T>(
     }
 }
 
-pub(crate) fn unknown_token() -> ServerError {
-    let message = "this server needs a valid token; send it as `Authorization: Bearer TOKEN`, \
+pub(crate) fn missing_token() -> ServerError {
+    let message = "this server needs a token; send it as `Authorization: Bearer TOKEN`, \
                    or as the password of HTTP Basic authentication";
     ServerError::protocol(401, "unauthorized", message)
+}
+
+pub(super) fn unknown_token() -> ServerError {
+    refused("this server does not know the token: it is mistyped, revoked, or for another server")
 }
 
 pub(super) fn refused(reason: &str) -> ServerError {

@@ -123,7 +123,12 @@ impl Lines {
     }
 }
 
-pub(super) fn add(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
+pub(super) fn add(
+    file: &Path,
+    token: &Token,
+    create: &[String],
+    may_share_name: bool,
+) -> Result<(), String> {
     let name = file.display();
     let bytes = match file.exists() {
         true => read_file(file, "tokens")?,
@@ -134,10 +139,11 @@ pub(super) fn add(file: &Path, token: &Token, create: &[String]) -> Result<(), S
     if let Some(flaw) = flaw.filter(|_| present.is_empty()) {
         return Err(format!("{name}, {flaw}"));
     }
-    if present.iter().any(|(_, other)| other.name == token.name) {
+    if !may_share_name && present.iter().any(|(_, other)| other.name == token.name) {
         let who = &token.name;
         return Err(format!(
-            "{name} already has a token for {who}; delete its line first, or choose another name"
+            "{name} already has a token for {who}; choose another name, or replace the token: give --another, and \
+             delete the old line later, which also ends its short-lived tokens"
         ));
     }
     let token = token.clone();

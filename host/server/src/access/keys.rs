@@ -38,8 +38,16 @@ impl KeyParser {
             keys: Vec<Value>,
         }
         // Serde's message might quote a secret from a file that was given by mistake.
-        let set: KeySet = serde_json::from_slice(bytes)
-            .map_err(|_| "this is not a JWKS; give JSON such as {\"keys\":[…]}".to_owned())?;
+        let set: KeySet = serde_json::from_slice(bytes).map_err(
+            |_| match serde_json::from_slice::<Value>(bytes)
+                .is_ok_and(|it| it["jwks_uri"].is_string())
+            {
+                true => {
+                    "this is an OpenID configuration, not a JWKS; give the URL in its `jwks_uri`"
+                }
+                false => "this is not a JWKS; give JSON such as {\"keys\":[…]}",
+            },
+        )?;
         let keys = set.keys.into_iter();
         let keys = keys.filter_map(|it| self.public_key(serde_json::from_value(it).ok()?));
         let keys: Vec<_> = keys.take(KEYS_MAX).collect();

@@ -159,13 +159,19 @@ impl IdentityProvider {
 
     /// Describes a failed check. Quotes nothing of the token.
     fn refusal(&self, kind: &ErrorKind) -> ServerError {
+        let mismatch = |claim, expected: &str, flag| {
+            let message = format!(
+                "the token's `{claim}` is not {expected}; send a token with that, or correct `proglog serve {flag}`"
+            );
+            ServerError::protocol(401, "unauthorized", message)
+        };
         refused(&match kind {
             ErrorKind::ExpiredSignature => return expired(),
             ErrorKind::ImmatureSignature => {
                 "the token is not valid yet by the server's clock".to_owned()
             }
-            ErrorKind::InvalidIssuer => format!("the token's `iss` is not {}", self.issuer),
-            ErrorKind::InvalidAudience => format!("the token's `aud` is not {}", self.audience),
+            ErrorKind::InvalidIssuer => return mismatch("iss", &self.issuer, "--jwt-issuer"),
+            ErrorKind::InvalidAudience => return mismatch("aud", &self.audience, "--jwt-audience"),
             ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => {
                 format!("the token's `{claim}` is missing or has the wrong type")
             }

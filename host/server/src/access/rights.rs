@@ -50,7 +50,17 @@ impl Right {
             Self::Read => "read",
             Self::Append => "append to",
             Self::Create => "create",
-            Self::Admin => "delete or change",
+            Self::Admin => "delete, change or import into",
+        }
+    }
+
+    /// Returns the right's name, as it stands in a message.
+    pub(super) fn quoted(self) -> &'static str {
+        match self {
+            Self::Read => "`read`",
+            Self::Append => "`append`",
+            Self::Create => "`create`",
+            Self::Admin => "`admin`",
         }
     }
 }

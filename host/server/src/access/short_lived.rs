@@ -77,9 +77,9 @@ impl ShortLived {
         }
         let forbidden = |message| Err(ServerError::protocol(403, "forbidden", message));
         if let Some((right, pattern)) = rights.beyond(&maker.rights) {
-            let action = right.action();
+            let right = right.quoted();
             return forbidden(format!(
-                "this token may not {action} {pattern}, so it cannot pass that right on; ask for less"
+                "this token lacks the right {right} on {pattern}, so it cannot pass it on; ask for less"
             ));
         }
         let sub = match (request.user, maker.is_user()) {

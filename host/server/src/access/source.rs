@@ -65,6 +65,8 @@ struct LastRead {
     /// A hash of the bytes, or why they could not be read.
     outcome: Option<Result<[u8; 32], String>>,
     stamp: Option<Stamp>,
+    /// How many tokens or keys are valid.
+    count: usize,
 }
 
 /// A file's size and modification time.
@@ -95,7 +97,7 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
                 (Some(flaw), count) => tracing::warn!("{place}, {flaw}; {count} {noun} are valid"),
                 (None, _) => {}
             }
-            content = parsed.content;
+            (content, last.count) = (parsed.content, parsed.count);
         }
         let (began, next) = (None, Instant::now());
         Ok(Arc::new(Self {
@@ -208,8 +210,12 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
             flaw,
         } = match parsed {
             Ok(parsed) => parsed,
+            Err(error) if last.count == 0 => {
+                return Some(format!("{error}; the server has no {noun} from there"));
+            }
             Err(error) => return Some(format!("{error}; the previous {noun} remain valid")),
         };
+        last.count = count;
         *self.content.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(content);
         let again = if before.is_some() { " again" } else { "" };
         Some(match flaw {
@@ -326,6 +332,14 @@ mod tests {
         }));
         assert!(seen.await.iter().all(|it| **it == b"three"));
         assert_eq!(parses.load(SeqCst), 3);
+    }
+
+    #[test]
+    fn a_failed_read_claims_previous_tokens_only_if_there_are_any() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let source = crate::access::Lines::open(file.path().to_owned()).unwrap();
+        drop(file);
+        assert!(source.reload().unwrap().ends_with("no tokens from there"));
     }
 
     #[test]

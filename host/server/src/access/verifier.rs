@@ -9,12 +9,11 @@ use tokio::sync::Semaphore;
 use super::{
     Caller, IdentityProvider, TokenRequest, Tokens,
     cache::Cache,
-    caller::refused,
+    caller::{refused, unknown_token},
     crypto,
     file::TENANT_PREFIX,
     short_lived::{self, Issued, ShortLived},
     signing_key::SigningKey,
-    unknown_token,
 };
 use crate::{Home, Outcome, ServerError, blocking};
 

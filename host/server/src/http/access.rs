@@ -13,7 +13,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use super::call::Call;
 use crate::{
     Outcome, ServerError,
-    access::{Right, URL_SECONDS_MAX, unknown_token},
+    access::{Right, URL_SECONDS_MAX, missing_token},
 };
 
 static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -25,13 +25,13 @@ pub(super) fn identify(call: &mut Call) -> Outcome<bool> {
     let Some(verifier) = &call.server.tokens else {
         return Ok(true);
     };
-    call.caller = verifier.known(&token_in(&call.head).ok_or_else(unknown_token)?);
+    call.caller = verifier.known(&token_in(&call.head).ok_or_else(missing_token)?);
     Ok(call.caller.is_some())
 }
 
 pub(super) async fn verify(call: &mut Call) -> Outcome<()> {
     let both = call.server.tokens.as_ref().zip(token_in(&call.head));
-    let (verifier, token) = both.ok_or_else(unknown_token)?;
+    let (verifier, token) = both.ok_or_else(missing_token)?;
     call.caller = Some(verifier.verify(&token).await?);
     Ok(())
 }
@@ -41,7 +41,12 @@ pub(super) async fn verify(call: &mut Call) -> Outcome<()> {
 pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
     if let Some(caller) = &call.caller {
         if token_in_url(&call.head.uri).is_some() {
-            if !(caller.is_fit_for_url() && call.head.method.is_safe()) {
+            if !call.head.method.is_safe() {
+                let message =
+                    "a token in a URL works only for GET and HEAD; use the Authorization header";
+                return Err(ServerError::protocol(401, "unauthorized", message));
+            }
+            if !caller.is_fit_for_url() {
                 let minutes = URL_SECONDS_MAX / 60;
                 let message = format!(
                     "a token in a URL must only read, and last at most {minutes} minutes, because proxies log URLs; \
@@ -51,10 +56,7 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
             }
             call.head.uri = without_token(&call.head.uri).ok_or(ServerError::Bug)?;
         }
-        let log = call.log_name();
-        if !rights.iter().any(|&right| caller.allows(right, log)) {
-            (rights.first()).map_or(Ok(()), |&right| caller.require(right, log))?;
-        }
+        caller.require_any(rights, call.log_name())?;
     }
     let headers = &call.head.headers;
     let is_allowed = || {
@@ -63,8 +65,15 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
             .is_some_and(|it| call.server.options.allowed_origins.contains(it))
     };
     if !call.head.method.is_safe() && is_cross_origin(headers) && !is_allowed() {
-        let message = "a page of another site may not append; use this server's own page, or allow the site with \
-                       `proglog serve --allow-origin`";
+        let page = headers.get(header::ORIGIN).and_then(|it| it.to_str().ok());
+        let (page, own) = (
+            page.unwrap_or("another site"),
+            super::forwarded::origin_of(&call.head),
+        );
+        let message = format!(
+            "a page of {page} may not change the logs at {own}; allow its origin with `proglog serve --allow-origin`, \
+             or, behind a proxy, send X-Forwarded-Host"
+        );
         return Err(ServerError::protocol(403, "cross_origin", message));
     }
     Ok(())

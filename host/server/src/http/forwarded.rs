@@ -12,9 +12,13 @@ use super::serve::Encrypted;
 
 /// Returns the request's URL, without its query.
 pub(super) fn url(head: &Parts) -> String {
-    let is_encrypted = head.extensions.get::<Encrypted>().is_some();
-    let origin = origin(&head.headers, is_encrypted);
+    let origin = origin_of(head);
     format!("{origin}{}{}", prefix(&head.headers), head.uri.path())
+}
+
+/// Returns the [`origin`] that a request was sent to.
+pub(super) fn origin_of(head: &Parts) -> String {
+    origin(&head.headers, head.extensions.get::<Encrypted>().is_some())
 }
 
 /// Returns the scheme, host and port, written as in a browser's `Origin` header.

@@ -14,7 +14,7 @@ use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
     access::{sha256, split_owner},
     lock,
-    quota::{exceeded, raise},
+    quota::{exceeded, noun, raise},
 };
 
 pub(crate) const FILE: &str = "readers.json";
@@ -77,7 +77,7 @@ impl ReaderQuota {
         let own = positions.values().filter(|it| it.owner == owner).count() as u64;
         let (who, count_max, advice) = match self.tenant.as_deref() {
             Some(key) if own >= self.quotas.of(key).readers_max => (
-                "token",
+                noun(key),
                 self.quotas.of(key).readers_max,
                 raise(key, "readers-max"),
             ),

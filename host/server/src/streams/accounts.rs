@@ -19,7 +19,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{Config, Stream, Streams};
 use crate::{
     Engine, Mode, Outcome, Quota, Quotas, Result, blocking, lock,
-    quota::{exceeded, raise},
+    quota::{exceeded, noun, raise},
 };
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
@@ -150,7 +150,8 @@ impl Account {
         };
         let advice = raise(&self.owner, &format!("{what}-max"));
         Err(exceeded(format!(
-            "the token has reached its limit of {count_max} {what}; delete some, or {advice}"
+            "the {} has reached its limit of {count_max} {what}; delete some, or {advice}",
+            noun(&self.owner)
         )))
     }
 

@@ -8,7 +8,7 @@ use proglog_host::{EngineKind, Home};
 use crate::cli::{
     failure::Failure,
     open::nats::{NatsArgs, split_url},
-    options::url_in,
+    options::{scheme_advice, url_in},
 };
 
 /// The options that select the engine.
@@ -81,7 +81,10 @@ impl EngineArgs {
                  with --engine nats",
             )),
             (Some((servers, name)), _) => self.nats.home(servers, name),
-            (None, EngineArg::Wasm | EngineArg::Native) => Ok(Home::directory(self.kind(), log)),
+            (None, EngineArg::Wasm | EngineArg::Native) => match scheme_advice(log) {
+                Some(advice) => Err(Failure::usage(format!("a URL needs its scheme; {advice}"))),
+                None => Ok(Home::directory(self.kind(), log)),
+            },
             (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
                 (Some(servers), Some(name)) => self.nats.home(servers, name),
                 (None, _) => Err(Failure::usage(

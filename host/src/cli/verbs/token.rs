@@ -1,6 +1,6 @@
 //! `proglog token`
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use clap::{ArgGroup, Args};
@@ -12,7 +12,7 @@ use crate::cli::{
     failure::{Done, Failure},
     open::remote_access,
     options::parse_duration,
-    output::print_report,
+    output::{note, print_report},
 };
 
 /// Create a token for `proglog serve --tokens`
@@ -24,7 +24,7 @@ use crate::cli::{
 /// in PROGLOG_TOKEN. The new token cannot have more rights than that one, and ends with it.
 ///
 /// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the server's main
-/// log, or `*` for all logs.
+/// log, or `*` for all logs. A `*` works only at the end, and `orders/*` does not include `orders`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "create", "admin"]), after_help = "\
 Examples:
@@ -40,8 +40,13 @@ pub(crate) struct NewToken {
     #[arg(value_parser = parse_name, required_unless_present = "expires")]
     name: Option<String>,
     /// Make a short-lived token that lasts this long, at most 30d
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_life)]
     expires: Option<Duration>,
+    /// Add the token even if FILE has one of this name, in order to replace that
+    ///
+    /// Both work, with the same limits and users, until you delete the old line. Its short-lived tokens end with it.
+    #[arg(long, conflicts_with = "expires")]
+    another: bool,
     /// Allow reading this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     read: Vec<String>,
@@ -74,6 +79,12 @@ impl NewToken {
                 ));
             }
         };
+        let rights = [&self.read, &self.append, &self.create, &self.admin];
+        for log in BTreeSet::from_iter(rights.into_iter().flatten()) {
+            if let Some(doubt) = doubt_about(log) {
+                note(&format!("{log} is taken literally: {doubt}"));
+            }
+        }
         print_report(&format!("{token}\n"))?;
         Ok(ExitCode::SUCCESS)
     }
@@ -103,10 +114,32 @@ impl NewToken {
             admin: self.admin.clone(),
             sha256: Token::hash(&secret),
         };
-        Tokens::add_with_create(&self.file, &token, &self.create)
+        let add = match self.another {
+            true => Tokens::add_another,
+            false => Tokens::add_with_create,
+        };
+        add(&self.file, &token, &self.create)
             .map_err(|error| Failure::new("invalid_argument", error))?;
         Ok(secret)
     }
+}
+
+/// Returns why a right's pattern probably does not match the logs that were meant.
+fn doubt_about(log: &str) -> Option<&'static str> {
+    if log.contains("://") || (log.starts_with('/') && log != "/") {
+        Some("give the stream's name, which is the part of its URL after /v1/stream/")
+    } else if log.contains('{') && log.contains('}') {
+        Some("claims in braces work only in the --jwt-… rules of `proglog serve`")
+    } else if log.strip_suffix('*').unwrap_or(log).contains('*') {
+        Some("`*` works only at the end")
+    } else {
+        None
+    }
+}
+
+fn parse_life(text: &str) -> Result<Duration, String> {
+    let life = Some(parse_duration(text)?).filter(|it| (1..=30 * 86_400).contains(&it.as_secs()));
+    life.ok_or_else(|| "give 1s to 30d".to_owned())
 }
 
 /// Parses a name, which must be printable.

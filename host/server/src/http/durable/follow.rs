@@ -84,6 +84,11 @@ pub(in crate::http) async fn follow(call: Call) -> Outcome<Response> {
                     "`offset` must follow its stream, as in ?stream=a&offset=now",
                 ));
             }
+            ("last" | "since" | "reader", _) => {
+                return Err(ServerError::invalid(format!(
+                    "/v1/follow does not take `{name}`; give `offset`, or read /v1/stream/NAME"
+                )));
+            }
             ("format", _) => {
                 wanted = serde_json::from_value(Value::from(value))
                     .map_err(|error| ServerError::invalid(format!("`format`: {error}")))?;

@@ -1,11 +1,13 @@
 //! Opens or creates the target log of an import.
 
 use proglog::{GapCause, Offset};
+use proglog_engine::remote::check_import;
 
 use super::{overlap::Overlap, state::Importer};
 use crate::cli::{
     failure::Failure,
-    open::{open_to_read, open_to_write},
+    open::{open_to_read, open_to_write, remote_access},
+    options::url_in,
 };
 
 impl Importer<'_> {
@@ -54,6 +56,10 @@ impl Importer<'_> {
     pub(super) fn create_log(&mut self) -> Result<(), Failure> {
         if self.log.is_none() {
             let import = self.import;
+            if let Some(url) = url_in(&import.dir) {
+                // A token that may only create would leave an empty stream behind.
+                check_import(url, &remote_access()?)?;
+            }
             let options = import.options(self.next);
             let log = open_to_write(&import.engine, &import.dir, options)?;
             let next = log.next_offset()?;

@@ -7,24 +7,25 @@ use crate::cli::options::parse_bytes;
 
 const NONE: &str = "none";
 
-/// Defines the options for one kind of tenant. Their defaults are those of the library.
+/// Defines the options for one kind of tenant. Their defaults are those of the library. `$owner` is whom the limits on
+/// stored data apply to, and `$who` whom the others apply to.
 macro_rules! tenant_args {
-    ($name:ident, $kind:ident, $who:literal) => {
+    ($name:ident, $kind:ident, $owner:literal, $who:literal) => {
         tenant_args!($name, $kind, $who,
-            streams_max "streams-max" "N" parse_count "Maximum number of streams created by ",
-            forks_max "forks-max" "N" parse_count "Maximum number of forks created by ",
-            bytes_max "bytes-max" "BYTES" parse_size "Maximum total size of the streams created by ",
-            rate_max "rate-max" "N" parse_rate "Maximum requests a second of ",
-            live_readers_max "live-readers-max" "N" parse_count "Maximum concurrent live reads of ",
-            readers_max "readers-max" "N" parse_count "Maximum named readers in one log of ");
+            streams_max "streams-max" "N" parse_count "Maximum number of streams created by " $owner,
+            forks_max "forks-max" "N" parse_count "Maximum number of forks created by " $owner,
+            bytes_max "bytes-max" "BYTES" parse_size "Maximum total size of the streams created by " $owner,
+            rate_max "rate-max" "N" parse_rate "Maximum requests a second of " $who,
+            live_readers_max "live-readers-max" "N" parse_count "Maximum concurrent live reads of " $who,
+            readers_max "readers-max" "N" parse_count "Maximum named readers in one log of " $owner);
     };
-    ($name:ident, $kind:ident, $who:literal, $($field:ident $flag:literal $value:literal $parse:ident $help:literal),*) => {
+    ($name:ident, $kind:ident, $who:literal, $($field:ident $flag:literal $value:literal $parse:ident $help:literal $whose:literal),*) => {
         #[derive(Debug, Args)]
         struct $name {
             $(#[arg(
                 id = concat!(stringify!($kind), "_", stringify!($field)),
                 long = concat!(stringify!($kind), "-", $flag),
-                help = with_default(concat!($help, $who), Quotas::default().$kind.$field),
+                help = with_default(concat!($help, $whose), Quotas::default().$kind.$field),
                 value_name = $value,
                 value_parser = $parse,
                 allow_hyphen_values = true,
@@ -53,8 +54,18 @@ macro_rules! tenant_args {
     };
 }
 
-tenant_args!(TokenQuotaArgs, token, "each token of the tokens file");
-tenant_args!(UserQuotaArgs, user, "each user of an identity provider");
+tenant_args!(
+    TokenQuotaArgs,
+    token,
+    "each token of the tokens file",
+    "each token of the tokens file"
+);
+tenant_args!(
+    UserQuotaArgs,
+    user,
+    "each user of an identity provider",
+    "each user of an identity provider or of short-lived tokens"
+);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Limits (`none` lifts a maximum)")]
