@@ -35,6 +35,7 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
   const [logs, tokens, file] = [join(scratch.path, "logs"), join(scratch.path, "tokens"), join(scratch.path, "backend.mjs")];
   const rights = ["--create", "--append", "--read"].flatMap((it) => [it, "user/*"]);
   const secret = execFileSync(PROGRAM, ["token", tokens, "backend", ...rights], { encoding: "utf8" }).trim();
+  const admin = execFileSync(PROGRAM, ["token", tokens, "ops", "--admin", "*"], { encoding: "utf8" }).trim();
   const args = ["--tokens", tokens, "--disk-reserve", "1M"];
   let server = await Server.start(logs, args);
   t.after(() => server.kill().then(() => scratch.remove()));
@@ -98,6 +99,18 @@ test("a user's page gets each piece once, across a reload, a token's expiry and 
   await seesAll();
   release(WORDS.length - count);
   await seesAll();
+
+  // These requests have the headers that a page sends on plain HTTP, unless its host is localhost.
+  const stream = "/logs/v1/stream/user/alice/answers";
+  const change = async (/** @type {string} */ method, /** @type {string} */ path, more = {}, body = "") => {
+    const headers = { authorization: `Bearer ${admin}`, origin: nginx.origin, "content-type": "application/json", ...more };
+    const answer = await fetch(`${nginx.origin}${path}`, { method, headers, body });
+    assert.ok(answer.ok, await answer.text());
+  };
+  await change("DELETE", stream);
+  await change("PUT", stream, {}, '["again"]');
+  await alice.waitForFunction(() => document.querySelector("#answer")?.textContent === "again");
+  await change("PUT", `${stream}-fork`, { "stream-forked-from": stream });
 
   const bob = await logIn("bob");
   const statuses = await bob.evaluate(async () => {
