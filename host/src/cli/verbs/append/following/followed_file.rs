@@ -11,7 +11,7 @@ use proglog::Offset;
 use proglog_host::{Engine, ErrorKind, positions::FilePosition};
 
 use super::{
-    family::{Family, Found, Search},
+    family::{Family, Found, Search, in_real_directory},
     is_planted,
     last_lines::LastLines,
     lines::{Format, Lines, Start},
@@ -388,6 +388,10 @@ impl FollowedFile {
         let current = family.current.as_ref();
         if last.is_none() && rest.is_none() && self.may_be_rewritten(current, context.quiet)? {
             return Ok(Some(Step::Waits));
+        }
+        let is_at_home = |it: &Part| it.path.parent() == in_real_directory(&self.path).parent();
+        if self.is_restored && !self.path.is_symlink() && last.as_ref().is_some_and(is_at_home) {
+            self.resolve();
         }
         let watched = last.clone().or(open).filter(|it| !it.is_compressed());
         self.watched.extend(watched);

@@ -372,6 +372,10 @@ impl Writer {
                 && (is_loss_noted || may_repeat || from == 0 || !is_destroyed(from - 1))
         };
         for (number, line) in self.appended.iter().enumerate() {
+            // A replaced file may end with half a line, which is kept if the rest was deleted with its replacement.
+            if is_loss_noted && *line == format!("{}-", self.number) {
+                continue;
+            }
             let places = (0..self.written.len()).filter(|&at| self.written[at] == *line);
             let steps =
                 places.flat_map(|at| readings.iter().map(move |&(next, end)| (at, next, end)));
