@@ -326,6 +326,7 @@ fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
         .spawn()
         .unwrap();
     let out = BufReader::new(writer.stdout.take().unwrap());
+    let (stepped, has_stepped) = std::sync::mpsc::channel();
     let journal = thread::spawn(move || -> Vec<Done> {
         let lines = out.lines().map_while(Result::ok);
         let done = lines.filter_map(|line| {
@@ -333,13 +334,15 @@ fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
             let mut numbers = done.split(' ').map(|n| n.parse::<u64>().ok());
             Some((numbers.next()??, numbers.next()??, numbers.next()??))
         });
-        done.collect()
+        done.inspect(|_| stepped.send(()).unwrap()).collect()
     });
     while Log::open_read_only(&source, options()).is_err() {
         thread::yield_now();
     }
     let mut copies = Vec::new();
     for n in 0..SNAPSHOTS {
+        // On a busy machine the writer might otherwise not run at all.
+        has_stepped.recv().unwrap();
         let copy = root.path().join(format!("copy {n}"));
         let log = Log::open_read_only(&source, options()).unwrap();
         let offsets = log.snapshot(&copy).unwrap();
@@ -347,6 +350,7 @@ fn beside_a_writer_each_is_a_prefix_of_what_the_log_was() {
         assert_eq!(held.len() as u64, offsets.end.since(offsets.start));
         copies.push((copy, offsets.start.0, held));
     }
+    has_stepped.recv().unwrap();
     writer.kill().unwrap();
     writer.wait().unwrap();
     let journal = journal.join().unwrap();
