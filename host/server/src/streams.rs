@@ -428,6 +428,7 @@ impl Streams {
             }
             stream.log().mark_deleted();
             stream.log().close_if_unused();
+            self.release_if_pinned(stream);
             return Ok(());
         }
         // Ignore errors: the records are being deleted.

@@ -357,6 +357,119 @@ fn stalled_readers_hold_only_their_tenants_share() {
 }
 
 #[test]
+fn a_stalled_follow_holds_no_memory_that_others_need() {
+    // Small responses have 1 MiB, and each of these messages takes 24 KB in an event.
+    let site = site(&["--memory-max", "16M"]);
+    let (a, b, plain) = (
+        Tenant(&site, "a"),
+        Tenant(&site, "b"),
+        [("content-type", "text/plain")],
+    );
+    let append = |stream, bytes| {
+        let request = format!("POST /v1/stream/s{stream}?durability=written");
+        assert_eq!(
+            a.ask(&request, &plain, &"\u{1}".repeat(bytes)).status(),
+            204
+        );
+    };
+    (0..100).for_each(|it| assert_eq!(a.create(&format!("s{it}"), &plain), 201));
+    assert_eq!(
+        (b.create("theirs", &[]), b.append("theirs", 60_000)),
+        (201, 204)
+    );
+    let query: String = (0..100).map(|it| format!("&stream=s{it}")).collect();
+    let stalled = a.begin(&format!("GET /v1/follow?{query}"), "", b"");
+    let lines = BufReader::new(&stalled).lines().map(Result::unwrap);
+    assert_eq!(
+        lines.filter(|it| it.contains("upToDate")).take(100).count(),
+        100
+    );
+    (0..40).for_each(|_| append(0, 200_000));
+    (1..100).for_each(|it| append(it, 4000));
+    assert_eq!(b.read("theirs").len(), 60_004);
+}
+
+#[test]
+fn a_follow_from_now_gets_what_is_appended_after_its_answer_began() {
+    let site = site(&[]);
+    let (a, mut query) = (Tenant(&site, "a"), String::new());
+    for stream in (0..40).map(|it| format!("s{it}")) {
+        assert_eq!(
+            (a.create(&stream, &[]), a.append(&stream, 250_000)),
+            (201, 204)
+        );
+        query += &format!("stream={stream}&");
+    }
+    assert_eq!((a.create("chat", &[]), a.append("chat", 1)), (201, 204));
+    let client = a.begin(
+        &format!("GET /v1/follow?{query}stream=chat&offset=now"),
+        "",
+        b"",
+    );
+    let mut lines = BufReader::new(&client).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "HTTP/1.1 200 OK");
+    assert_eq!(a.status("POST /v1/stream/chat", "7"), 204);
+    let mut of_chat = lines.take(2000).take_while(|it| it != ":");
+    assert!(of_chat.any(|it| it.contains(r#""messages":[7]"#)));
+}
+
+#[test]
+fn a_deleted_stream_counts_only_while_its_creator_has_a_fork_of_it() {
+    let mut site = site(&["--token-bytes-max", "100K"]);
+    let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
+    let fork = [("stream-forked-from", "source")];
+    assert_eq!(
+        [
+            a.create("source", &[]),
+            a.create("own", &fork),
+            b.create("theirs", &fork)
+        ],
+        [201; 3]
+    );
+    assert_eq!(
+        (a.append("source", 90_000), a.create("next", &[])),
+        (204, 201)
+    );
+    assert_eq!(
+        (
+            a.status("DELETE /v1/stream/source", ""),
+            a.append("next", 40_000)
+        ),
+        (204, 507)
+    );
+    assert_eq!(
+        (
+            a.status("DELETE /v1/stream/own", ""),
+            a.append("next", 40_000)
+        ),
+        (204, 204)
+    );
+    site.end(Signal::TERM);
+    site.start();
+    assert_eq!(Tenant(&site, "a").append("next", 40_000), 204);
+}
+
+#[test]
+fn imported_effects_count_as_bytes() {
+    for flag in ["--token-bytes-max", "--stream-bytes-max"] {
+        let site = site(&[flag, "100K"]);
+        let a = Tenant(&site, "a");
+        assert_eq!(
+            (
+                a.create("s", &[]),
+                a.status("POST /v1/records/s?skip_to=10", "")
+            ),
+            (201, 200)
+        );
+        let adopt = |offset| {
+            let effects = format!(r#"[{{"offset":{offset},"stream_seq":{}}}]"#, text(60_000));
+            a.status("POST /v1/effects/s", &effects)
+        };
+        assert_eq!([adopt(1), adopt(2)], [204, 507], "{flag}");
+    }
+}
+
+#[test]
 fn abandoned_searches_hold_up_nobody() {
     let site = site(&[]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));

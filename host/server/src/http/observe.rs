@@ -54,7 +54,9 @@ pub(super) async fn measure(
 }
 
 async fn log(request: Request, next: Next) -> Response {
-    let asked = format!("{} {}", request.method(), request.uri().path());
+    // A mistyped URL may have its token in the path.
+    let path = request.uri().path().split("access_token").next();
+    let asked = format!("{} {}", request.method(), path.unwrap_or_default());
     let began = Instant::now();
     let response = next.run(request).await;
     let (status, took) = (response.status().as_u16(), began.elapsed().as_micros());

@@ -40,6 +40,10 @@ pub(crate) trait Format: Copy + Send + Sync + 'static {
     fn name(self) -> &'static str;
     fn add_record(self, record: &Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>)
     -> Outcome<()>;
+    /// Whether the body is read before a connection is ready for it, so that its readers may never fetch it.
+    fn is_early(self) -> bool {
+        false
+    }
     fn add_gap(self, _gap: Gap, _body: &mut Vec<u8>) {}
     /// Completes the body after the last frame.
     fn finish(self, _chunk: &Chunk, body: Vec<u8>) -> Outcome<Vec<u8>> {

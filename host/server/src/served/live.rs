@@ -39,6 +39,8 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 const ROUNDS_MAX: usize = 2;
 /// The longest time that a round lingers. Its body holds a share of the budget meanwhile.
 const LINGER: Duration = Duration::from_secs(1);
+/// How long an early body waits for its readers. It counts for no tenant until they fetch it.
+const EARLY_WAIT: Duration = Duration::from_millis(100);
 
 /// The tasks of the lingering rounds, oldest first.
 static LINGERING: Mutex<VecDeque<AbortHandle>> = Mutex::new(VecDeque::new());
@@ -87,8 +89,8 @@ impl Key {
 struct Round {
     log: Arc<ServedLog>,
     key: Key,
-    /// `None` if the read failed or found nothing. Each reader then reads by itself.
-    result: SetOnce<Option<(Chunk, Bytes)>>,
+    /// `None` if the read failed or found nothing, or its body was not fetched in time. Each reader then reads by itself.
+    result: SetOnce<Mutex<Option<(Chunk, Bytes)>>>,
     task: OnceLock<AbortHandle>,
 }
 
@@ -128,7 +130,14 @@ struct Ending(Weak<Round>);
 impl Ending {
     /// Returns the round, unless it has ended before or has no readers.
     fn end(&self, result: Option<(Chunk, Bytes)>) -> Option<Arc<Round>> {
-        (self.0.upgrade()).filter(|round| round.result.set(result).is_ok())
+        (self.0.upgrade()).filter(|round| round.result.set(Mutex::new(result)).is_ok())
+    }
+
+    /// Frees the body of a round that has ended.
+    fn discard(&self) {
+        if let Some(round) = self.0.upgrade() {
+            drop(round.result.get().map(|it| lock(it).take()));
+        }
     }
 }
 
@@ -238,17 +247,20 @@ impl ServedLog {
                     });
                     if let Some(round) = ending.end(result).filter(|_| is_full) {
                         round.linger(stopping).await;
+                    } else if format.is_early() {
+                        sleep(EARLY_WAIT).await;
+                        ending.discard();
                     }
                 });
                 round.task.get_or_init(|| task.abort_handle());
             }
             let (chunk, body) = select! {
                 biased;
-                result = round.result.wait() => result.as_ref()?,
+                result = round.result.wait() => lock(result).clone()?,
                 Some(()) = OptionFuture::from(timer.as_mut()) => return None,
             };
-            if self.answers(key, chunk, next_min) {
-                return Some((chunk.clone(), BUDGET.adopt(body)?));
+            if self.answers(key, &chunk, next_min) {
+                return Some((chunk, BUDGET.adopt(&body)?));
             }
         }
         None
@@ -260,7 +272,7 @@ impl ServedLog {
         let found;
         let mut rounds = lock(&self.rounds.audience().rounds);
         found = rounds.get(&key).and_then(Weak::upgrade);
-        let is_usable = |round: &Round| match round.result.get() {
+        let is_usable = |round: &Round| match round.result.get().map(lock).as_deref() {
             None => true,
             // The embedding program may have changed a shared log since the read.
             Some(Some((chunk, _))) => !self.is_shared && self.answers(key, chunk, next_min),

@@ -308,6 +308,7 @@ impl Streams {
                 for stream in streams.iter().filter_map(Weak::upgrade) {
                     // Ignore errors: `tidy` tries again, and reports them.
                     let _ = this.remove_if(&stream, |it| it.is_expired() && !it.is_deleted());
+                    this.release_if_pinned(&stream);
                     if must_measure {
                         this.measure(&stream);
                     }
@@ -317,6 +318,15 @@ impl Streams {
             Ok(())
         };
         blocking::run(threads, review).await
+    }
+
+    /// Stops counting a deleted stream that is kept only for other tenants' forks. Its owner could not remove those.
+    pub(super) fn release_if_pinned(&self, stream: &Stream) {
+        let is_own =
+            |fork: &Arc<Stream>| fork.config.owner == stream.config.owner && !fork.is_released();
+        if stream.is_deleted() && !self.forks_of(stream).iter().any(is_own) {
+            stream.file.usage.iter().for_each(Usage::release);
+        }
     }
 
     /// Finds the size of a stream, unless it is known. A stream that cannot be read counts as empty until it is used.
@@ -343,6 +353,12 @@ impl Streams {
     }
 }
 
+impl Stream {
+    fn is_released(&self) -> bool {
+        (self.file.usage.as_ref()).is_some_and(|it| it.bytes.load(SeqCst) == RELEASED)
+    }
+}
+
 /// Returns the size of a log's stores.
 pub(super) fn store_bytes(log: &dyn Engine) -> Result<u64> {
     Ok(log.segments()?.iter().map(|it| it.store_bytes).sum())
@@ -353,7 +369,7 @@ impl Streams {
     /// Counts everything again, and describes the first difference. `with_logs` also measures and opens each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
         let (mut streams, mut counted) = (self.all(), HashMap::<_, [u64; 4]>::new());
-        streams.retain(|it| it.config.owner.is_some());
+        streams.retain(|it| it.config.owner.is_some() && !(it.is_deleted() && it.is_released()));
         for stream in &streams {
             let usage = stream
                 .file
@@ -363,9 +379,11 @@ impl Streams {
             if with_logs {
                 self.measure(stream);
                 let bytes = usage.bytes.load(SeqCst);
+                let effects = stream.removed_effects().unwrap_or_default();
+                let removed: u64 = effects.iter().map(|it| it.bytes()).sum();
                 // Appends count an estimate of their frames.
                 if let Ok(stored) = stream.log().inspect(|log, _| Ok(store_bytes(log)?))
-                    && !(stored / 2..=stored * 2).contains(&bytes)
+                    && !(stored / 2..=(stored + removed) * 2).contains(&bytes)
                 {
                     return Err(format!(
                         "{} has {stored} bytes, not {bytes}",

@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Stream,
+    accounts::store_bytes,
     state::{Effect, State, drop_overridden},
 };
 use crate::{
-    Engine, ErrorKind, Home, Outcome, Result,
+    Engine, ErrorKind, Home, Outcome, Result, ServerError,
     access::sha256,
     metrics::METRICS,
     served::{Change, flush, sound_records},
@@ -98,6 +99,11 @@ impl Checkpoint {
         earlier.for_each(|effect| this.state.apply(effect));
         damage.inspect(|error| METRICS.report_damage(&home.to_string(), error));
         Ok(this)
+    }
+
+    /// Returns the size of the removed records' effects. It counts toward the limits like the stores.
+    pub(super) fn removed_bytes(&self) -> u64 {
+        self.removed.iter().flatten().map(Effect::bytes).sum()
     }
 
     /// Notes the effects of the records that a change may remove. Returns whether the file must be written first.
@@ -208,9 +214,27 @@ impl Stream {
             effects.retain(|it| {
                 (own..next).contains(&it.offset) && !it.is_none() && is_absent(it.offset)
             });
-            Checkpoint::load(engine, home, own, effects)?.store(engine, home)
+            if let Err(error) = self.check_room_for_effects(engine, &effects) {
+                return Ok(Err(error));
+            }
+            Checkpoint::load(engine, home, own, effects)?
+                .store(engine, home)
+                .map(Ok)
         };
-        self.log().mutate(Change::ReplaceState, adopt).map(drop)
+        let adopted = self.log().mutate(Change::ReplaceState, adopt)?;
+        adopted.unwrap_or(Ok(()))
+    }
+
+    /// Fails unless the stream and its owner have room for more effects.
+    fn check_room_for_effects(&self, engine: &dyn Engine, effects: &[Effect]) -> Outcome<()> {
+        let more: u64 = effects.iter().map(Effect::bytes).sum();
+        let stored = store_bytes(engine)? + Checkpoint::read(&self.file.home)?.removed_bytes();
+        match self.settings.limits.bytes_max {
+            Some(bytes_max) if more > 0 && stored + more > bytes_max => {
+                Err(ServerError::StreamFull { bytes_max })
+            }
+            _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
+        }
     }
 }
 

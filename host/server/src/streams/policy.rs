@@ -40,6 +40,8 @@ pub(super) struct StreamPolicy {
     next: Offset,
     /// The approximate size of the stores.
     store_bytes: u64,
+    /// [`Checkpoint::removed_bytes`] as of the last removal.
+    removed_bytes: u64,
     bytes_since_checkpoint: u64,
     bytes_since_retention: u64,
     /// Whether the disk was full when the current commit began.
@@ -56,6 +58,7 @@ impl StreamPolicy {
             checkpoint: Checkpoint::default(),
             next: Offset(0),
             store_bytes: 0,
+            removed_bytes: 0,
             bytes_since_checkpoint: 0,
             bytes_since_retention: 0,
             is_disk_full: false,
@@ -118,7 +121,10 @@ impl StreamPolicy {
 
     fn set_store_bytes(&mut self, bytes: u64) {
         self.store_bytes = bytes;
-        self.file.usage.iter().for_each(|it| it.set(bytes));
+        self.file
+            .usage
+            .iter()
+            .for_each(|it| it.set(bytes + self.removed_bytes));
     }
 
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
@@ -402,6 +408,7 @@ impl Policy for StreamPolicy {
 
     fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
         self.next = engine.next_offset()?;
+        self.removed_bytes = self.checkpoint.removed_bytes();
         self.set_store_bytes(store_bytes(engine)?);
         Ok(())
     }

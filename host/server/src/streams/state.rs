@@ -109,6 +109,16 @@ pub(crate) fn is_of_source(record: &Record, name: &str, sequence: u64) -> bool {
 }
 
 impl Effect {
+    /// Returns the approximate size of the effect in `state.json`.
+    pub(super) fn bytes(&self) -> u64 {
+        let texts = self
+            .producer
+            .iter()
+            .map(|it| &it.id)
+            .chain(&self.stream_seq);
+        texts.map(|it| it.len() as u64).sum::<u64>() + 50
+    }
+
     pub(super) fn of(record: &Record) -> Self {
         Self::parse(record.offset(), record.value(), record.headers())
     }

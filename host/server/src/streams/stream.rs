@@ -27,7 +27,7 @@ pub(crate) struct Stream {
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
-    settings: Arc<Settings>,
+    pub(super) settings: Arc<Settings>,
 }
 
 enum Served {

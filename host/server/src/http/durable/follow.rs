@@ -105,7 +105,7 @@ pub(in crate::http) async fn follow(call: Call) -> Outcome<Response> {
     if let Some(id) = last_event_id(&call.head.headers)? {
         resume(&mut streams, id).ok_or_else(unknown_event_id)?;
     }
-    answer(call, streams, wanted, true)
+    answer(call, streams, wanted, true).await
 }
 
 /// Answers `POST /v1/follow` with `{"streams": {"a": "now", "b": "-1"}}`. The client keeps the offsets itself.
@@ -133,7 +133,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
     check_count(listed.streams.len(), BODY_STREAMS_MAX)?;
     let followed = |(name, offset): (_, String)| Ok(Followed::new(name, parse_start(&offset)?));
     let streams = listed.streams.into_iter().map(followed);
-    answer(call, streams.collect::<Outcome<_>>()?, listed.format, false)
+    answer(call, streams.collect::<Outcome<_>>()?, listed.format, false).await
 }
 
 fn check_count(count: usize, count_max: usize) -> Outcome<()> {
@@ -146,9 +146,9 @@ fn check_count(count: usize, count_max: usize) -> Outcome<()> {
     }
 }
 
-fn answer(
+async fn answer(
     mut call: Call,
-    streams: Vec<Followed>,
+    mut streams: Vec<Followed>,
     wanted: Wanted,
     has_ids: bool,
 ) -> Outcome<Response> {
@@ -167,6 +167,21 @@ fn answer(
         return Ok(no_more_events());
     }
     crate::tenant::follow(turns.len())?;
+    let (server, caller) = (&call.server, call.caller.as_deref());
+    // Fix each `now` before the answer begins, because the client may then append and expect its message.
+    for followed in &mut streams {
+        // Ignore errors: the stream's first turn reports them.
+        if followed.start == Some(Start::End)
+            && let Ok((log, payload, _)) = followed.source(server, caller, wanted)
+            && let Ok(bounds) = log.bounds().await
+        {
+            let end = match payload {
+                Payload::Frames => bounds.next,
+                Payload::Messages(_) | Payload::Nothing => bounds.end(),
+            };
+            followed.start = Some(Start::At(bounds.lives.cursor(end)));
+        }
+    }
     let state = Box::new(Turns {
         stopping: call.server.stopping.clone(),
         server: Arc::clone(&call.server),
@@ -190,7 +205,7 @@ struct Followed {
     name: String,
     /// Where the next read begins. `None` once the stream has ended.
     start: Option<Start>,
-    /// Set by the first turn. A stream that later takes the name is not followed.
+    /// Set at the first use. A stream that later takes the name is not followed.
     source: Option<(Arc<ServedLog>, Payload, InUse)>,
     /// Whether the last event was an error after which the stream is tried again.
     is_retrying: bool,
@@ -203,6 +218,33 @@ impl Followed {
             start: Some(start),
             source: None,
             is_retrying: false,
+        }
+    }
+
+    /// Returns the stream's log, and finds it the first time.
+    fn source(
+        &mut self,
+        server: &Server,
+        caller: Option<&Caller>,
+        wanted: Wanted,
+    ) -> Outcome<&(Arc<ServedLog>, Payload, InUse)> {
+        match &mut self.source {
+            Some(source) => Ok(source),
+            none => {
+                // Check the right first, so that a refusal does not show whether the stream exists.
+                if let Some(caller) = caller {
+                    caller.require(Right::Read, LogName::Stream(&self.name))?;
+                }
+                let stream = server.streams()?.get(&self.name)?;
+                let payload = match wanted {
+                    Wanted::Messages => Payload::Messages(Events::of(&stream)),
+                    Wanted::Frames => Payload::Frames,
+                    Wanted::Offsets => Payload::Nothing,
+                };
+                let log = stream.log();
+                let in_use = log.in_use();
+                Ok(none.insert((log, payload, in_use)))
+            }
         }
     }
 }
@@ -342,26 +384,10 @@ impl Turns {
             return Ok(early);
         }
         let followed = &mut self.streams[turn.index];
-        let (log, payload, _) = match &mut followed.source {
-            Some(source) => source,
-            none => {
-                // Check the right first, so that a refusal does not show whether the stream exists.
-                if let Some(caller) = &self.caller {
-                    caller.require(Right::Read, LogName::Stream(&followed.name))?;
-                }
-                let stream = self.server.streams()?.get(&followed.name)?;
-                let payload = match self.wanted {
-                    Wanted::Messages => Payload::Messages(Events::of(&stream)),
-                    Wanted::Frames => Payload::Frames,
-                    Wanted::Offsets => Payload::Nothing,
-                };
-                let log = stream.log();
-                let in_use = log.in_use();
-                none.insert((log, payload, in_use))
-            }
-        };
-        let (payload, is_early) = (*payload, false);
         let start = followed.start.clone();
+        let (log, payload, _) =
+            followed.source(&self.server, self.caller.as_deref(), self.wanted)?;
+        let (payload, is_early) = (*payload, false);
         let start = start.filter(|_| payload != Payload::Nothing);
         let has_grown = match (&start, log.known_bounds()) {
             (Some(Start::At(from)), Some(bounds)) => bounds.next > from.offset,

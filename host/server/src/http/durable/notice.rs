@@ -14,8 +14,7 @@ use crate::{
 
 /// The size of the chunks that a reader catches up with. The other streams of its request get a turn after each.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The size of the chunks that are read before the connection is ready for them. A client that stalls holds one for each
-/// of its streams.
+/// The size of the chunks that are read before the connection is ready for them.
 const EARLY_CHUNK_BYTES: usize = 4 << 10;
 
 /// What a notice carries besides offsets.
@@ -73,6 +72,10 @@ impl Format for Notice {
             Payload::Frames => "notices of frames",
             Payload::Nothing => "notices of offsets",
         }
+    }
+
+    fn is_early(self) -> bool {
+        self.is_early
     }
 
     fn add_record(
