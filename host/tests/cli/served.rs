@@ -201,10 +201,11 @@ impl Site {
     /// Sends a request such as `PUT /v1/stream/a` with a body of JSON.
     pub(crate) fn send(&self, request: &str, headers: &[(&str, &str)], body: &str) -> Answer {
         let (method, path) = request.split_once(' ').unwrap();
+        let json = headers.iter().all(|it| it.0 != JSON.0).then_some(JSON);
         self.served().request(
             method.parse().unwrap(),
             path,
-            &[&[JSON], headers].concat(),
+            &[json.as_slice(), headers].concat(),
             body,
         )
     }
