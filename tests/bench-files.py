@@ -108,7 +108,7 @@ def main():
     parser.add_argument("proglog", type=Path)
     parser.add_argument("--lines", type=int, default=500_000, help="a multiple of 1,000")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--idle-seconds", type=float, default=10)
+    parser.add_argument("--idle-seconds", type=float, default=8)
     parser.add_argument("--port", type=int, default=18400, help="the first of eight")
     options = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
