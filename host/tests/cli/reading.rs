@@ -64,7 +64,8 @@ fn reading_begins_at_a_time(engine: &str) {
     assert_eq!(since("1h", "1"), b"new\n");
     assert_eq!(since("2023-01-01", "9"), b"old\nnew\nnewer\n");
     assert_eq!(since("1700000000001", "1"), b"new\n");
-    for number in ["1700000001", "20231115", "60"] {
+    assert_eq!(since("20231120", "1"), b"new\n");
+    for number in ["1700000001", "60"] {
         let refused = run(log.verb("tail", &[&"--since", &number]), b"");
         assert_eq!(refused.status.code(), Some(2), "{number}");
     }

@@ -139,7 +139,7 @@ fn records_are_appended_together_and_read_from_where_one_wants(engine: &str) {
             ("GET", "", "", 400),
             ("GET", "?from=0&last=1", "", 400),
             ("GET", "?from=0&from=1", "", 400),
-            ("GET", "?since=yesterday", "", 400),
+            ("GET", "?since=soon", "", 400),
             ("GET", "?from=3", "", 404),
             ("POST", "?durability=none", "", 400),
             ("POST", "", "value", 400),

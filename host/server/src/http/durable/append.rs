@@ -246,6 +246,7 @@ mod tests {
         assert_eq!(split(" 1.0 "), Some(vec!["1.0".to_owned()]));
         let expected = vec!["[1, 2]".to_owned(), "{\"a\" : 1e2}".to_owned()];
         assert_eq!(split("[[1, 2], {\"a\" : 1e2}]"), Some(expected));
+        assert_eq!(split("\u{feff}1"), Some(vec!["1".to_owned()]));
         assert_eq!(split("[]"), Some(vec![]));
         let array = |values: usize| format!("[{}0]", "0,".repeat(values - 1));
         assert_eq!(
@@ -253,7 +254,7 @@ mod tests {
             BUDGET.records_max
         );
         assert_eq!(split(&array(BUDGET.records_max + 1)), None);
-        for wrong in ["", "[1,]", "1 2", "{", "\u{feff}1"] {
+        for wrong in ["", "[1,]", "1 2", "{", "1\u{feff}"] {
             assert_eq!(split(wrong), None, "{wrong}");
         }
     }
