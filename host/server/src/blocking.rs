@@ -102,8 +102,10 @@ pub(crate) async fn turn(kind: Work) -> Outcome<Option<OwnedSemaphorePermit>> {
 pub(crate) struct Abandoned(Weak<()>);
 
 impl Abandoned {
-    /// Fails if the request was dropped, because its client has left.
+    /// Fails if the request was dropped, because its client has left. Also lets waiting threads run: on a busy processor,
+    /// other requests would otherwise wait for a whole time slice.
     pub(crate) fn check(&self) -> Outcome<()> {
+        thread::yield_now();
         self.0.upgrade().map(drop).ok_or(ServerError::Busy)
     }
 }

@@ -107,14 +107,23 @@ pub(super) async fn producer(call: Call) -> Outcome<Response> {
     json(&last.ok_or(ServerError::NoSuchProducer)?)
 }
 
+/// A search lets other requests run after reading this much.
+const SEARCH_STEP_BYTES: usize = 32 << 10;
+
 /// Reads the whole log, and returns a producer's last record.
 fn search(engine: &dyn Engine, id: &[u8], abandoned: &Abandoned) -> Outcome<Option<ProducerLast>> {
     let (mut last, is_wanted) = (None, || abandoned.check().is_ok());
-    let damage = sound_records_while(engine, Offset(0)..Offset(u64::MAX), is_wanted, |record| {
-        if let Some(producer) = record.producer().filter(|it| it.id == id) {
-            last = Some(ProducerLast::new(producer.sequence, record.offset()));
-        }
-    })?;
+    let damage = sound_records_while(
+        engine,
+        Offset(0)..Offset(u64::MAX),
+        SEARCH_STEP_BYTES,
+        is_wanted,
+        |record| {
+            if let Some(producer) = record.producer().filter(|it| it.id == id) {
+                last = Some(ProducerLast::new(producer.sequence, record.offset()));
+            }
+        },
+    )?;
     abandoned.check()?;
     // If no record was found, report any damage: the damaged record may belong to this producer.
     damage

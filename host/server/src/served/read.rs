@@ -380,13 +380,14 @@ pub(crate) fn sound_records(
     offsets: Range<Offset>,
     visit: impl FnMut(&Record),
 ) -> Result<Option<Error>> {
-    sound_records_while(engine, offsets, || true, visit)
+    sound_records_while(engine, offsets, Read::BYTES_MAX, || true, visit)
 }
 
 /// Like [`sound_records`], but asks `is_wanted` before each read, and stops if it returns `false`.
 pub(crate) fn sound_records_while(
     engine: &dyn Engine,
     offsets: Range<Offset>,
+    batch_bytes: usize,
     is_wanted: impl Fn() -> bool,
     mut visit: impl FnMut(&Record),
 ) -> Result<Option<Error>> {
@@ -408,7 +409,7 @@ pub(crate) fn sound_records_while(
             }
             Some(Err(reason)) => damaged(next, reason),
             None if !is_wanted() => break,
-            None => match engine.read_batch(next, Read::BYTES_MAX) {
+            None => match engine.read_batch(next, batch_bytes) {
                 Ok(batch) if batch.is_empty() => break,
                 Ok(batch) => {
                     frames = batch;
