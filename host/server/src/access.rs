@@ -19,6 +19,7 @@ mod verifier;
 
 use std::{
     fmt::Write as _,
+    panic::{RefUnwindSafe, UnwindSafe},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -47,6 +48,10 @@ pub struct Tokens {
     file: Option<Arc<Source<Lines>>>,
     provider: Option<IdentityProvider>,
 }
+
+// A panic leaves no list of tokens or keys half changed: each is replaced as a whole.
+impl UnwindSafe for Tokens {}
+impl RefUnwindSafe for Tokens {}
 
 impl Tokens {
     /// Reads a tokens file. Invalid lines give no rights, and the first one is logged.
