@@ -470,6 +470,28 @@ fn imported_effects_count_as_bytes() {
 }
 
 #[test]
+fn positions_of_followed_files_count_as_bytes() {
+    let site = site(&["--token-bytes-max", "25K"]);
+    let a = Tenant(&site, "a");
+    let store = |stream| {
+        assert_eq!(a.create(stream, &[]), 201);
+        let file = format!(
+            r#"{{"id":"file#0123456789ab","origin":"here","path":{}}}"#,
+            text(10_000)
+        );
+        a.status(
+            &format!("POST /v1/positions/{stream}"),
+            &format!(r#"{{"files":[{file}]}}"#),
+        )
+    };
+    assert_eq!(["a", "b", "c"].map(store), [200, 200, 507]);
+    assert_eq!(
+        (a.status("DELETE /v1/stream/a", ""), store("d")),
+        (204, 200)
+    );
+}
+
+#[test]
 fn abandoned_searches_hold_up_nobody() {
     let site = site(&[]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));

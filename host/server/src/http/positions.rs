@@ -23,6 +23,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         })
     };
     let (request, _memory) = call.parse(body, false, parse).await?;
+    let is_json = stream.as_ref().is_some_and(|it| it.is_json);
     let exchange = move |log: &ServedLog| {
         // Excludes cuts and other exchanges. Appends continue.
         let _alone = log.pause_maintenance();
@@ -38,11 +39,17 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
             )?)
         })?;
         if let Some(changed) = changed {
+            if let Some(stream) = &stream {
+                let bytes = serde_json::to_vec(&changed)
+                    .map_err(|_| ServerError::Bug)?
+                    .len();
+                stream.count_positions(bytes)?;
+            }
             log.readers.write_beside(positions::FILE, &changed)?;
         }
         Ok(response)
     };
     let mut response = log.call(exchange).await?;
-    response.is_json = stream.is_some_and(|it| it.is_json);
+    response.is_json = is_json;
     json(&response)
 }

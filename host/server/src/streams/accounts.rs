@@ -7,7 +7,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicU64, AtomicUsize, Ordering::SeqCst},
+        atomic::{AtomicU16, AtomicU64, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -75,6 +75,8 @@ pub(super) struct Usage {
     account: Arc<Account>,
     slot: u32,
     is_fork: bool,
+    /// The size of the positions of followed files, in KiB, once they were written. Changed under the account's `slots`.
+    positions_kib: AtomicU16,
     bytes: AtomicU64,
 }
 
@@ -208,6 +210,7 @@ impl Usage {
             account: Arc::clone(account),
             slot,
             is_fork,
+            positions_kib: AtomicU16::new(0),
             bytes: AtomicU64::new(bytes),
         }
     }
@@ -229,7 +232,18 @@ impl Usage {
             slots.streams[self.slot as usize] = Weak::new();
             slots.free.push(self.slot);
             slots.forks -= u64::from(self.is_fork);
+            self.set_positions(0);
         }
+    }
+
+    fn positions_bytes(&self) -> u64 {
+        u64::from(self.positions_kib.load(SeqCst)) << 10
+    }
+
+    fn set_positions(&self, kib: u16) {
+        let old = self.positions_bytes();
+        self.positions_kib.store(kib, SeqCst);
+        self.account.replace(old, self.positions_bytes());
     }
 
     fn set_if(&self, new: u64, accepts: impl Fn(u64) -> bool) -> bool {
@@ -354,6 +368,19 @@ impl Streams {
 }
 
 impl Stream {
+    /// Counts the new size of the stream's positions of followed files. Fails if its owner has no room for their growth.
+    pub(crate) fn count_positions(&self, bytes: usize) -> Outcome<()> {
+        let Some(usage) = &self.file.usage else {
+            return Ok(());
+        };
+        let _slots = lock(&usage.account.slots);
+        let kib = u16::try_from(bytes >> 10).unwrap_or(u16::MAX);
+        let more = (u64::from(kib) << 10).saturating_sub(usage.positions_bytes());
+        self.settings.accounts.check_room(Some(usage), more)?;
+        usage.set_positions(if self.is_released() { 0 } else { kib });
+        Ok(())
+    }
+
     fn is_released(&self) -> bool {
         (self.file.usage.as_ref()).is_some_and(|it| it.bytes.load(SeqCst) == RELEASED)
     }
@@ -393,6 +420,7 @@ impl Streams {
             }
             let [count, forks, sum, unmeasured] = counted.entry(&usage.account.owner).or_default();
             *count += 1;
+            *sum += usage.positions_bytes();
             *forks += u64::from(stream.config.fork.is_some());
             match usage.bytes.load(SeqCst) {
                 RELEASED => return Err(format!("{} was released", stream.config.name)),
