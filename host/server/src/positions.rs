@@ -5,7 +5,10 @@
 //! them. [`exchange`] brings it up to date from the log, so a follower that is killed between two checkpoints loses
 //! nothing. Only if retention removes records first is a position [in doubt](FilePosition::is_in_doubt).
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Frame, Offset, Record};
@@ -26,6 +29,7 @@ const POSITION_BYTES_MAX: usize = 16 << 10;
 const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
 /// The approximate size of a position in JSON, without its texts.
 const POSITION_OVERHEAD_BYTES: usize = 140;
+const FORMER_OVERHEAD_BYTES: usize = 50;
 const READ_BYTES: usize = 64 << 10;
 
 /// How far one followed file was appended.
@@ -58,9 +62,24 @@ pub struct FilePosition {
     /// Whether the file no longer exists, and was read to its end.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_gone: bool,
-    /// Whether records were removed unseen while the file was open, so that later lines may have been appended.
+    /// Whether records were removed or redacted unseen, so that later lines may have been appended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_in_doubt: bool,
+    /// How far the files were read that the path led to before a link was switched, the oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub former: Vec<FormerTarget>,
+}
+
+/// A file that a followed path no longer leads to.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FormerTarget {
+    /// The file's path without symbolic links.
+    pub target: String,
+    /// How many bytes of the marked part were read.
+    pub position: u64,
+    /// The follower's fingerprint of those bytes.
+    pub mark: String,
 }
 
 /// What a follower sends.
@@ -166,12 +185,17 @@ pub(crate) fn update(
         .iter()
         .map(|it| (it.key().to_owned(), it.clone()));
     let (mut files, mut from): (Files, _) = (by_id.collect(), stored.end);
-    let last = hash_before(log, from)?;
+    let (last, mut cut) = (hash_before(log, from)?, BTreeSet::new());
     if from > end || last.is_some() && stored.last.is_some() && last != stored.last {
-        forget_cut(log, end, &mut files)?;
+        cut = forget_cut(log, end, &mut files)?;
         from = log.lowest_offset()?;
     }
-    let unseen = search(log, from, end, &mut files)?;
+    let mut gap = None;
+    let unseen = search(log, from, end, &mut files, &mut gap)?;
+    // A gap may have had a file's last lines, unless the checkpoint says where the file ended.
+    for (key, file) in files.iter_mut().filter(|it| it.1.offset < gap) {
+        file.is_in_doubt |= file.is_open || file.origin.is_none() || cut.contains(key);
+    }
     let is_stale = |it: &&mut FilePosition| unseen.is_some_and(|end| it.offset < Some(end));
     for file in files.values_mut().filter(is_stale) {
         file.is_in_doubt |= file.is_open;
@@ -230,7 +254,9 @@ impl FilePosition {
     fn bytes(&self) -> usize {
         let origin = self.origin.as_ref().map_or(0, String::len);
         let texts = self.id.len() + self.mark.len() + origin + self.path.len() + self.target.len();
-        POSITION_OVERHEAD_BYTES + texts
+        let former = self.former.iter();
+        let former = former.map(|it| FORMER_OVERHEAD_BYTES + it.target.len() + it.mark.len());
+        POSITION_OVERHEAD_BYTES + texts + former.sum::<usize>()
     }
 
     fn check(&self, is_allowed: bool) -> Result<()> {
@@ -275,11 +301,13 @@ fn key(producer: &[u8]) -> Cow<'_, str> {
 }
 
 /// Notes the positions in the records from `from` to `end`. If some of those were removed, returns their end.
+/// Sets `gap` to the start of the last gap.
 fn search(
     log: &dyn Engine,
     mut from: Offset,
     end: Offset,
     files: &mut Files,
+    gap: &mut Option<Offset>,
 ) -> Result<Option<Offset>> {
     let mut unseen = None;
     while from < end {
@@ -299,15 +327,24 @@ fn search(
         while let Some(Ok(frame)) = frames.next_frame()
             && frame.offsets().start < end
         {
-            from = frame.offsets().end;
+            let offsets = frame.offsets();
+            from = offsets.end;
             if let Frame::Record(record) = frame {
                 note(&record, files);
                 last = Some(record);
+            } else {
+                *gap = Some(offsets.start);
             }
         }
         if from == before {
-            // The slow way gets past damage.
-            sound_records(log, from..end, |record| note(record, files))?;
+            // The slow way gets past damage, and past a gap at the end.
+            let mut next = from;
+            sound_records(log, from..end, |record| {
+                *gap = Some(next).filter(|&it| it < record.offset()).or(*gap);
+                next = record.offset().next();
+                note(record, files);
+            })?;
+            *gap = Some(next).filter(|&it| it < end).or(*gap);
             let lowest = log.lowest_offset()?;
             return Ok(Some(lowest).filter(|&it| it > from).or(unseen));
         }
@@ -351,7 +388,9 @@ fn note(record: &Record, files: &mut Files) {
 }
 
 /// Forgets the positions whose records were cut from the end of the log, so that their lines are appended again.
-fn forget_cut(log: &dyn Engine, end: Offset, files: &mut Files) -> Result<()> {
+/// Returns their keys.
+fn forget_cut(log: &dyn Engine, end: Offset, files: &mut Files) -> Result<BTreeSet<String>> {
+    let mut cut = BTreeSet::new();
     let has_removals = log.lowest_offset()? > Offset(0);
     for file in files.values_mut() {
         let Some(offset) = file.offset else { continue };
@@ -362,9 +401,10 @@ fn forget_cut(log: &dyn Engine, end: Offset, files: &mut Files) -> Result<()> {
         if offset >= end || !read(log, offset)?.is_none_or(is_same) {
             (file.sequence, file.offset, file.mark) = (0, None, String::new());
             (file.is_in_doubt, file.is_gone) = (has_removals, false);
+            cut.insert(file.key().to_owned());
         }
     }
-    Ok(())
+    Ok(cut)
 }
 
 /// Keeps the checkpoint within its size. Returns whether a file that may still exist was forgotten.

@@ -137,6 +137,8 @@ impl Source {
         }
         let failed = |error| Failure::io("open", path, &error);
         let file = File::open(path).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound if path.to_string_lossy().contains('*') => failed(error)
+                .context("a quoted pattern needs `append --follow` or `--resume`; otherwise remove the quotes"),
             // Add advice, because the user may have passed a record's text instead of a file name.
             io::ErrorKind::NotFound => {
                 failed(error).context("give an existing file, or none for standard input")

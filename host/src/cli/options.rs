@@ -1,6 +1,9 @@
 //! Options that several verbs share.
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
@@ -175,7 +178,17 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 
 /// Parses a time, and returns it in milliseconds since 1970.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    http::parse_time(text).inspect(|_| note_months(text))
+    let ms = http::parse_time(text)?;
+    note_months(text);
+    if UNIX_EPOCH
+        .elapsed()
+        .is_ok_and(|now| Duration::from_millis(ms) > now)
+    {
+        note(&format!(
+            "{text} is in the future; a time without a zone is in UTC"
+        ));
+    }
+    Ok(ms)
 }
 
 /// Parses a duration: `90s`, `36h`, `7d`, `1h 30m`.

@@ -127,7 +127,7 @@ fn a_lost_part_is_reported(engine: &str) {
     fs::write(&file, "3\n").unwrap();
     let told = resume();
     assert!(
-        stderr(&told).contains("access.log that was read no longer exists"),
+        stderr(&told).contains("access.log that was read was not found"),
         "{told:?}"
     );
     assert_eq!(log.all(&[]), b"1\n2\n3\n");

@@ -166,7 +166,7 @@ fn without_a_position_whole_lines_come_again_with_a_note() {
     assert!(files.resume().contains("are appended again"));
     // A position is not used in another file.
     fs::write(&files.file, "fresh-1\nfresh-2\n").unwrap();
-    assert!(files.resume().contains("no longer exists"));
+    assert!(files.resume().contains("was not found beside"));
     assert_eq!(files.lines(), "1 2 fresh-1 fresh-2");
 }
 
@@ -520,4 +520,203 @@ fn typed_times_are_understood_and_months_get_a_note() {
         "proglog: the M in 30M means months; for minutes, write m\n"
     );
     assert_eq!(since("157788000000000").status.code(), Some(2));
+}
+
+#[test]
+fn copytruncate_is_noticed_although_a_long_beginning_repeats() {
+    let (files, same) = (Files::new(), "ok\n".repeat(1000));
+    add(&files.file, &same);
+    files.resume();
+    tick();
+    add(&files.file, "error\n");
+    fs::copy(&files.file, files.path("app.log.1")).unwrap();
+    fs::write(&files.file, format!("{same}later\n")).unwrap();
+    assert_eq!(files.resume(), "");
+    let expected = format!("{same}error\n{same}later");
+    assert_eq!(files.lines(), expected.replace('\n', " "));
+}
+
+#[test]
+fn a_link_that_is_switched_back_repeats_no_line() {
+    let files = Files::new();
+    let write = |release: &str, line: &str| {
+        tick();
+        fs::create_dir_all(files.path(release)).unwrap();
+        add(&files.path(release).join("app.log"), line);
+    };
+    let switch = |release: &str| {
+        let _ = fs::remove_file(files.path("current"));
+        symlink(release, files.path("current")).unwrap();
+        assert_eq!(files.resume_with(&files.path("current/app.log"), &[]), "");
+    };
+    for (release, line) in [
+        ("blue", "b1\n"),
+        ("green", "g1\n"),
+        ("blue", "b2\n"),
+        ("green", "g2\n"),
+    ] {
+        write(release, line);
+        switch(release);
+    }
+    write("blue", "b3\n");
+    fs::rename(files.path("blue/app.log"), files.path("blue/app.log.1")).unwrap();
+    write("blue", "b4\n");
+    switch("blue");
+    write("green", "g3\n");
+    assert_eq!(files.resume_with(&files.path("green/app.log"), &[]), "");
+    write("green", "g4\n");
+    switch("green");
+    assert_eq!(files.lines(), "b1 g1 b2 g2 b3 b4 g3 g4");
+}
+
+#[test]
+fn a_match_with_a_position_goes_on_and_others_that_are_left_out_are_named() {
+    let files = Files::new();
+    let (pattern, dated) = (files.path("*"), files.path("app-20261226.log"));
+    add(&dated, "d1\n");
+    files.resume_with(&pattern, &[]);
+    add(&files.file, "a1\n");
+    files.resume_with(&pattern, &[]);
+    add(&dated, "d2\n");
+    let others = ["app.2.log", "app.3.log", "app-20261227.log", "app.log~"];
+    for name in others {
+        add(&files.path(name), "other\n");
+    }
+    let notes = files.resume_with(&pattern, &[]);
+    assert!(others.iter().all(|it| notes.contains(it)), "{notes}");
+    assert_eq!(files.lines(), "d1 a1 d2");
+}
+
+#[test]
+fn a_pattern_takes_the_copy_of_a_truncated_file_for_its_part() {
+    let files = Files::new();
+    add(&files.file, "a1\n");
+    files.resume_with(&files.path("*.log"), &[]);
+    tick();
+    add(&files.file, "a2\n");
+    fs::copy(&files.file, files.path("app-1.log")).unwrap();
+    fs::write(&files.file, "b1\n").unwrap();
+    for _ in 0..2 {
+        files.resume_with(&files.path("*.log"), &[]);
+        assert_eq!(files.lines(), "a1 a2 b1");
+    }
+}
+
+#[test]
+fn lines_that_are_cut_under_a_running_follower_come_again() {
+    for refill in ["", "x\ny\nz\n"] {
+        let files = Files::new();
+        let server = Served::start("native", &files.log.dir, "127.0.0.1:0", &[]);
+        let url = &server.url;
+        add(&files.file, "a1\n");
+        let mut follower = Running::start(proglog(
+            "native",
+            "append",
+            &[url, &files.file, &"--follow", &"--acks"],
+        ));
+        wait_for(&mut follower, 0);
+        add(&files.file, "a2\n");
+        wait_for(&mut follower, 1);
+        printed(proglog("native", "truncate", &[url, &"--after", &"0"]), b"");
+        printed(proglog("native", "append", &[url]), refill.as_bytes());
+        add(&files.file, "a3\n");
+        follower.line();
+        let expected = format!("a1\n{refill}a2\na3").replace('\n', " ");
+        assert_eq!(lines(url.as_ref()), expected);
+    }
+}
+
+#[test]
+fn a_name_with_brackets_stays_a_name_while_its_file_is_rotated_away() {
+    let files = Files::new();
+    let file = files.path("app[1].log");
+    add(&file, "a1\n");
+    add(&files.path("app1.log"), "other\n");
+    files.resume_with(&file, &[]);
+    add(&file, "a2\n");
+    fs::rename(&file, files.path("app[1].log.1")).unwrap();
+    files.resume_with(&file, &[]);
+    assert_eq!(files.lines(), "a1 a2");
+}
+
+#[test]
+fn a_redacted_line_comes_again_only_with_a_note() {
+    for is_cut in [false, true] {
+        let files = Files::new();
+        for line in ["a1\n", "secret\n"] {
+            add(&files.file, line);
+            files.resume();
+        }
+        add(&files.file, "a3\n");
+        if is_cut {
+            files.resume();
+        }
+        assert!(run(files.log.verb("redact", &[&"1"]), b"").status.success());
+        match is_cut {
+            true => drop(printed(
+                files.log.verb("truncate", &[&"--after", &"1"]),
+                b"",
+            )),
+            // As in an imported log.
+            false => fs::remove_file(files.log.dir.join("positions.json")).unwrap(),
+        }
+        assert!(files.resume().contains("even redacted ones"), "{is_cut}");
+    }
+}
+
+#[test]
+fn a_missing_part_a_torn_line_and_a_new_origin_get_notes() {
+    let files = Files::new();
+    add(&files.file, "a1\nhal");
+    files.resume();
+    tick();
+    fs::copy(&files.file, files.path("app.log.1")).unwrap();
+    fs::write(&files.file, "f\n").unwrap();
+    assert!(files.resume().contains("app.log.1 ends within a line"));
+    fs::remove_file(files.path("app.log.1")).unwrap();
+    fs::rename(&files.file, files.path("app.log.3")).unwrap();
+    for name in ["app.log.1", "app.log"] {
+        tick();
+        add(&files.path(name), &format!("{name}\n"));
+    }
+    assert!(files.resume().contains("no part was found between"));
+    let notes = files.resume_with(&files.file, &["--origin", "web"]);
+    assert!(notes.contains("without --origin"), "{notes}");
+}
+
+#[test]
+fn a_batch_that_a_full_stream_refuses_stops_no_smaller_one() {
+    let files = Files::new();
+    let limits = ["--stream-bytes-max", "20K", "--segment-bytes-max", "4K"];
+    let server = Served::start("native", &files.log.dir, "127.0.0.1:0", &limits);
+    let (url, large) = (
+        format!("{}/v1/stream/s", server.url),
+        files.path("large.log"),
+    );
+    add(&large, &"line\n".repeat(30_000));
+    add(&files.file, "small\n");
+    let append = proglog(
+        "native",
+        "append",
+        &[&url, &large, &files.file, &"--resume"],
+    );
+    assert_eq!(failed(append, b"").0, 4);
+    assert_eq!(lines(url.as_ref()), "small");
+}
+
+#[test]
+fn patterns_directories_and_future_times_get_advice() {
+    let files = Files::new();
+    let pattern = files.path("*.log");
+    for (file, option, advice) in [
+        (&pattern, "--acks", "a quoted pattern needs"),
+        (&pattern, "--resume", "correct the pattern"),
+        (&files.path(""), "--resume", "is a directory; give files"),
+    ] {
+        let (code, told) = failed(files.log.verb("append", &[file, &option]), b"");
+        assert!(code == 4 && told.contains(advice), "{told}");
+    }
+    files.log.append(&[], b"a\n");
+    let output = run(files.log.verb("tail", &[&"--since", &"2200-01-01"]), b"");
+    assert!(stderr(&output).contains("is in the future"));
 }

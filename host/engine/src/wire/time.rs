@@ -52,6 +52,7 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
             return Ok(milliseconds(date));
         }
         // Before 1973, or after 2286.
+        100_000_000..10_000_000_000 => "small: this looks like seconds; add 000",
         1..100_000_000_000 => "small",
         10_000_000_000_000.. => "large",
         _ => return Ok(ms),
@@ -161,7 +162,8 @@ mod tests {
             assert_eq!(parse_time(text), Ok(NOON - 12 * 3_600_000), "{text}");
         }
         for (text, cause) in [
-            ("1577880000", "too small"),
+            ("1577880000", "too small: this looks like seconds; add 000"),
+            ("1577", "too small"),
             ("20201301120000", "too large"),
             ("157788000000000", "too large"),
             ("", "give a"),

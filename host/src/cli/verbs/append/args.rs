@@ -71,7 +71,7 @@ pub(crate) struct Append {
     /// With --follow and --resume, the name of this machine in the log [default: its host name, for a log on a server]
     ///
     /// The log keeps the files of different machines apart. Give a name if the host name changes, as in many
-    /// containers.
+    /// containers. Give it from the first run on: under a new name, all files are appended again.
     #[arg(long, value_name = "NAME")]
     pub(super) origin: Option<String>,
     /// With --follow and --resume, give each record this header, with its file's path

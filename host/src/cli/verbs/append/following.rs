@@ -8,6 +8,7 @@ mod destination;
 mod family;
 mod followed_file;
 mod follower;
+mod former;
 mod last_lines;
 mod lines;
 mod listing;
@@ -208,6 +209,7 @@ impl Session<'_> {
         self.follower.open(to, &mut round)?;
         let (outcomes, mut acknowledged) = (self.follower.send(to, &round), Vec::new());
         let committed = self.follower.commit(to, round, outcomes, &mut acknowledged);
+        self.print_notes();
         acknowledged
             .into_iter()
             .try_for_each(|it| self.append.print_ack(it))?;

@@ -126,7 +126,12 @@ impl Destination {
                 && let Some(&(file, batch)) = batches.get(at)
             {
                 let outcome = append_one(log, append, file, batch, options);
-                if outcome.as_ref().is_err_and(|it| !is_of_file(it)) {
+                // A full stream may still have room for a smaller batch.
+                let is_full = |it: &Error| it.status() == Some(507) && it.is_refusal();
+                if outcome
+                    .as_ref()
+                    .is_err_and(|it| !is_of_file(it) && !is_full(it))
+                {
                     next.store(batches.len(), Relaxed);
                 }
                 done.push((at, outcome));

@@ -218,8 +218,7 @@ impl Family {
                 && it.is_created_since(self.mark.current_ns + 1)
                 && it.modified_ns > self.mark.modified_ns
         };
-        let copies = self.parts.iter().filter(|_| self.mark.is_short());
-        let mut copies: Vec<_> = copies.filter(is_later).collect();
+        let mut copies: Vec<_> = self.parts.iter().filter(is_later).collect();
         if !self.drop_earlier(&mut copies)? {
             copies.retain(|it| it.has_time_of_lines() || self.mark.is_in_first_part());
         }
@@ -458,6 +457,22 @@ impl Family {
             }
         }
         Ok(false)
+    }
+
+    /// Returns whether a counter between those of two parts is unused.
+    pub(super) fn lacks_part_between(&self, last: &Part, next: &Part) -> bool {
+        let counter = |it: &Part| it.rotation.as_ref()?.counter();
+        let Some((one, two)) = counter(last).zip(counter(next)) else {
+            return false;
+        };
+        let is_used = |number| {
+            let mut series = self
+                .parts
+                .iter()
+                .filter(|it| order::are_named_in_series(it, last));
+            series.any(|it| counter(it) == Some(number))
+        };
+        order::are_named_in_series(last, next) && !(one.min(two)..one.max(two)).all(is_used)
     }
 
     /// Returns a part with content that precedes `first`.

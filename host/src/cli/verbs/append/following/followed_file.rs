@@ -12,6 +12,7 @@ use proglog_host::{Engine, ErrorKind, positions::FilePosition};
 
 use super::{
     family::{Family, Found, Search, in_real_directory},
+    former::FormerTargets,
     is_planted,
     last_lines::LastLines,
     lines::{Format, Lines, Start},
@@ -49,6 +50,9 @@ pub(super) struct FollowedFile {
     pub(super) id: String,
     /// Where the path led when it was last read, if that differs.
     target: Option<PathBuf>,
+    pub(super) former: FormerTargets,
+    /// Whether the position must be stored before the next append, because no record will have `former`.
+    pub(super) must_store: bool,
     /// The [identity](directory_of) of the directory then.
     directory: u64,
     part_number: u64,
@@ -57,7 +61,7 @@ pub(super) struct FollowedFile {
     has_mark: bool,
     has_tried_lines: bool,
     /// The offset of the last record.
-    offset: Option<Offset>,
+    pub(super) offset: Option<Offset>,
     /// Whether the log may have had lines beyond the position.
     pub(super) is_in_doubt: bool,
     /// Whether the stored position is outdated.
@@ -111,6 +115,8 @@ pub(super) struct Batch {
     /// Its metadata, which stays if the part is closed.
     first_of: Option<Part>,
     is_of_current: bool,
+    /// Whether the lines continue a former target.
+    is_return: bool,
     pub(super) notes: Vec<String>,
 }
 
@@ -138,6 +144,8 @@ impl FollowedFile {
     pub(super) fn new(path: PathBuf, id: String, start: Mark) -> Self {
         Self {
             target: target_of(&path),
+            former: FormerTargets::default(),
+            must_store: false,
             directory: directory_of(&path),
             path,
             id,
@@ -167,6 +175,7 @@ impl FollowedFile {
             self.directory = stored.directory;
             self.target = Some(PathBuf::from(&stored.target)).filter(|_| !stored.target.is_empty());
         }
+        self.former = FormerTargets(stored.former.clone());
         self.is_in_doubt = stored.is_in_doubt;
         self.is_changed = *stored != self.position(stored.origin.clone(), stored.is_open);
         self
@@ -209,6 +218,7 @@ impl FollowedFile {
             directory: self.directory,
             is_open,
             is_in_doubt: self.is_in_doubt,
+            former: self.former.0.clone(),
             ..FilePosition::default()
         }
     }
@@ -228,14 +238,64 @@ impl FollowedFile {
         let (target, directory) = (target_of(&self.path), directory_of(&self.path));
         self.is_changed |= (&target, directory) != (&self.target, self.directory);
         (self.target, self.directory, self.is_restored) = (target, directory, false);
+        if self.sequence() > 0 {
+            self.is_changed |= self
+                .former
+                .remove(self.target.as_ref().unwrap_or(&self.path));
+        }
+    }
+
+    /// Returns where the path leads now, if a link was switched since it was last read.
+    pub(super) fn new_target(&self) -> Option<PathBuf> {
+        let old = self.target.as_ref()?;
+        Some(real_path(&self.path)).filter(|it| it != old)
+    }
+
+    /// Returns the mark of the file that the path leads to, if that was read as a former target.
+    fn former_mark(&self) -> Option<Mark> {
+        match self.sequence() {
+            _ if self.former.0.is_empty() => None,
+            0 => self.former.mark_of(&real_path(&self.path)),
+            _ => self.former.mark_of(&self.new_target()?),
+        }
+    }
+
+    /// Finds the part with the [former mark](Self::former_mark).
+    fn find_former(&self, context: &mut Context) -> io::Result<Option<(Part, Mark)>> {
+        let Some(mark) = self.former_mark() else {
+            return Ok(None);
+        };
+        let search = Search {
+            path: &self.path,
+            former: None,
+            mark,
+            delimiter: context.format.delimiter,
+            followed: &context.followed,
+            is_deep: true,
+        };
+        let found = Family::list(&search, &mut context.listings)?.find()?;
+        Ok(found.map(|it| (it.part.part, mark)))
+    }
+
+    fn is_beside_target(&self, part: &Part) -> bool {
+        let directory = self.target.as_deref().and_then(Path::parent);
+        directory.is_some_and(|it| part.path.starts_with(it))
+    }
+
+    /// Returns whether a copy of the file may have been made since the mark. Spares most batches a listing.
+    fn may_have_copy(&self) -> bool {
+        let has_changed = |path: &PathBuf| {
+            let time = path
+                .parent()
+                .and_then(|it| fs::metadata(it).ok()?.modified().ok());
+            time.is_none_or(|it| nanoseconds(it) >= self.mark.current_ns)
+        };
+        self.mark.is_short() || has_changed(&self.path) || self.target.iter().any(has_changed)
     }
 
     /// Moves the position past a batch that was acknowledged.
     pub(super) fn commit(&mut self, batch: Batch, last: Offset) {
         let is_new_part = batch.part_number != self.part_number || self.mark.position == 0;
-        if is_new_part && batch.is_of_current {
-            self.resolve();
-        }
         match batch.is_of_current {
             true => self.passed.clear(),
             false => self.passed.extend(batch.first_of),
@@ -246,6 +306,9 @@ impl FollowedFile {
                 .or(self.part.take().filter(|it| batch.mark.is_of(&it.part)));
         }
         (self.mark, self.part_number, self.offset) = (batch.mark, batch.part_number, Some(last));
+        if is_new_part && batch.is_of_current || batch.is_return {
+            self.resolve();
+        }
         (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);
         (self.is_in_doubt, self.is_drained, self.lost_since) = (false, false, None);
         self.batch_bytes_max = self
@@ -331,7 +394,7 @@ impl FollowedFile {
             .filter(|_| !is_marked || self.mark.position > 0)
         {
             let read = self.read(part, self.mark, false, current.as_ref(), context)?;
-            if is_marked && self.mark.is_short() && !matches!(read, Read::Changed) {
+            if is_marked && !matches!(read, Read::Changed) && self.may_have_copy() {
                 let family = self.family(context, false)?;
                 if let Some(copy) = family.find_copy_before_truncation(part)? {
                     self.switch_to(copy, false);
@@ -408,9 +471,17 @@ impl FollowedFile {
         context: &mut Context,
     ) -> Result<Option<Step>, Trouble> {
         let (current, mut passed) = (family.current.as_ref(), self.passed.clone());
+        let mut former = self.find_former(context)?;
+        let is_known = former.is_some();
+        former.take_if(|(part, _)| last.is_some_and(|it| it.is_same_file(part)));
         loop {
             let mut skipped = Vec::new();
             let next = family.after(last, &passed, &mut skipped)?;
+            let is_current = |part: &Part| current.is_some_and(|it| it.is_same_file(part));
+            // The parts of the old target come first.
+            let is_left = next.is_none_or(|it| is_current(it) || !self.is_beside_target(it));
+            let resumed = former.take_if(|_| is_left || self.sequence() == 0);
+            let next = resumed.as_ref().map(|it| &it.0).or(next);
             // While the current file is empty, the writer may still use the old part.
             let Some(next) = next.filter(|it| it.bytes > 0) else {
                 let stamp = stamp.filter(|_| passed.len() == self.passed.len());
@@ -423,14 +494,18 @@ impl FollowedFile {
             if let (Some(true), Some(old)) = (rest, &self.part)
                 && (self.mark.position > 0 || !part.begins_with(old)?)
             {
-                return Ok(self
-                    .read(old, self.mark, true, current, context)?
-                    .into_step());
+                let mut read = self.read(old, self.mark, true, current, context)?;
+                if let Read::Batch(batch) = &mut read
+                    && current.is_some_and(|it| self.mark.was_current(it))
+                {
+                    batch.notes.push(notes::torn(&old.part.path, &self.path));
+                }
+                return Ok(read.into_step());
             }
-            let is_current = current.is_some_and(|it| it.is_same_file(next));
+            let is_current = is_current(next);
             let is_quiet = next.is_quiet_for(context.quiet);
             let is_final = !is_current && is_quiet && current.is_some_and(|it| it.bytes > 0);
-            let start = self.mark.in_next_part();
+            let start = resumed.as_ref().map_or(self.mark.in_next_part(), |it| it.1);
             let mut batch = match self.read(&part, start, is_final, current, context)? {
                 Read::Batch(batch) => batch,
                 Read::Changed => return Ok(None),
@@ -447,13 +522,33 @@ impl FollowedFile {
             // Confirm the choice, now that the lines are read: a rotation may have been under way.
             let again = self.family(context, family.is_deep)?;
             let confirmed = again.after(last, &passed, &mut Vec::new())?;
-            if !again.has_files_of(family) || confirmed.is_none_or(|it| !it.is_same_file(next)) {
+            let is_confirmed =
+                resumed.is_some() || confirmed.is_some_and(|it| it.is_same_file(next));
+            if !again.has_files_of(family) || !is_confirmed {
                 return Ok(None);
             }
             let skipped = skipped
                 .iter()
                 .map(|it| notes::skipped(&it.path, &self.path));
-            let explained = self.explain(family, last, next, rest.is_some(), context);
+            let is_switched = self.new_target().is_some();
+            let is_forgotten = self.former.is_full() && is_switched && !self.mark.may_precede(next);
+            let explained = match resumed {
+                Some(_) if last.is_some() || self.mark.position == 0 => None,
+                _ => self.explain(family, last, next, rest.is_some(), context),
+            };
+            let is_unsure = is_left && !is_known && (is_forgotten || self.former_mark().is_some());
+            let explained =
+                explained.or(is_unsure.then(|| notes::replaced(&self.path, &next.path)));
+            let is_leaving = is_switched && last.is_some_and(|it| self.is_beside_target(it));
+            if let Some(old) = self
+                .target
+                .as_ref()
+                .filter(|_| is_leaving && self.mark.position > 0)
+            {
+                self.must_store |= self.former.insert(old, self.mark);
+                self.is_changed |= self.must_store;
+            }
+            batch.is_return = resumed.is_some();
             let notes = explained
                 .into_iter()
                 .chain(skipped)
@@ -653,6 +748,7 @@ impl FollowedFile {
             part_number: self.part_number,
             part: None,
             first_of: None,
+            is_return: false,
             is_of_current: current.is_some_and(|it| it.is_same_file(&part.part)),
             notes: lines
                 .changes
@@ -690,7 +786,9 @@ impl FollowedFile {
             Some(Some(Style::Former)) if is_alike() => {
                 Some(notes::replaced(&self.path, &next.path))
             }
-            Some(Some(_)) => None,
+            Some(Some(_)) => last
+                .filter(|it| family.lacks_part_between(it, next))
+                .map(|it| notes::lost_between(&it.path, &next.path)),
         }
     }
 }
@@ -729,6 +827,11 @@ pub(super) fn directory_of(path: &Path) -> u64 {
     let found = path.parent().and_then(|it| fs::metadata(it).ok());
     let fields = found.and_then(|it| Some([identity(&it).1, nanoseconds(it.created().ok()?)]));
     fields.map_or(0, |it| hash(it.map(u64::to_be_bytes).as_flattened()))
+}
+
+/// Returns a path without links, as far as it exists.
+pub(super) fn real_path(path: &Path) -> PathBuf {
+    fs::canonicalize(path).unwrap_or_else(|_| in_real_directory(path))
 }
 
 pub(super) fn target_of(path: &Path) -> Option<PathBuf> {

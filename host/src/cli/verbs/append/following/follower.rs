@@ -24,6 +24,7 @@ use super::{
     followed_file::{Batch, Context, FollowedFile, Step, Trouble},
     is_planted,
     lines::Format,
+    notes,
     part::{Part, now_ns},
     pattern::Argument,
     stored::{Stored, host_name},
@@ -57,6 +58,8 @@ pub(super) struct Follower<'a> {
     at_start: HashMap<PathBuf, Part>,
     pub(super) context: Context,
     stored: Stored,
+    /// With `--origin`, the positions that were stored without it, by path.
+    without_origin: HashMap<String, FilePosition>,
     files: Vec<Turn>,
     /// The index of the file whose turn is next.
     next: usize,
@@ -66,6 +69,8 @@ pub(super) struct Follower<'a> {
     retired: Vec<FilePosition>,
     /// Whether a file was found missing since the last discovery.
     pub(super) has_missing: bool,
+    /// Whether every file of the last round had more lines, so that the next round follows at once.
+    has_backlog: bool,
     /// The troubles of arguments that were reported.
     reported: HashSet<String>,
     /// Notes that the caller must print before the next append.
@@ -118,11 +123,13 @@ impl<'a> Follower<'a> {
                 incomplete_ns: None,
             },
             stored: Stored::new(origin, other_origin),
+            without_origin: HashMap::new(),
             files: Vec::new(),
             next: 0,
             descriptors_left: descriptors,
             retired: Vec::new(),
             has_missing: false,
+            has_backlog: false,
             reported: HashSet::new(),
             notes: Vec::new(),
             failure: None,
@@ -144,7 +151,11 @@ impl<'a> Follower<'a> {
         let origins = [&self.stored.origin]
             .into_iter()
             .chain(&self.stored.other_origin);
-        let origins = origins.cloned().collect();
+        let mut origins: Vec<_> = origins.cloned().collect();
+        // A run without `--origin` may have appended the same files.
+        let defaults = [host_name(), String::new()].into_iter();
+        let defaults: Vec<_> = defaults.filter(|it| !origins.contains(it)).collect();
+        origins.extend(defaults.clone());
         let response = to.exchange(Request {
             files,
             origins,
@@ -154,11 +165,11 @@ impl<'a> Follower<'a> {
         let has_removals = to.log.lowest_offset()? > self.append.storage.initial_offset;
         let incomplete_ms = response.incomplete_ms.filter(|_| has_removals);
         self.context.incomplete_ns = incomplete_ms.map(|ms| ms.saturating_mul(1_000_000));
-        let mut by_id: HashMap<_, _> = response
-            .files
-            .into_iter()
-            .map(|it| (it.id.clone(), it))
-            .collect();
+        let is_default =
+            |it: &FilePosition| it.origin.as_ref().is_some_and(|it| defaults.contains(it));
+        let (others, files): (Vec<_>, _) = response.files.into_iter().partition(is_default);
+        self.without_origin = others.into_iter().map(|it| (it.path.clone(), it)).collect();
+        let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
         for turn in &mut self.files {
             let stored = by_id.remove(&turn.file.id).unwrap_or_default();
             // Only this follower knows whether it has appended anything unseen.
@@ -203,6 +214,7 @@ impl<'a> Follower<'a> {
         self.retired.clear();
         for turn in &mut self.files {
             (turn.is_open, turn.file.is_changed) = (wanted(turn), false);
+            turn.file.must_store = false;
             if let Some(stored) = ahead.get(&turn.file.id) {
                 turn.file.restore(stored);
             }
@@ -316,16 +328,43 @@ impl<'a> Follower<'a> {
         Ok(round)
     }
 
-    /// Prepares the append of a round: a position that retention could outrun must be marked as open first.
+    /// Prepares the append of a round: a position that retention could outrun must be marked as open first, and
+    /// lines that were cut from the log must come again first.
     pub(super) fn open(&mut self, to: &Destination, round: &mut Round) -> Result<(), Failure> {
-        if round.iter().any(|it| !self.files[it.0].is_open)
+        if round.is_empty() {
+            return Ok(());
+        }
+        let before: Vec<_> = self.files.iter().map(|it| it.file.sequence()).collect();
+        // Only a server lets another program change the log.
+        if to.is_remote && !self.has_backlog && self.is_cut(to)? {
+            self.load(to)?;
+        }
+        let must_store = |turn: &Turn| !turn.is_open || turn.file.must_store;
+        if round.iter().any(|it| must_store(&self.files[it.0]))
             && !is_planted("files are not marked as open")
         {
-            let before: Vec<_> = self.files.iter().map(|it| it.file.sequence()).collect();
             self.store(to, Some(true))?;
-            round.retain(|it| self.files[it.0].file.sequence() == before[it.0]);
         }
+        round.retain(|it| self.files[it.0].file.sequence() == before[it.0]);
+        self.has_backlog = round.iter().all(|it| !it.1.is_last());
         Ok(())
+    }
+
+    /// Returns whether the last record of the followed files may have been cut from the log.
+    fn is_cut(&self, to: &Destination) -> Result<bool, Failure> {
+        let files = self.files.iter().map(|it| &it.file);
+        let Some((last, sequence)) = files
+            .filter_map(|it| Some((it.offset?, it.sequence())))
+            .max()
+        else {
+            return Ok(false);
+        };
+        if to.log.next_offset()? <= last {
+            return Ok(true);
+        }
+        // Other writers may have filled the log again. The record may also be removed, or the token may not read.
+        let record = to.log.read(last);
+        Ok(record.is_ok_and(|it| it.producer().is_none_or(|it| it.sequence != sequence)))
     }
 
     pub(super) fn send(&self, to: &Destination, round: &Round) -> Vec<Outcome> {
@@ -350,6 +389,10 @@ impl<'a> Follower<'a> {
                 None => {}
                 Some(Ok(offsets)) => {
                     let last = Offset(offsets.end.0.saturating_sub(1));
+                    if turn.file.offset >= Some(offsets.start) {
+                        self.notes.push(notes::cut(&turn.file.path));
+                        is_behind = true;
+                    }
                     self.appended.add(&offsets);
                     acknowledged.push(last);
                     if batch.is_last() {

@@ -172,7 +172,12 @@ impl Mark {
 
     /// Returns whether a file is young enough to be a later part.
     pub(super) fn may_precede(&self, part: &Part) -> bool {
-        part.is_created_since(self.current_ns) || part.created_ns == self.current_created_ns
+        part.is_created_since(self.current_ns) || self.was_current(part)
+    }
+
+    /// Returns whether a file was already at the followed path when that was last read.
+    pub(super) fn was_current(&self, part: &Part) -> bool {
+        part.created_ns == self.current_created_ns
     }
 
     pub(super) fn inode(&self) -> u64 {
@@ -193,6 +198,12 @@ impl Mark {
             Some(head) => hash(head) == self.head,
             None => head.len() + 1 == bytes && (is_with(b'\n') || is_with(0)),
         }
+    }
+
+    /// Returns whether a file can be read and has the marked content.
+    pub(super) fn is_in(&self, part: &Part, delimiter: u8) -> bool {
+        let window = part.open().and_then(|it| self.window_in(&it, delimiter));
+        matches!(window, Ok(Some(_)))
     }
 
     /// Returns the bytes before the position if the part has the marked ones.

@@ -213,7 +213,7 @@ impl<'a> World<'a> {
                     true => self.stop(true),
                     false => self.store(),
                 }
-                self.writers[at].move_directory()
+                self.writers[at].move_directory(&mut self.random)
             }
             55..74 => {
                 self.round(Stop::Nowhere);

@@ -5,6 +5,8 @@ use std::{io, path::Path};
 use super::{lines::Change, part::OpenPart};
 use crate::cli::{input::coded::recognize, text::count};
 
+const RECODED: &str = "any bytes that are not UTF-8 are read as Latin-1";
+
 pub(super) fn change(file: &Path, change: &Change) -> String {
     let file = file.display();
     match change {
@@ -20,11 +22,12 @@ pub(super) fn change(file: &Path, change: &Change) -> String {
         ),
         Change::Quoted { position, lines: 1 } => {
             format!(
-                "the line at byte {position} of {file} is not JSON, and is appended as a JSON string"
+                "the line at byte {position} of {file} is not JSON, and is appended as a JSON string; {RECODED}"
             )
         }
         Change::Quoted { position, lines } => format!(
-            "the line at byte {position} of {file} and {} after it are not JSON, and are appended as JSON strings",
+            "the line at byte {position} of {file} and {} after it are not JSON, and are appended as JSON strings; \
+             {RECODED}",
             lines - 1
         ),
     }
@@ -46,8 +49,47 @@ pub(super) fn lost(file: &Path, next: Option<&Path>) -> String {
         )
     });
     format!(
-        "the last part of {} that was read no longer exists, so any later lines in it are missing{next}",
+        "the last part of {} that was read was not found beside the file or in a subdirectory, so any later lines in it are missing{next}",
         file.display()
+    )
+}
+
+pub(super) fn lost_between(last: &Path, next: &Path) -> String {
+    format!(
+        "no part was found between {} and {}; if there was one, its lines are missing",
+        last.display(),
+        next.display()
+    )
+}
+
+pub(super) fn torn(copy: &Path, file: &Path) -> String {
+    format!(
+        "{} ends within a line; if that goes on in {}, it becomes two records",
+        copy.display(),
+        file.display()
+    )
+}
+
+pub(super) fn of_other_origin(file: &Path) -> String {
+    format!(
+        "the log has lines of {} from a run without --origin; the file is appended from its start, which repeats them \
+         unless they came from another machine",
+        file.display()
+    )
+}
+
+pub(super) fn cut(file: &Path) -> String {
+    format!(
+        "the log was cut while {} was being appended; the lines that were cut are missing, and are not appended again",
+        file.display()
+    )
+}
+
+pub(super) fn maybe_copy(file: &Path, other: &Path) -> String {
+    format!(
+        "{} begins with the lines of {}, and is appended from its start; if it is a copy, these lines are repeated",
+        file.display(),
+        other.display()
     )
 }
 
@@ -61,14 +103,14 @@ pub(super) fn replaced(file: &Path, next: &Path) -> String {
 
 pub(super) fn in_doubt(file: &Path) -> String {
     format!(
-        "the log's last line of {} is not known for certain, so lines may be appended again",
+        "the log's last line of {} is not known for certain, so lines may be appended again, even redacted ones",
         file.display()
     )
 }
 
 pub(super) fn forgotten(file: &Path) -> String {
     format!(
-        "the log has no line of {}, so the file is appended from its start; any lines that were removed from the log \
+        "the log has no position in {}, so the file is appended from its start; any lines that the log has or had \
          are appended again",
         file.display()
     )
@@ -76,8 +118,8 @@ pub(super) fn forgotten(file: &Path) -> String {
 
 pub(super) fn left_out(file: &Path, older: &Path) -> String {
     format!(
-        "the log has no line of {} yet, so older parts such as {} are left out; to add them, run `proglog append` on \
-         them without --follow or --resume",
+        "the log has no position in {} yet, so older parts such as {} are left out; to add them, run `proglog append \
+         --decompress` on them, oldest first, without --follow or --resume",
         file.display(),
         older.display()
     )

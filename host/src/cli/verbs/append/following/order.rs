@@ -41,7 +41,7 @@ pub(super) fn is_in_series(part: &Part, other: &Part, all: &[Part]) -> bool {
     are_named_in_series(part, other) && series(other, all).iter().any(|it| it.1.path == part.path)
 }
 
-fn are_named_in_series(part: &Part, other: &Part) -> bool {
+pub(super) fn are_named_in_series(part: &Part, other: &Part) -> bool {
     let both = part.rotation.as_ref().zip(other.rotation.as_ref());
     both.is_some_and(|(one, two)| one.is_in_series_with(two)) && part.is_beside(other)
 }

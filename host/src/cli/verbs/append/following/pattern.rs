@@ -65,6 +65,11 @@ impl Argument {
         Ok(Self { path, pattern })
     }
 
+    /// Takes the argument as the name of one file, whatever characters it has.
+    pub(super) fn make_literal(&mut self) {
+        self.pattern = None;
+    }
+
     pub(super) fn is_pattern(&self) -> bool {
         self.pattern.is_some()
     }

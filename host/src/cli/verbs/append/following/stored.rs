@@ -2,7 +2,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use proglog_host::positions::FilePosition;
@@ -10,9 +10,10 @@ use sha2::{Digest, Sha256};
 
 use super::{
     family::in_real_directory,
-    followed_file::{directory_of, path_text, split_sequence, target_of},
+    followed_file::{directory_of, path_text, real_path, split_sequence, target_of},
+    former::FormerTargets,
     mark::{Mark, WINDOW_BYTES},
-    part::{OpenPart, Part},
+    part::Part,
 };
 
 /// The positions that belong to no followed file.
@@ -102,6 +103,25 @@ impl Stored {
         found
     }
 
+    /// Returns whether the file at a path has a position of its own.
+    pub(super) fn has_position_in(&self, path: &Path) -> bool {
+        let is_of_file = |(position, _): &(FilePosition, bool)| match &self.by_id[&position.id].1 {
+            Some(mark) => Part::at(path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it))),
+            None => position.sequence > 0,
+        };
+        self.at_path(path).iter().any(is_of_file)
+    }
+
+    /// Returns how far a file was read as the former target of a link.
+    pub(super) fn former_mark(&self, path: &Path) -> Option<(PathBuf, Mark)> {
+        let links = self.own().filter(|it| !it.former.is_empty());
+        let mut links = links.peekable();
+        let real = links.peek().map(|_| real_path(path))?;
+        let marks = links.filter_map(|it| FormerTargets(it.former.clone()).mark_of(&real));
+        let mark = marks.max_by_key(|it| (it.modified_ns, it.position))?;
+        Some((real, mark))
+    }
+
     /// Returns the position of a file that had another path. `parts` lists the file's rotated parts.
     pub(super) fn by_content(
         &self,
@@ -116,10 +136,6 @@ impl Stored {
             .filter_map(|(position, mark)| Some((position, mark.as_ref()?)));
         let is_namesake =
             |it: &FilePosition| !it.is_gone && Path::new(&it.path).file_name() == name;
-        let has_content = |mark: &Mark, part: &Part| {
-            let window = |it: OpenPart| mark.window_in(&it, delimiter);
-            matches!(part.open().and_then(window), Ok(Some(_)))
-        };
         // Without a creation time, an inode may belong to another file by now.
         let is_same = |mark: &Mark, part: &Part| {
             mark.is_of(part) && (part.created_ns > 0 || !mark.is_short())
@@ -135,7 +151,7 @@ impl Stored {
         let marked = marked.filter(|it| it.1.position > 0);
         if let Some((position, _)) = marked
             .clone()
-            .find(|(_, it)| is_same(it, current) && has_content(it, current))
+            .find(|(_, it)| is_same(it, current) && it.is_in(current, delimiter))
         {
             return Some((position.clone(), Likeness::Same));
         }
@@ -158,7 +174,7 @@ impl Stored {
                     false => Likeness::Doubtful,
                 };
                 let rank = (likeness, position.offset);
-                if best.is_none_or(|(best, _)| rank > best) && has_content(mark, part) {
+                if best.is_none_or(|(best, _)| rank > best) && mark.is_in(part, delimiter) {
                     best = Some((rank, position));
                 }
             }

@@ -11,9 +11,9 @@ use super::{
     super::{
         destination::Destination,
         family::{Family, Search, in_real_directory},
-        followed_file::{FollowedFile, Trouble},
+        followed_file::{FollowedFile, Trouble, path_text, split_sequence},
         mark::{Mark, hash},
-        name::{Rotation, originals, without_compression},
+        name::{Rotation, Style, originals, without_compression},
         notes,
         part::Part,
         pattern::Trail,
@@ -25,6 +25,10 @@ use crate::cli::failure::Failure;
 
 /// A path that is not followed yet, and whether only a pattern names it.
 type Candidate = (PathBuf, bool);
+/// The file that another one is named after, with the rotation, or `None` for a backup.
+type Whole = (PathBuf, Option<Rotation>);
+
+const BACKUP_ENDS: [&str; 3] = ["~", ".bak", ".orig"];
 
 impl Follower<'_> {
     /// Fails if a file is listed twice or is named like a rotated part of another listed file, because its lines would
@@ -83,6 +87,16 @@ impl Follower<'_> {
         to: &Destination,
         is_first: bool,
     ) -> Result<Trail, Failure> {
+        // A name such as `app[1].log` stays a name while its file is rotated away.
+        for argument in self
+            .arguments
+            .iter_mut()
+            .filter(|it| is_first && it.is_pattern())
+        {
+            if !self.stored.at_path(&argument.path).is_empty() {
+                argument.make_literal();
+            }
+        }
         let mut trail = Trail::default();
         let mut paths = self.expand(&mut trail);
         let mut named: HashSet<_> = self.files.iter().map(|it| it.file.path.clone()).collect();
@@ -92,14 +106,24 @@ impl Follower<'_> {
         });
         named.extend(paths.iter().map(|it| it.0.clone()));
         let has_new = !paths.is_empty();
-        let mut unknown = Vec::new();
+        let (mut unknown, mut left_out) = (Vec::new(), Vec::new());
         for (path, is_matched) in paths {
-            let is_part = is_matched && self.is_named_like_part(&path, &named);
-            if !is_part && !self.continue_at_path(to, &path, is_matched)? {
+            let name = path.to_string_lossy();
+            if is_matched && without_compression(&name) != name {
+                continue;
+            }
+            let whole = is_matched
+                .then(|| self.whole_by_name(&path, &named))
+                .flatten();
+            if let Some(whole) = whole.filter(|_| !self.stored.has_position_in(&path)) {
+                left_out.push((path, whole));
+            } else if !self.continue_at_path(to, &path, is_matched)? {
                 unknown.push((path, is_matched));
             }
         }
         self.add_unknown(unknown);
+        self.note_left_out(left_out);
+        self.recall_targets(to)?;
         if is_first {
             self.add_vanished(&named);
         }
@@ -115,20 +139,65 @@ impl Follower<'_> {
         Ok(trail)
     }
 
-    /// Returns whether a pattern's match is a rotated part by its name.
-    fn is_named_like_part(&mut self, path: &Path, named: &HashSet<PathBuf>) -> bool {
+    /// Returns the file of which a pattern's match is a rotated part or a backup, going by its name.
+    fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
         // During a rotation, the file itself may be missing.
         let is_known =
             |path: &PathBuf| named.contains(path) || self.stored.knows(path) && !path.exists();
         let whole = originals_of(path).find(|it| it.1.is_likely() && is_known(&it.0));
-        let name = path.to_string_lossy();
-        if let Some((whole, _)) = whole.as_ref().filter(|it| !it.1.is_typical())
-            && without_compression(&name) == name
-            && self.reported.insert(whole.to_string_lossy().into_owned())
-        {
-            self.notes.push(notes::taken_for_part(path, whole));
+        whole.map(|(path, it)| (path, Some(it))).or_else(|| {
+            let name = BACKUP_ENDS
+                .iter()
+                .find_map(|it| path.to_str()?.strip_suffix(it))?;
+            Some((PathBuf::from(name), None)).filter(|it| is_known(&it.0))
+        })
+    }
+
+    /// Names each match that is not followed, unless it is certainly a rotated part.
+    fn note_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
+        let files = self.files.iter().filter(|_| !left_out.is_empty());
+        let marks: HashMap<_, _> = files.map(|it| (&it.file.path, it.file.mark)).collect();
+        for (path, (whole, rotation)) in left_out {
+            let is_part = |rotation: &Rotation| {
+                let is_shown_by = |mark: &Mark| {
+                    rotation.is_typical() && mark.scheme == hash(rotation.scheme().as_bytes())
+                        || Part::at(&path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it)))
+                };
+                rotation.style == Style::Suffix || marks.get(&whole).is_some_and(is_shown_by)
+            };
+            let note = match rotation {
+                Some(rotation) if is_part(&rotation) => continue,
+                Some(_) => notes::taken_for_part(&path, &whole),
+                None => notes::skipped(&path, &whole),
+            };
+            if self.reported.insert(note.clone()) {
+                self.notes.push(note);
+            }
         }
-        whole.is_some() || without_compression(&name) != name
+    }
+
+    /// Tells each file whose link was switched how far its new target was read under another name.
+    fn recall_targets(&mut self, to: &Destination) -> Result<(), Failure> {
+        for at in 0..self.files.len() {
+            let Some(target) = self.files[at].file.new_target() else {
+                continue;
+            };
+            let Some((position, _)) = self.stored.at_path(&target).into_iter().next() else {
+                continue;
+            };
+            let mut other = self.new_file(&target, position.id.clone()).at(&position);
+            let is_found = match other.is_found(&*to.log, &mut self.context) {
+                Err(Trouble::Log(error)) => return Err(error.into()),
+                found => found.unwrap_or(false),
+            };
+            let (file, age) = (&mut self.files[at].file, |it: Mark| {
+                (it.modified_ns, it.position)
+            });
+            if is_found && file.former.mark_of(&target).map(age) < Some(age(other.mark)) {
+                file.is_changed |= file.former.insert(&target, other.mark);
+            }
+        }
+        Ok(())
     }
 
     fn new_file(&self, path: &Path, id: String) -> FollowedFile {
@@ -200,6 +269,11 @@ impl Follower<'_> {
                 Ok(Some(part)) => parts.push((part, is_matched)),
                 Ok(None) if is_matched => {}
                 Ok(None) => self.report_missing(&path),
+                Err(_) if path.is_dir() => self.report(format!(
+                    "{} is a directory; give files, or a quoted pattern such as '{}'",
+                    path.display(),
+                    path.join("*.log").display()
+                )),
                 Err(error) => self.report(format!("could not read {}: {error}", path.display())),
             }
         }
@@ -212,6 +286,26 @@ impl Follower<'_> {
             {
                 let original = originals_of(&part.path).find(|it| it.0 == file.path);
                 schemes.extend(original.map(|(path, it)| (path, hash(it.scheme().as_bytes()))));
+            }
+        }
+        // So does a copy of a file that was then truncated.
+        let started = self.files.iter().filter(|it| it.file.mark.position > 0);
+        let marks: HashMap<_, _> = started.map(|it| (&it.file.path, it.file.mark)).collect();
+        let (delimiter, mut copies) = (self.context.format.delimiter, HashMap::new());
+        for (part, _) in parts.iter().filter(|it| it.1 && !marks.is_empty()) {
+            for (path, rotation) in originals_of(&part.path) {
+                let Some(mark) = marks.get(&path).filter(|it| !it.is_of(part)) else {
+                    continue;
+                };
+                if mark.is_in(part, delimiter) {
+                    let current = Part::at(&path).ok().flatten();
+                    if mark.may_precede(part)
+                        && !current.is_some_and(|it| mark.is_in(&it, delimiter))
+                    {
+                        schemes.insert((path.clone(), hash(rotation.scheme().as_bytes())));
+                    }
+                    copies.insert(part.path.clone(), path);
+                }
             }
         }
         // The directory of a followed file may have been moved here.
@@ -237,16 +331,9 @@ impl Follower<'_> {
             let moved = by_inode
                 .get(&part.identity.1)
                 .map(|&at| &mut self.files[at]);
-            let delimiter = self.context.format.delimiter;
-            let has_content = |mark: &Mark| {
-                matches!(
-                    part.open().and_then(|it| mark.window_in(&it, delimiter)),
-                    Ok(Some(_))
-                )
-            };
-            match moved
-                .filter(|it| !is_alias && it.file.mark.is_of(&part) && has_content(&it.file.mark))
-            {
+            match moved.filter(|it| {
+                !is_alias && it.file.mark.is_of(&part) && it.file.mark.is_in(&part, delimiter)
+            }) {
                 Some(turn) => {
                     vacated.push((turn.file.path.clone(), turn.is_matched));
                     self.at_start.remove(&turn.file.path);
@@ -255,7 +342,12 @@ impl Follower<'_> {
                     turn.file.move_to(part.path);
                     (turn.is_matched, turn.missing) = (is_matched, None);
                 }
-                None => self.add_by_content(&part, is_matched),
+                None => {
+                    let original = copies.get(&part.path);
+                    self.notes
+                        .extend(original.map(|it| notes::maybe_copy(&part.path, it)));
+                    self.add_by_content(&part, is_matched);
+                }
             }
         }
         if !homeless.is_empty() {
@@ -302,8 +394,18 @@ impl Follower<'_> {
             doubtful => {
                 self.notes
                     .extend(doubtful.map(|it| notes::maybe_moved(path, &it.0.path)));
+                let other = self.without_origin.get(&path_text(path));
+                let other =
+                    other.and_then(|it| Mark::parse(&it.mark, split_sequence(it.sequence).1));
+                if other.is_some_and(|it| it.position > 0 && it.is_in(current, delimiter)) {
+                    self.notes.push(notes::of_other_origin(path));
+                }
                 let id = self.stored.new_id(path);
-                self.add(self.new_file(path, id), is_matched, false);
+                let mut file = self.new_file(path, id);
+                if let Some((target, mark)) = self.stored.former_mark(path) {
+                    file.former.insert(&target, mark);
+                }
+                self.add(file, is_matched, false);
             }
         }
     }
@@ -336,7 +438,13 @@ impl Follower<'_> {
         // Their lines are older than those of the files that exist.
         let vanished = self.files.len() - vanished;
         self.files.rotate_right(vanished);
-        unmatched.iter().for_each(|it| self.report_missing(it));
+        for pattern in unmatched {
+            let pattern = pattern.display();
+            self.report(match self.append.resume {
+                true => format!("no file matches {pattern}; correct the pattern, or use --follow to wait for files"),
+                false => format!("waiting for {pattern}, which matches no file yet"),
+            });
+        }
     }
 
     /// Drops the files that a pattern matched and that are gone. Returns whether there are any.

@@ -68,6 +68,8 @@ pub(super) struct Writer {
     compression_delay: Option<usize>,
     keeps_times: bool,
     has_banner: bool,
+    /// The release before the last deployment, with its parts and its position.
+    previous: Option<(PathBuf, Vec<PathBuf>, u64)>,
     /// The rotated parts, oldest first, each without its compression's extension.
     parts: Vec<PathBuf>,
     position: u64,
@@ -105,6 +107,7 @@ impl Writer {
             compression_delay: [None, Some(0), Some(1)][random.usize(..3)],
             keeps_times: random.bool(),
             has_banner: random.bool(),
+            previous: None,
             parts: Vec::new(),
             position: 0,
             rest: String::new(),
@@ -195,8 +198,11 @@ impl Writer {
             self.position = 0;
         }
         if self.has_banner {
-            self.written.push(BANNER.to_owned());
-            self.add(&format!("{BANNER}\n"));
+            // More than a mark covers.
+            let is_long = self.scheme == Scheme::Copied && self.number == 0;
+            let banner = BANNER.repeat(if is_long { 300 } else { 1 });
+            self.add(&format!("{banner}\n"));
+            self.written.push(banner);
         }
     }
 
@@ -343,13 +349,24 @@ impl Writer {
         self.scheme == Scheme::Deployment || self.is_pattern
     }
 
-    /// Renames the directory, or switches its link to a new one.
-    pub(super) fn move_directory(&mut self) -> &'static str {
+    /// Renames the directory, or switches its link to a new one or back.
+    pub(super) fn move_directory(&mut self, random: &mut Rng) -> &'static str {
         self.finish();
         if self.scheme == Scheme::Deployment {
             tick();
+            let release = fs::read_link(&self.directory).unwrap();
+            let left = (release, std::mem::take(&mut self.parts), self.position);
+            if let Some((release, parts, position)) =
+                self.previous.replace(left).filter(|_| random.u8(..4) > 0)
+            {
+                fs::remove_file(&self.directory).unwrap();
+                symlink(release, &self.directory).unwrap();
+                (self.parts, self.position, self.first) = (parts, position, self.written.len());
+                self.finish();
+                tick();
+                return "roll back";
+            }
             self.deploy();
-            self.parts.clear();
             self.begin_part();
             self.finish();
             tick();
