@@ -524,16 +524,32 @@ fn typed_times_are_understood_and_months_get_a_note() {
 
 #[test]
 fn copytruncate_is_noticed_although_a_long_beginning_repeats() {
-    let (files, same) = (Files::new(), "ok\n".repeat(1000));
-    add(&files.file, &same);
+    for copy in ["app.log.1", "old/app.log.1"] {
+        let (files, same) = (Files::new(), "ok\n".repeat(1000));
+        fs::create_dir(files.path("old")).unwrap();
+        tick();
+        add(&files.file, &same);
+        files.resume();
+        tick();
+        add(&files.file, "error\n");
+        fs::copy(&files.file, files.path(copy)).unwrap();
+        fs::write(&files.file, format!("{same}later\n")).unwrap();
+        assert_eq!(files.resume(), "");
+        let expected = format!("{same}error\n{same}later");
+        assert_eq!(files.lines(), expected.replace('\n', " "), "{copy}");
+    }
+}
+
+#[test]
+fn a_copy_that_the_file_begins_with_gets_a_note() {
+    let files = Files::new();
+    add(&files.file, "ok\n");
     files.resume();
     tick();
-    add(&files.file, "error\n");
     fs::copy(&files.file, files.path("app.log.1")).unwrap();
-    fs::write(&files.file, format!("{same}later\n")).unwrap();
-    assert_eq!(files.resume(), "");
-    let expected = format!("{same}error\n{same}later");
-    assert_eq!(files.lines(), expected.replace('\n', " "));
+    fs::write(&files.file, "ok\nok\n").unwrap();
+    thread::sleep(Duration::from_millis(1100));
+    assert!(files.resume().contains("all the lines of its copy"));
 }
 
 #[test]

@@ -181,7 +181,7 @@ impl Family {
         let current = self.current.as_ref();
         let current = current.map_or(Ok(None), |it| self.open_if_marked(it))?;
         if let Some(current) = current.as_ref().filter(|it| self.mark.is_of(&it.part))
-            && let Some(copy) = self.find_copy_before_truncation(current)?
+            && let Some(copy) = self.find_copy_before_truncation(current, &mut None)?
         {
             return Ok(Some(sure(copy)));
         }
@@ -208,13 +208,15 @@ impl Family {
     }
 
     /// Returns the copy with the marked content if the current file was copied, truncated, and then got the same first
-    /// lines again.
+    /// lines again. Sets `doubtful` to a copy whose lines are all in the current file, which may not have been truncated.
     pub(super) fn find_copy_before_truncation(
         &self,
         current: &OpenPart,
+        doubtful: &mut Option<Part>,
     ) -> io::Result<Option<OpenPart>> {
         let is_later = |it: &&Part| {
             it.rotation.as_ref().is_some_and(Rotation::is_likely)
+                && self.is_near(it, None)
                 && it.is_created_since(self.mark.current_ns + 1)
                 && it.modified_ns > self.mark.modified_ns
         };
@@ -229,6 +231,7 @@ impl Family {
                 if !current.begins_with(&copy)? {
                     return Ok(Some(copy));
                 }
+                *doubtful = Some(copy.part);
             }
         }
         Ok(None)

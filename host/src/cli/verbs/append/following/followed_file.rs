@@ -74,6 +74,8 @@ pub(super) struct FollowedFile {
     passed: Vec<Part>,
     /// Whether `target` and `directory` come from the log and may be outdated.
     is_restored: bool,
+    /// Whether the file was not read since then, so that it may have been rotated in any way.
+    is_unread: bool,
     lost_since: Option<Instant>,
     /// What the files looked like when everything was read.
     ended: Option<Stamp>,
@@ -160,6 +162,7 @@ impl FollowedFile {
             is_drained: false,
             passed: Vec::new(),
             is_restored: false,
+            is_unread: false,
             lost_since: None,
             ended: None,
             watched: Vec::new(),
@@ -198,7 +201,7 @@ impl FollowedFile {
         }
         (self.offset, self.has_tried_lines, self.is_drained) = (stored.offset, false, false);
         self.part.take_if(|it| !self.mark.is_of(&it.part));
-        (self.ended, self.is_restored) = (None, true);
+        (self.ended, self.is_restored, self.is_unread) = (None, true, true);
         self.passed.clear();
     }
 
@@ -290,7 +293,10 @@ impl FollowedFile {
                 .and_then(|it| fs::metadata(it).ok()?.modified().ok());
             time.is_none_or(|it| nanoseconds(it) >= self.mark.current_ns)
         };
-        self.mark.is_short() || has_changed(&self.path) || self.target.iter().any(has_changed)
+        self.is_unread
+            || self.mark.is_short()
+            || has_changed(&self.path)
+            || self.target.iter().any(has_changed)
     }
 
     /// Moves the position past a batch that was acknowledged.
@@ -311,6 +317,7 @@ impl FollowedFile {
         }
         (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);
         (self.is_in_doubt, self.is_drained, self.lost_since) = (false, false, None);
+        self.is_unread = false;
         self.batch_bytes_max = self
             .batch_bytes_max
             .saturating_add(self.batch_bytes_max / 8 + 1);
@@ -393,12 +400,19 @@ impl FollowedFile {
             .as_ref()
             .filter(|_| !is_marked || self.mark.position > 0)
         {
-            let read = self.read(part, self.mark, false, current.as_ref(), context)?;
+            let mut read = self.read(part, self.mark, false, current.as_ref(), context)?;
             if is_marked && !matches!(read, Read::Changed) && self.may_have_copy() {
-                let family = self.family(context, false)?;
-                if let Some(copy) = family.find_copy_before_truncation(part)? {
+                let (family, mut doubtful) = (self.family(context, self.is_unread)?, None);
+                if let Some(copy) = family.find_copy_before_truncation(part, &mut doubtful)? {
                     self.switch_to(copy, false);
                     return Ok(None);
+                }
+                // The truncation may yet follow a fresh copy.
+                let doubtful = doubtful.filter(|it| it.is_quiet_for(context.quiet));
+                if let (Read::Batch(batch), Some(copy)) = (&mut read, doubtful) {
+                    batch
+                        .notes
+                        .push(notes::not_truncated(&self.path, &copy.path));
                 }
             }
             match read {
@@ -604,7 +618,7 @@ impl FollowedFile {
 
     fn end(&mut self, stamp: Option<Stamp>, must_poll: bool) -> Step {
         self.part.take_if(|it| it.is_decompressed);
-        self.ended = stamp.filter(|_| !must_poll);
+        (self.ended, self.is_unread) = (stamp.filter(|_| !must_poll), false);
         self.is_changed |= std::mem::take(&mut self.is_in_doubt);
         Step::Ended { must_poll }
     }

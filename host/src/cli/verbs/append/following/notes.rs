@@ -62,6 +62,15 @@ pub(super) fn lost_between(last: &Path, next: &Path) -> String {
     )
 }
 
+pub(super) fn not_truncated(file: &Path, copy: &Path) -> String {
+    format!(
+        "{} begins with all the lines of its copy {}, and is continued; if it was emptied and got the same lines again, \
+         those are left out",
+        file.display(),
+        copy.display()
+    )
+}
+
 pub(super) fn torn(copy: &Path, file: &Path) -> String {
     format!(
         "{} ends within a line; if that goes on in {}, it becomes two records",
