@@ -541,6 +541,24 @@ fn copytruncate_is_noticed_although_a_long_beginning_repeats() {
 }
 
 #[test]
+fn a_compressed_copy_that_may_not_have_been_read_is_named() {
+    let (files, same) = (Files::new(), "ok\n".repeat(1000));
+    add(&files.file, "first part\n");
+    files.resume();
+    fs::rename(&files.file, files.path("app.log.2")).unwrap();
+    tick();
+    add(&files.file, &same);
+    files.resume();
+    tick();
+    let file = fs::File::create(files.path("app.log.1.gz")).unwrap();
+    let mut copy = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
+    writeln!(copy, "{same}error").unwrap();
+    copy.finish().unwrap();
+    fs::write(&files.file, format!("{same}later\n")).unwrap();
+    assert!(files.resume().contains("app.log.1.gz begins like"));
+}
+
+#[test]
 fn a_copy_that_the_file_begins_with_gets_a_note() {
     let files = Files::new();
     add(&files.file, "ok\n");

@@ -207,6 +207,30 @@ impl Family {
         })
     }
 
+    /// Returns the files that may have been copied from the current one since the mark.
+    fn later_copies(&self) -> impl Iterator<Item = &Part> {
+        self.parts.iter().filter(|it| {
+            it.rotation.as_ref().is_some_and(Rotation::is_likely)
+                && self.is_near(it, None)
+                && it.is_created_since(self.mark.current_ns + 1)
+                && it.modified_ns > self.mark.modified_ns
+        })
+    }
+
+    /// Returns the files with the marked content that may be the marked part, or an earlier one that was compressed
+    /// late. They are not read.
+    pub(super) fn undated_copies(&self) -> io::Result<Vec<PathBuf>> {
+        let mut found = Vec::new();
+        let is_open = !self.mark.is_short() && !self.mark.is_in_first_part();
+        for copy in self
+            .later_copies()
+            .filter(|it| is_open && !it.has_time_of_lines())
+        {
+            found.extend(self.open_if_marked(copy)?.map(|it| it.part.path));
+        }
+        Ok(found)
+    }
+
     /// Returns the copy with the marked content if the current file was copied, truncated, and then got the same first
     /// lines again. Sets `doubtful` to a copy whose lines are all in the current file, which may not have been truncated.
     pub(super) fn find_copy_before_truncation(
@@ -214,13 +238,7 @@ impl Family {
         current: &OpenPart,
         doubtful: &mut Option<Part>,
     ) -> io::Result<Option<OpenPart>> {
-        let is_later = |it: &&Part| {
-            it.rotation.as_ref().is_some_and(Rotation::is_likely)
-                && self.is_near(it, None)
-                && it.is_created_since(self.mark.current_ns + 1)
-                && it.modified_ns > self.mark.modified_ns
-        };
-        let mut copies: Vec<_> = self.parts.iter().filter(is_later).collect();
+        let mut copies: Vec<_> = self.later_copies().collect();
         if !self.drop_earlier(&mut copies)? {
             copies.retain(|it| it.has_time_of_lines() || self.mark.is_in_first_part());
         }
@@ -250,7 +268,11 @@ impl Family {
                 || self.is_expected(rotation)
                 || part.is_compressed()
                 || rotation.style == Style::Sibling;
+            // An earlier part may have the same long beginning as the current file.
+            let is_earlier =
+                is_in_current && !mark.is_short() && part.modified_ns < mark.modified_ns;
             name::is_readable(&part.name())
+                && !is_earlier
                 && (!mark.is_short() || is_named && part.is_created_since(mark.current_ns))
         };
         let mut copies = Vec::new();

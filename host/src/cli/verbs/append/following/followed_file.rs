@@ -76,6 +76,8 @@ pub(super) struct FollowedFile {
     is_restored: bool,
     /// Whether the file was not read since then, so that it may have been rotated in any way.
     is_unread: bool,
+    /// The [undated copies](Family::undated_copies) that the next batch must name.
+    undated: Vec<PathBuf>,
     lost_since: Option<Instant>,
     /// What the files looked like when everything was read.
     ended: Option<Stamp>,
@@ -163,6 +165,7 @@ impl FollowedFile {
             passed: Vec::new(),
             is_restored: false,
             is_unread: false,
+            undated: Vec::new(),
             lost_since: None,
             ended: None,
             watched: Vec::new(),
@@ -317,7 +320,7 @@ impl FollowedFile {
         }
         (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);
         (self.is_in_doubt, self.is_drained, self.lost_since) = (false, false, None);
-        self.is_unread = false;
+        (self.is_unread, self.undated) = (false, Vec::new());
         self.batch_bytes_max = self
             .batch_bytes_max
             .saturating_add(self.batch_bytes_max / 8 + 1);
@@ -358,6 +361,10 @@ impl FollowedFile {
                     batch
                         .notes
                         .extend(self.is_in_doubt.then(|| notes::in_doubt(&self.path)));
+                    let undated = self.undated.iter();
+                    batch
+                        .notes
+                        .extend(undated.map(|it| notes::undated(it, &self.path)));
                     return Ok(Step::Batch(batch));
                 }
                 Ok(Some(step)) => return Ok(step),
@@ -403,6 +410,7 @@ impl FollowedFile {
             let mut read = self.read(part, self.mark, false, current.as_ref(), context)?;
             if is_marked && !matches!(read, Read::Changed) && self.may_have_copy() {
                 let (family, mut doubtful) = (self.family(context, self.is_unread)?, None);
+                self.undated = family.undated_copies()?;
                 if let Some(copy) = family.find_copy_before_truncation(part, &mut doubtful)? {
                     self.switch_to(copy, false);
                     return Ok(None);

@@ -71,6 +71,14 @@ pub(super) fn not_truncated(file: &Path, copy: &Path) -> String {
     )
 }
 
+pub(super) fn undated(copy: &Path, file: &Path) -> String {
+    format!(
+        "{} begins like {}, and its time does not show whether it was read; its later lines may be left out",
+        copy.display(),
+        file.display()
+    )
+}
+
 pub(super) fn torn(copy: &Path, file: &Path) -> String {
     format!(
         "{} ends within a line; if that goes on in {}, it becomes two records",

@@ -198,8 +198,9 @@ impl Writer {
             self.position = 0;
         }
         if self.has_banner {
-            // More than a mark covers.
-            let is_long = self.scheme == Scheme::Copied && self.number == 0;
+            // More than a mark covers. Then only their times tell compressed parts apart.
+            let has_times = self.keeps_times || self.compression_delay.is_none();
+            let is_long = self.scheme == Scheme::Copied && has_times;
             let banner = BANNER.repeat(if is_long { 300 } else { 1 });
             self.add(&format!("{banner}\n"));
             self.written.push(banner);
