@@ -11,11 +11,13 @@ import { fileURLToPath } from "node:url";
 // The first files wait most of the time, and leave the processor to Firefox.
 const ALL = ["node", "pushing", "sync", "liars", "wrong", "log", "order", "ship", "tabs", "moments", "package", "pack", "page", "proxies", "users", "bench"];
 const IN_FIREFOX = ["package", "tabs", "order", "ship", "private"];
+/** Ends a file whose test hangs, so that the others are still reported. */
+const FILE_MS_MAX = 15 * 60_000;
 
 /** @param {string[]} names */
 async function runFiles(names) {
   const files = names.map((name) => fileURLToPath(new URL(`${name}.test.js`, import.meta.url)));
-  const tests = run({ files, concurrency: false });
+  const tests = run({ files, concurrency: false, timeout: FILE_MS_MAX });
   tests.on("test:fail", () => (process.exitCode = 1));
   const report = tests.compose(new spec());
   report.pipe(process.stdout, { end: false });

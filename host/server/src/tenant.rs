@@ -282,7 +282,9 @@ impl Tenant {
 
     /// Returns the tenant's share of a pool that nobody else uses, and the advice to raise it.
     pub(crate) fn share_max(&self, pool_size: usize) -> (usize, String) {
-        (self.share_of(pool_size), raise(&self.key, "share"))
+        let tightest = self.and_maker().min_by_key(|it| it.quota.share_percent);
+        let tightest = tightest.unwrap_or(self);
+        (tightest.share_of(pool_size), raise(&tightest.key, "share"))
     }
 }
 
