@@ -129,7 +129,10 @@ fn readable(log: &Log<MemoryBackend>) -> Vec<Vec<u8>> {
             }
             Err(Error::Gap { .. }) => log.locate(at).unwrap().gap.unwrap().next(),
             Err(error) => {
-                let damage = report.damage().find(|it| it.contains(at));
+                let damage = report
+                    .damage()
+                    .filter(|it| it.segment <= at && it.contains(at))
+                    .last();
                 let damage = damage.unwrap_or_else(|| panic!("{error} is not in {report:?}"));
                 // Damage can claim offsets that belong to later segments.
                 let later = log
