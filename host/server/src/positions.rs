@@ -82,7 +82,7 @@ pub struct FormerTarget {
     pub mark: String,
 }
 
-/// What a follower sends.
+/// The request of a follower.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Request {
@@ -94,7 +94,7 @@ pub struct Request {
     pub is_loading: bool,
 }
 
-/// What a follower gets.
+/// The response to a follower.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Response {

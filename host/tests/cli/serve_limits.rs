@@ -110,7 +110,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
     assert_eq!([a.create("source", &[]), a.create("fork", &fork)], [201; 2]);
     let second = a.ask("PUT /v1/stream/second", &fork, "");
     assert_refused(&second, 507, "--token-forks-max");
-    // So many at once go through the journal.
+    // This many at once go through the journal.
     let clients =
         Vec::from_iter((0..60).map(|it| a.begin(&format!("PUT /v1/stream/{it}"), "", b"")));
     let statuses = Vec::from_iter(clients.iter().map(|it| head(it).0));

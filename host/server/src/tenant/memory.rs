@@ -28,7 +28,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 /// A read that needs memory is refused once none of its tenant's responses was sent for this long.
 const STALL_MAX: Duration = Duration::from_secs(2);
 
-/// What a pool of memory is for.
+/// The purpose of a pool of memory.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose {
     Bodies,

@@ -17,7 +17,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The size of the chunks that are read before the connection is ready for them.
 const EARLY_CHUNK_BYTES: usize = 4 << 10;
 
-/// What a notice carries besides offsets.
+/// The content of a notice besides its offsets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Payload {
     Messages(Events),

@@ -32,7 +32,7 @@ const ATTEMPTS: usize = 6;
 const DELETED_QUIETS: u32 = 5;
 const REWRITTEN_QUIETS: u32 = 30;
 
-/// What all files share.
+/// The state that all followed files share.
 pub(super) struct Context {
     pub(super) format: Format,
     /// How long a rotated part must be unchanged to count as complete. A program writes to it until it reopens the file.

@@ -10,7 +10,7 @@ use super::{is_planted, part::OpenPart};
 
 /// The size of the pieces of a long line, in bytes.
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// So many zeros at the start of a line are a hole. Text in UTF-16 or UTF-32 has fewer in a row.
+/// This many zeros at the start of a line are a hole. Text in UTF-16 or UTF-32 has fewer in a row.
 const HOLE_BYTES_MIN: usize = 16;
 /// Likewise within a line, and at the start of a file whose delimiter is zero.
 const LONG_HOLE_BYTES_MIN: usize = 512;

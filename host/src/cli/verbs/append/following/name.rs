@@ -9,7 +9,7 @@ const SEPARATORS: [char; 3] = ['.', '-', '_'];
 /// A higher number is rather a port or a process id.
 const COUNTER_MAX: u64 = 999;
 
-/// What a rotation has added to a file's name.
+/// The addition of a rotation to the name of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Rotation {
     pub(super) style: Style,
