@@ -27,7 +27,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let drafts = Drafts::new(&records, Offset(0), &options()).unwrap();
     let mut drafted = vec![0; usize::try_from(drafts.bytes()).unwrap()];
     drafts.write(&mut drafted);
-    let others: [&[u8]; 14] = [
+    let others: [&[u8]; 15] = [
         b"a\x07\0\xffvalue",
         b"pid",
         b"s\x20\x01",
@@ -35,6 +35,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         b"r\0\x64",
         b"t\x04",
         b"x\0",
+        b"g\x02\x03\x01",
         b"c\0\0\x09",
         b"l\x01",
         b"o\x04\x64\x18\0",
@@ -173,6 +174,16 @@ impl Caller {
                 let offset = number(rest);
                 session.redact(log, offset)?;
                 values.remove(&offset);
+            }
+            b'g' => {
+                let [first, last, cause] = [(); 3].map(|()| number(rest));
+                let gap = [first, last, cause].map(i64::to_le_bytes).concat();
+                let removed = session.apply_gaps(log, Input::Bytes(&[&gap, *rest].concat()))?;
+                let known = values.len();
+                values.retain(|&it, _| session.read(log, it).is_ok());
+                assert!(known - values.len() <= removed as usize);
+                let goes = first.cast_unsigned()..=last.cast_unsigned();
+                assert!(values.keys().all(|it| !goes.contains(&it.cast_unsigned())));
             }
             b'<' => {
                 let offset = number(rest);

@@ -29,6 +29,7 @@
 //! | `retained_from(handle: i32, bytes_max: i64, age_max_ms: i64, now_ms: i64) -> i64` | the offset at which the log would begin after `enforce_retention` with these arguments, or a status |
 //! | `first_since(handle: i32, timestamp_ms: i64) -> i64` | the offset of the first record with this timestamp or a later one, or the next offset if there is none; or a status |
 //! | `redact(handle: i32, offset: i64) -> i32` | 1 if a copy of the log shares the file and still has the record, else 0; or a status |
+//! | `apply_gaps(handle: i32, ptr: i32, len: i32) -> i64` | the number of [removed records](proglog::Log::apply_gaps), or a status. A gap is three `u64` LE: its first offset, its last offset, and its cause as in `skip_to` |
 //! | `recovery_report(handle: i32) -> i64`, `verify`, `segments` | packed: JSON; or a status |
 //! | `last_error() -> i64` | packed: the message of the last call that failed, in UTF-8 |
 //! | `last_conflict() -> i64` | packed: the two numbers of the last [`Conflict`], each `u64` LE, or zeros before the first |

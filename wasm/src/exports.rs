@@ -222,6 +222,11 @@ extern "C" fn proglog_redact(handle: i32, offset: i64) -> i32 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_apply_gaps(handle: i32, ptr: i32, len: i32) -> i64 {
+    number(|session| session.apply_gaps(handle, buffer(ptr, len)))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_sync(handle: i32) -> i32 {
     status(|session| session.sync(handle))
 }

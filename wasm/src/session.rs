@@ -6,8 +6,8 @@ mod tests;
 use std::{fmt::Display, time::Duration};
 
 use proglog::{
-    AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, GapCause, Log,
-    NewRecord, Offset, Options, Record, Retention,
+    AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
+    Log, NewRecord, Offset, Options, Record, Retention,
 };
 use serde::Serialize;
 
@@ -448,6 +448,28 @@ impl<S: Storage> Session<S> {
     pub fn redact(&self, handle: i32, offset: i64) -> Result<i32, Box<Failure>> {
         let log = log(&self.logs, handle)?;
         Ok(log.redact(offset_arg(offset)?)?.into())
+    }
+
+    /// Calls [`Log::apply_gaps`]. A gap is three `u64` LE: its first offset, its last offset, and its cause's number.
+    ///
+    /// # Errors
+    ///
+    /// An argument is invalid, or the log returns an error.
+    pub fn apply_gaps(&self, handle: i32, gaps: Input<'_>) -> Result<i64, Box<Failure>> {
+        let log = log(&self.logs, handle)?;
+        let (numbers, odd) = bytes_of(gaps, &self.buffers)?.as_chunks();
+        let gap = |numbers: &[[u8; 8]]| {
+            let [first, last, cause] = <[_; 3]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
+            Gap::of(
+                Offset(first)..=Offset(last),
+                GapCause::of(cause.try_into().ok()?),
+            )
+        };
+        let gaps: Option<Vec<_>> = numbers.chunks(3).map(gap).collect();
+        let gaps = (gaps.filter(|_| odd.is_empty())).ok_or_else(|| {
+            invalid("a gap is invalid; give its first offset, its last offset and its cause")
+        })?;
+        result(Offset(log.apply_gaps(&gaps)?))
     }
 
     /// Calls [`Log::sync`].

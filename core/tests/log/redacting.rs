@@ -1,7 +1,7 @@
-//! Tests `Log::redact`. No file has the record's bytes afterwards, and all other records are as before.
+//! Tests `Log::redact` and `Log::apply_gaps`. No file has the record's bytes afterwards, and all other records are as before.
 
 use proglog::{
-    Durability, Error, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Durability, Error, Gap, GapCause, Log, MemoryBackend, NewRecord, Offset, Options, Result,
 };
 
 const SECRET: &[u8] = b"the customer's address";
@@ -89,5 +89,58 @@ fn only_a_record_that_is_there_can_be_redacted() -> Result<()> {
     log.close()?;
     let reader = Log::open_read_only_on(files, options())?;
     assert!(matches!(reader.redact(Offset(0)), Err(Error::ReadOnly)));
+    Ok(())
+}
+
+#[test]
+fn a_copy_applies_the_gaps_of_its_original() -> Result<()> {
+    let value = |n: u64| format!("record number {n:02}.").into_bytes();
+    // Each bit of the pattern removes three offsets. The last gap reaches beyond the end.
+    for pattern in (0..1 << 14).step_by(37) {
+        let files = MemoryBackend::new();
+        let log = Log::open_on(files.clone(), options().durability(Durability::Buffered))?;
+        for first in (0..40).step_by(4) {
+            log.append_batch((first..first + 4).map(value).collect::<Vec<_>>().iter())?;
+        }
+        log.redact(Offset(13))?;
+        log.truncate_before(Offset(12))?;
+        let lowest = log.lowest_offset().0;
+        let goes = |n: u64| pattern >> (n / 3) & 1 == 1;
+        let gaps: Vec<_> = (0..42)
+            .step_by(3)
+            .filter(|&n| goes(n))
+            .filter_map(|n| Gap::of(Offset(n)..=Offset(n + 2), GapCause::Compacted))
+            .collect();
+        let expected = (lowest..40).filter(|&n| goes(n) && n != 13).count();
+        assert_eq!(log.apply_gaps(&gaps)?, expected as u64, "{pattern}");
+        assert_eq!(log.apply_gaps(&gaps)?, 0);
+        assert_eq!(log.append("goes on")?, Offset(40));
+        log.close()?;
+        let log = Log::open_on(files.clone(), options())?;
+        assert!(log.verify()?.is_sound());
+        for n in lowest..40 {
+            match log.read(Offset(n)) {
+                Ok(record) => assert!(!goes(n) && record.value() == value(n)),
+                Err(Error::Gap { cause, .. }) => {
+                    assert!((goes(n) || n == 13) && !has(&files, &value(n)));
+                    assert_eq!(cause == GapCause::Redacted, n == 13);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn gaps_out_of_order_change_nothing() -> Result<()> {
+    let log = Log::open_on(MemoryBackend::new(), options())?;
+    log.append_batch(["a", "b", "c"])?;
+    let gap = |first, last| Gap::of(Offset(first)..=Offset(last), GapCause::Redacted).unwrap();
+    for gaps in [[gap(2, 2), gap(0, 0)], [gap(0, 1), gap(1, 2)]] {
+        let refused = log.apply_gaps(&gaps);
+        assert!(matches!(refused, Err(Error::InvalidArgument(_))));
+    }
+    assert_eq!(log.scan(..).count(), 3);
     Ok(())
 }

@@ -14,6 +14,7 @@ const FUNCTIONS: &str = "
     append_drafts(i32, i32, i32, i32, i64) -> i64
     append_frames(i32, i32, i32) -> i32
     append_verbatim(i32, i32, i32, i32) -> i32
+    apply_gaps(i32, i32, i32) -> i64
     close(i32) -> i32
     compact(i32, i64, i64, i64) -> i64
     dealloc(i32, i32) -> i32

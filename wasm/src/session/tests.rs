@@ -224,6 +224,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
             status(session.append_batch(handle, Input::Bytes(b""), 0, -1)),
             status(session.append_verbatim(handle, Input::Bytes(b""), 0)),
             status(session.append_frames(handle, Input::Bytes(b""))),
+            status(session.apply_gaps(handle, Input::Bytes(b""))),
             status(session.producer_last(handle, Input::Bytes(b"x"))),
             status(session.read(handle, 0)),
             status(session.read_batch(handle, 0, 1)),

@@ -1,10 +1,10 @@
-//! Redaction removes the bytes of one record.
+//! Redaction removes the bytes of one record, or of those that another log has removed.
 
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
-use crate::log::Log;
+use crate::log::{Log, segment_list::SegmentEntry};
 use crate::{
-    Access, Backend, BackendFile, Error, GapCause, Offset, Result, error::BoxedError,
+    Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result, error::BoxedError,
     segment::store_name,
 };
 
@@ -45,12 +45,7 @@ impl<B: Backend> Log<B> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         self.read(offset)?;
-        // Only sealed segments can be rewritten.
-        self.seal_with(offset)?;
-        let list = shared.segments.load_full();
-        let entry = list
-            .entry_of(offset)
-            .ok_or_else(|| list.out_of_range(offset))?;
+        let entry = self.sealed_entry_of(offset)?;
         let name = store_name(entry.base);
         let is_shared = shared
             .backend
@@ -58,10 +53,73 @@ impl<B: Backend> Log<B> {
             .and_then(|store| store.is_shared())
             .map_err(|e| Error::io("open", name, e))?;
         // If another thread has truncated the record in the meantime, it is gone as well.
-        shared.rewrite(entry, &[], &mut |other| {
+        shared.rewrite(&entry, &[], &mut |other| {
             (other == offset).then_some(GapCause::Redacted)
         })?;
         Ok(is_shared)
+    }
+
+    /// Removes the records in these gaps for good, as [`Log::redact`] removes one, but rewrites each segment only once.
+    /// A copy uses this to follow the removals of its original. Returns the number of removed records.
+    ///
+    /// Offsets that are outside the log, or in a gap already, stay as they are. A crash can leave the records of the
+    /// later segments: call this again.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] if the gaps overlap or do not ascend; otherwise those of [`Log::redact`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # use proglog::{Error, Gap, GapCause, Log, MemoryBackend, Offset, Options};
+    /// # let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    /// log.append_batch(["a", "b", "c", "d"])?;
+    /// let gaps = Vec::from_iter(Gap::of(Offset(1)..=Offset(2), GapCause::Compacted));
+    /// assert_eq!(log.apply_gaps(&gaps)?, 2);
+    /// assert_eq!(log.apply_gaps(&gaps)?, 0);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn apply_gaps(&self, gaps: &[Gap]) -> Result<u64> {
+        let shared = &self.shared;
+        shared.check_writable()?;
+        if gaps.windows(2).any(|pair| pair[0].last >= pair[1].first) {
+            let message = "the gaps overlap or are out of order; give them lowest first";
+            return Err(Error::InvalidArgument(message.to_owned()));
+        }
+        let _compacting = shared
+            .compacting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let gap_from = |offset| gaps.get(gaps.partition_point(|gap| gap.last < offset));
+        let (mut from, end, mut removed) = (self.lowest_offset(), self.next_offset(), 0);
+        while let Some(gap) = gap_from(from) {
+            let offset = gap.first.max(from);
+            from = match self.read(offset) {
+                _ if offset >= end => break,
+                Err(Error::Gap { next, .. }) => next,
+                // Another thread has truncated the log.
+                Err(Error::OffsetOutOfRange { .. }) => self.lowest_offset().max(offset.next()),
+                Err(e) => return Err(e),
+                Ok(_) => {
+                    let (entry, mut goes) = (self.sealed_entry_of(offset)?, |other| {
+                        let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
+                        gap.map(|gap| gap.cause)
+                    });
+                    removed += (shared.rewrite(&entry, &[], &mut goes)?).map_or(0, |it| it.records);
+                    entry.next.unwrap_or(end)
+                }
+            };
+        }
+        Ok(removed)
+    }
+
+    /// Returns the segment of a record, and seals it first, because only sealed segments can be rewritten.
+    fn sealed_entry_of(&self, offset: Offset) -> Result<Arc<SegmentEntry<B>>, BoxedError> {
+        self.seal_with(offset)?;
+        let list = self.shared.segments.load_full();
+        let entry = list.entry_of(offset).cloned();
+        entry.ok_or_else(|| list.out_of_range(offset))
     }
 
     /// Seals the segment of a record.
