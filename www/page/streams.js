@@ -40,8 +40,8 @@ export class Streams {
   #listed = [];
   /** @type {Stream | undefined} */
   #chosen;
-  /** Counts the requests for the list. An answer that arrives after a newer request is ignored. */
-  #lists = 0;
+  /** Settles when the latest update of the list is done. @type {Promise<unknown>} */
+  #listing = Promise.resolve();
 
   /**
    * @param {HTMLElement} section
@@ -76,11 +76,16 @@ export class Streams {
     }
   }
 
-  async #list() {
-    const list = ++this.#lists;
+  /** Updates the list. Updates take turns, so that the caller finds in it what it did before the call. */
+  #list() {
+    const updated = this.#listing.then(() => this.#update());
+    this.#listing = updated.catch(() => {});
+    return updated;
+  }
+
+  async #update() {
     /** @type {{ streams: Listed[] }} */
     const { streams } = await (await request("streams")).json();
-    if (list !== this.#lists) return;
     this.#listed = streams;
     this.#show();
     const chosen = this.#chosen;
@@ -306,8 +311,9 @@ class Status {
       return true;
     } catch (error) {
       if (signal?.aborted) return false;
+      // A failure that lasts is said once, so that it does not replace the result of an action again and again.
+      if (this.#why !== reason(error)) this.say(reason(error), true);
       this.#why = reason(error);
-      this.say(this.#why, true);
       return false;
     }
   }

@@ -66,6 +66,7 @@ beforeEach(async () => {
   server = await Server.start(join(scratch.path, `log-${servers++}`));
   // Use a new context for each test, so that the browser's log is empty.
   context = await browser.newContext({ viewport: { width: 1280, height: 900 }, acceptDownloads: true });
+  if (process.env["PAGE"] === "files") await server.serveFiles();
   page = await open(server.url);
 });
 
@@ -223,6 +224,8 @@ test("streams are listed, created, followed as they grow and appended to", async
   const api = `${server.url}v1`;
   const json = { "content-type": "application/json" };
   await streams.getByText("No logs with names yet.").waitFor();
+  // The list is so slow that its regular update begins while the update after the creation is under way.
+  await page.route("**/v1/streams", (route) => setTimeout(() => route.continue().catch(() => {}), 3500), { times: 1 });
   await createStream("shop/orders");
   await said(streams, "Created the log shop/orders.");
   await streams.getByLabel("Message").fill('{"order": 7}');
@@ -233,8 +236,10 @@ test("streams are listed, created, followed as they grow and appended to", async
   await streams.getByRole("cell", { name: '{"order": 8}' }).waitFor();
   await becomes(() => streams.locator(".offsets dd").first().innerText(), "0");
   await becomes(() => streams.locator(".offsets dd").nth(1).innerText(), "2");
-  // The page itself waits for the next record.
+  // The page's own request waits only most of the time, so the list may never see it. This one waits all the time.
+  const reader = await fetch(`${api}/follow?stream=shop/orders&offset=now`);
   await streams.getByRole("row", { name: /^shop\/orders application\/json 2 no [1-9]/ }).waitFor();
+  await reader.body?.cancel();
 
   await fetch(`${api}/readers/billing/shop/orders`, { method: "PUT", headers: json, body: '{"offset": 1}' });
   await streams.getByRole("row", { name: /^billing 1 1 / }).waitFor();
@@ -254,8 +259,8 @@ test("streams are listed, created, followed as they grow and appended to", async
   await streams.getByRole("cell", { name: "hello world" }).waitFor();
   await fetch(`${api}/stream/bell%07`, { method: "DELETE" });
   await said(streams, "The log 62656c6c07 was removed.");
-  // Chromium reports the status 404 in the console if the page asked for the records of the removed stream.
-  assert.deepEqual(complaints.filter((complaint) => !/404/.test(complaint)), []);
+  // Chromium reports the status in the console if the page asked about the stream during or after its removal.
+  assert.deepEqual(complaints.filter((complaint) => !/status of (404|410|503) /.test(complaint)), []);
 });
 
 test("what the server refuses to do with a stream is said in its words", async () => {

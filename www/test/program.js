@@ -28,6 +28,8 @@ export class Scratch {
 export class Server {
   #process;
   #exited;
+  /** @type {import("node:child_process").ChildProcess | undefined} */
+  #dev;
 
   /** The server's URL, with a slash at the end. */
   url = "";
@@ -62,6 +64,17 @@ export class Server {
     this.#exited = once(this.#process, "exit");
   }
 
+  /** Puts dev.js in front of the server, so that `url` has the page of the files, and not the program's own. */
+  async serveFiles() {
+    const dev = spawn(process.execPath, [fileURLToPath(new URL("../dev.js", import.meta.url))], {
+      env: { ...process.env, PROGLOG_URL: this.url, PORT: "0" },
+      stdio: ["ignore", "pipe", "inherit"],
+    });
+    this.#dev = dev;
+    const [line] = await once(createInterface({ input: dev.stdout }), "line");
+    this.url = `${line.match(/http:\/\/127\.0\.0\.1:\d+/)?.[0] ?? fail(line)}/`;
+  }
+
   /** Stops the server, and returns its exit code. */
   stop() {
     return this.#end("SIGTERM");
@@ -74,6 +87,7 @@ export class Server {
 
   /** @param {"SIGTERM" | "SIGKILL"} signal */
   async #end(signal) {
+    this.#dev?.kill();
     this.#process.kill(signal);
     const [code] = await this.#exited;
     return code;
