@@ -114,7 +114,7 @@ pub(crate) fn check(input: &[u8]) {
         && claims["nbf"].as_f64().is_none_or(|it| it < now + 300.0);
     let is_in_team = has(&claims["app"]["org"], "red") || has(&claims["app.org"], "red");
     let granted = [has(&claims["sub"], "al"), is_in_team, false];
-    let lines = parts[0].split(|&it| it == b'\n');
+    let lines = parts[0].split(|&it| it == b'\n').map(<[u8]>::trim_ascii);
     let lines = lines.map(|it| json(it.strip_prefix(b"\xef\xbb\xbf").unwrap_or(it)));
     let lines: Vec<_> = lines
         .filter(|it| it["sha256"] == Token::hash(FILE_TOKEN))

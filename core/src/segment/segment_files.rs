@@ -436,7 +436,9 @@ impl<F: BackendFile> SegmentFiles<F> {
         let read = self.store.read_at(&mut length, position).unwrap_or(0);
         let room = self.store.len().saturating_sub(position);
         let bytes = frame_bytes(&length[..read], room).unwrap_or(LENGTH_BYTES);
-        let reason = if self.store.has_unreadable(position..position + bytes as u64) {
+        // A damaged index can give any position.
+        let end = position.saturating_add(bytes as u64);
+        let reason = if self.store.has_unreadable(position..end) {
             Damaged::Unreadable
         } else {
             reason

@@ -549,3 +549,17 @@ fn a_segment_of_bad_bytes_and_a_torn_batch_takes_appends() {
     assert_eq!(log.append("first").unwrap(), Offset(0));
     assert!(log.verify().unwrap().is_sound());
 }
+
+#[test]
+fn an_entry_with_the_highest_position_costs_no_record() -> Result<()> {
+    let (files, options) = (MemoryBackend::new(), options().segment_bytes_max(500));
+    let log = Log::open_on(files.clone(), options.clone())?;
+    (0..100).try_for_each(|_| log.append("record").map(drop))?;
+    log.close()?;
+    let mut index = files.get("0.index").unwrap();
+    index[12..24].fill(0xff);
+    files.insert("0.index", index);
+    let log = Log::open_read_only_on(files, options)?;
+    assert_eq!(log.read(Offset(1))?.value(), b"record");
+    Ok(())
+}
