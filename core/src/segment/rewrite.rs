@@ -27,17 +27,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The disk begins to write a new file in parts of this size, while later ones are still copied.
 const BEGUN_BYTES: u64 = 1 << 20;
 
-/// Decides which records a rewrite removes.
-pub(crate) trait RecordFilter {
-    /// Returns why the record at `offset` is removed, or `None` if it stays.
-    fn goes(&mut self, offset: Offset) -> Option<GapCause>;
-}
-
-impl<F: FnMut(Offset) -> Option<GapCause>> RecordFilter for F {
-    fn goes(&mut self, offset: Offset) -> Option<GapCause> {
-        self(offset)
-    }
-}
+/// Returns why a rewrite removes the record at an offset, or `None` if it stays. With a generic type, each caller would
+/// add a copy of the rewrite to the browser's module.
+pub(crate) type RecordFilter<'a> = dyn FnMut(Offset) -> Option<GapCause> + 'a;
 
 /// The new files of a rewritten segment. They are durable, and have temporary names until they replace the old files.
 #[derive(Debug)]
@@ -68,7 +60,7 @@ impl Rewritten {
         backend: &B,
         segment: &SegmentFiles<B::File>,
         damage: &[Damage],
-        goes: &mut impl RecordFilter,
+        goes: &mut RecordFilter<'_>,
     ) -> Result<Self, BoxedError> {
         let base = segment.base();
         let (store, index) = copies(base);
@@ -222,7 +214,7 @@ struct Copy<'a, F, G: BackendFile> {
 }
 
 impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
-    fn copy(&mut self, damage: &[Damage], goes: &mut impl RecordFilter) -> Result<(), BoxedError> {
+    fn copy(&mut self, damage: &[Damage], goes: &mut RecordFilter<'_>) -> Result<(), BoxedError> {
         let end = self.source.segment.store_bytes();
         self.removed.store_bytes_before = end;
         let mut damage = damage.iter().peekable();
@@ -239,7 +231,7 @@ impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
                     self.source.position += bytes;
                 }
                 Ok((Framed::Record(layout), bytes)) if layout.offset == self.next => {
-                    if let Some(cause) = goes.goes(self.next) {
+                    if let Some(cause) = goes(self.next) {
                         self.add_gap(Gap::new(self.next, self.next.next(), cause))?;
                         self.removed.records += 1;
                         self.removed.record_bytes += bytes;

@@ -20,7 +20,7 @@ impl<B: Backend> Shared<B> {
         &self,
         entry: &Arc<SegmentEntry<B>>,
         damage: &[Damage],
-        goes: &mut impl RecordFilter,
+        goes: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
         let written = self
             .open_segment(entry, false)
