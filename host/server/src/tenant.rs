@@ -119,10 +119,18 @@ impl Drop for Connected {
 
 impl Tenants {
     pub(crate) fn of(&self, caller: &Caller, quotas: &Quotas) -> Arc<Tenant> {
+        let user = caller.named_user();
+        // Most requests come from the same tenant as the last one on their connection.
+        let same = |last: &Arc<Mutex<Option<Connected>>>| {
+            let last = lock(last);
+            let last = (last.as_ref()).filter(|it| it.0.key == *user.unwrap_or(caller.tenant()));
+            last.map(|it| Arc::clone(&it.0))
+        };
         let tenant = || self.get(caller.tenant(), quotas, || None);
-        match caller.named_user() {
-            Some(user) => self.get(user, quotas, || Some(tenant())),
-            None => tenant(),
+        match (CONNECTION.try_with(same), user) {
+            (Ok(Some(same)), _) => same,
+            (_, Some(user)) => self.get(user, quotas, || Some(tenant())),
+            (_, None) => tenant(),
         }
     }
 

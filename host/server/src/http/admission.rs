@@ -11,6 +11,7 @@ use axum::{
     http::{HeaderValue, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
+use futures_util::FutureExt;
 use hyper::body::{Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
@@ -37,14 +38,13 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
     };
     match tenant.admit(room) {
         Ok(admission) => {
-            let answer = handler(call);
-            Box::pin(async move {
-                let answer = tenant::scope(Some(Arc::clone(&admission)), answer);
-                let response = answer.await.into_response();
+            let is_crowded = admission.is_crowded();
+            let answer = handler(call).map(move |answer| {
+                let response = answer.into_response();
                 let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
-                let closes = is_refused && admission.is_crowded();
-                Ok(close_if(closes, response).map(|body| Admitted::wrap(body, admission)))
-            })
+                Ok(Admitted::wrap(close_if(is_refused && is_crowded, response)))
+            });
+            Box::pin(tenant::scope(Some(admission), answer))
         }
         Err(refusal) => Box::pin(async move {
             if !refusal.delay.is_zero() {
@@ -74,15 +74,19 @@ struct Admitted {
 }
 
 impl Admitted {
-    fn wrap(body: Body, admission: Arc<Admission>) -> Body {
-        match body.size_hint().exact() {
-            Some(_) => body,
-            None => Body::new(Self {
+    /// Keeps the running request admitted while such a body is sent.
+    fn wrap(response: Response) -> Response {
+        let is_streamed = response.body().size_hint().exact().is_none();
+        let Some(admission) = is_streamed.then(tenant::admission).flatten() else {
+            return response;
+        };
+        response.map(|body| {
+            Body::new(Self {
                 body,
                 admission,
                 pause: None,
-            }),
-        }
+            })
+        })
     }
 }
 

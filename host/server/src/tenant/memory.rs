@@ -23,6 +23,8 @@ use crate::{Outcome, ServerError, lock};
 
 /// This much memory counts as one request in a tenant's rate.
 const REQUEST_BYTES: u64 = 256 << 10;
+/// Up to this much memory is counted in the rate as of the request's admission.
+const SMALL_REQUEST_BYTES: usize = 16 << 10;
 /// How often a waiting request checks whether other tenants have freed memory.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 /// A read that needs memory is refused once none of its tenant's responses was sent for this long.
@@ -38,6 +40,12 @@ pub(crate) enum Purpose {
     LargeResponses,
 }
 
+impl Purpose {
+    fn is_response(self) -> bool {
+        matches!(self, Self::SmallResponses | Self::LargeResponses)
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Memory {
     /// One for each [`Purpose`].
@@ -51,6 +59,7 @@ struct Portion {
     bytes: AtomicUsize,
     /// Whether a request waits. Others must not overtake it.
     is_awaited: AtomicBool,
+    /// Counts the responses that were sent.
     releases: AtomicUsize,
     released: Notify,
     /// Held by the first of the waiting requests. Has the value of `releases` that they saw last, and since when.
@@ -102,11 +111,7 @@ impl Held {
                 seen.take_if(|(seen, _)| *seen != releases);
                 let (_, since) = seen.get_or_insert_with(|| (releases, Instant::now()));
                 // Appends end by themselves, but responses only if the client reads them.
-                if matches!(
-                    self.purpose,
-                    Purpose::SmallResponses | Purpose::LargeResponses
-                ) && since.elapsed() >= STALL_MAX
-                {
+                if self.purpose.is_response() && since.elapsed() >= STALL_MAX {
                     return Err(self.refusal());
                 }
                 let _ = timeout(POLL_EVERY, portion.released.notified()).await;
@@ -134,7 +139,14 @@ impl Held {
             self.portion().bytes.fetch_sub(more, SeqCst);
             return false;
         }
-        (self.tenant.and_maker()).for_each(|it| it.rate.spend(more as u64, REQUEST_BYTES));
+        let is_small_request =
+            !self.purpose.is_response() && self.bytes + more <= SMALL_REQUEST_BYTES;
+        for Tenant { rate, .. } in self.tenant.and_maker() {
+            match is_small_request {
+                true => rate.spend_at_once(more as u64, REQUEST_BYTES),
+                false => rate.spend(more as u64, REQUEST_BYTES),
+            }
+        }
         true
     }
 
@@ -172,7 +184,9 @@ impl Drop for Held {
         for tenant in self.tenant.and_maker().filter(|_| self.bytes > 0) {
             let portion = &tenant.memory.portions[self.purpose as usize];
             portion.bytes.fetch_sub(self.bytes, SeqCst);
-            portion.releases.fetch_add(1, SeqCst);
+            if self.purpose.is_response() {
+                portion.releases.fetch_add(1, SeqCst);
+            }
             if portion.is_awaited.load(SeqCst) {
                 portion.released.notify_one();
             }

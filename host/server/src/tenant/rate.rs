@@ -44,6 +44,11 @@ impl Rate {
         let _ = self.add(self.unit_ns.saturating_mul(amount) / per_unit, u64::MAX);
     }
 
+    /// Does the same for a fraction of a unit that was admitted just now, without reading the clock.
+    pub(super) fn spend_at_once(&self, amount: u64, per_unit: u64) {
+        (self.paid_ns).fetch_add(self.unit_ns * amount / per_unit, Relaxed);
+    }
+
     /// Returns the time until the work so far is within the rate, if it is not now.
     pub(super) fn excess(&self) -> Option<Duration> {
         let ns = self.ahead_ns().checked_sub(SECOND_NS)?;
