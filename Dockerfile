@@ -7,6 +7,8 @@ COPY . .
 RUN cargo build --release --locked --package proglog-host --features grpc,nats
 
 FROM debian:bookworm-slim
+# The system's certificate authorities, for NATS over TLS and for the keys of an identity provider.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /proglog/target/release/proglog /usr/local/bin/
 RUN useradd --system proglog && install -d -o proglog /data
 USER proglog

@@ -3,11 +3,15 @@
 use crate::input::{SEAL, halves, join, sample_frames, sealed, split};
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let seed = |frames: Vec<u8>| {
-        let header = proglog_nats::fuzzing::header_for(&frames);
+    let seed = |frames: Vec<u8>, is_split| {
+        let header = proglog_nats::fuzzing::header_for(&frames, is_split);
         join(SEAL, &[[header.as_bytes(), b"\n", &frames].concat()])
     };
-    vec![seed(sample_frames()), seed(Vec::new())]
+    vec![
+        seed(sample_frames(), false),
+        seed(sample_frames(), true),
+        seed(Vec::new(), false),
+    ]
 }
 
 pub(crate) fn check(input: &[u8]) {

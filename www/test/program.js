@@ -101,7 +101,7 @@ export class Server {
  */
 export async function startNats(directory) {
   const installed = fileURLToPath(new URL("../../target/nats/bin/nats-server", import.meta.url));
-  const config = "host: 127.0.0.1, port: -1, max_payload: 16MB, jetstream { store_dir: nats, sync_interval: always }";
+  const config = "host: 127.0.0.1, port: -1, jetstream { store_dir: nats, sync_interval: always }";
   writeFileSync(join(directory, "nats.conf"), config);
   const nats = spawn(process.env["NATS_SERVER"] ?? installed, ["-c", "nats.conf"], { cwd: directory });
   for await (const line of createInterface({ input: nats.stderr })) {

@@ -1,5 +1,7 @@
-//! A block is a run of consecutive log frames, stored in one NATS message. See docs/scaling.md for the format.
+//! A block is a run of consecutive log frames, stored in one NATS message. A frame that is too large for a message is
+//! a block of its own, split into several. See docs/scaling.md for the format.
 
+use bytes::Bytes;
 use proglog::{Frame, Frames, Offset, Record};
 
 use super::{jet_stream::Message, random};
@@ -7,7 +9,11 @@ use crate::{Error, ErrorKind, Result, copy::joined};
 
 /// The last token of a block's subject.
 pub(super) const SUBJECT: &str = "frames";
-const VERSION: u64 = 1;
+/// JetStream stores at most this many messages atomically.
+pub(super) const BATCH_MESSAGES_MAX: u64 = 1000;
+/// The versions of the header: for a whole block, and for a part of one.
+const WHOLE: u64 = 1;
+const PART: u64 = 2;
 
 #[derive(Clone)]
 pub(super) struct Block {
@@ -20,7 +26,10 @@ pub(super) struct Block {
 /// the next, so blocks can be searched by any of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Head {
+    /// The sequence of the block's last message.
     pub(super) sequence: u64,
+    /// How many messages the block has before its last.
+    pub(super) splits: u64,
     pub(super) first: Offset,
     pub(super) next: Offset,
     pub(super) bytes: u64,
@@ -30,45 +39,60 @@ pub(super) struct Head {
     /// The highest record timestamp and the highest append time in the log, up to and including this block.
     pub(super) latest_ms: u64,
     pub(super) appended_ms: u64,
-    /// How many more blocks of the same batch follow. Readers see this block only once the whole batch is stored.
+    /// How many more messages of the same batch follow. Readers see this block only once the whole batch is stored.
     pub(super) following: u64,
 }
 
 impl Head {
-    /// Reads the header of a message. Returns `None` if another program published the message.
+    /// Reads the header of any message of a block. Returns `None` if another program published the message.
     pub(super) fn of(message: &Message) -> Result<Option<Self>> {
         if message.header.is_empty() {
             return Ok(None);
         }
+        let why = "its header is invalid, or was written by a newer proglog";
+        Self::parse(message)
+            .map(Some)
+            .ok_or_else(|| damaged(message, why))
+    }
+
+    fn parse(message: &Message) -> Option<Self> {
         let numbers = message.header.split(' ').map(|it| it.parse().ok());
-        let numbers: Vec<u64> = numbers.collect::<Option<_>>().unwrap_or_default();
-        match numbers[..] {
-            [
-                VERSION,
-                first,
-                next,
-                total_bytes,
-                total_frames,
-                latest_ms,
-                appended_ms,
-                following,
-                _,
-            ] if first <= next => Ok(Some(Self {
-                sequence: message.sequence,
-                first: Offset(first),
-                next: Offset(next),
-                bytes: message.payload.len() as u64,
-                total_bytes,
-                total_frames,
-                latest_ms,
-                appended_ms,
-                following,
-            })),
-            _ => Err(damaged(
-                message,
-                "its header is invalid, or was written by a newer proglog",
-            )),
-        }
+        let numbers: Vec<u64> = numbers.collect::<Option<_>>()?;
+        let (&common, rest) = numbers.split_first_chunk()?;
+        let [
+            version,
+            first,
+            next,
+            total_bytes,
+            total_frames,
+            latest_ms,
+            appended_ms,
+            following,
+            _,
+        ] = common;
+        let (bytes, before, after) = match (version, rest) {
+            (WHOLE, []) => (message.payload.len() as u64, 0, 0),
+            (PART, &[bytes, before, after]) if before < message.sequence => (bytes, before, after),
+            _ => return None,
+        };
+        let splits = before.checked_add(after)?;
+        (first <= next && after <= following && splits < BATCH_MESSAGES_MAX).then_some(Self {
+            sequence: message.sequence.checked_add(after)?,
+            splits,
+            first: Offset(first),
+            next: Offset(next),
+            bytes,
+            total_bytes,
+            total_frames,
+            latest_ms,
+            appended_ms,
+            following,
+        })
+    }
+
+    /// Returns the sequence of the block's first message.
+    pub(super) fn start(&self) -> u64 {
+        self.sequence - self.splits
     }
 
     /// Returns the running total of bytes before this block.
@@ -83,6 +107,7 @@ impl Block {
         Self {
             head: Head {
                 sequence: before.sequence + 1,
+                splits: 0,
                 first: before.next,
                 bytes: 0,
                 ..before
@@ -91,9 +116,19 @@ impl Block {
         }
     }
 
-    /// Reads a message, and checks the checksum and offset of every frame.
-    pub(super) fn of(message: &Message, head: Head) -> Result<Self> {
-        let frames = Frames::new(message.payload.clone()).checked_from(head.first);
+    /// Reads a block from its messages, of which there is at least one. Checks the checksum and offset of every frame.
+    pub(super) fn of(messages: &[Message], head: Head) -> Result<Self> {
+        let message = &messages[0];
+        let payload = match messages {
+            [whole] => whole.payload.clone(),
+            parts => Vec::from_iter(parts.iter().map(|it| &*it.payload))
+                .concat()
+                .into(),
+        };
+        if payload.len() as u64 != head.bytes {
+            return Err(damaged(message, "a part of its record is missing"));
+        }
+        let frames = Frames::new(payload).checked_from(head.first);
         let misplaced = || damaged(message, "its records' offsets do not match its header");
         let frames = frames.map_err(|error| match error {
             proglog::Error::Conflict { .. } => misplaced(),
@@ -125,26 +160,47 @@ impl Block {
         &self.frames[self.frames.partition_point(|it| it.offsets().end <= offset)..]
     }
 
-    /// Encodes the block. The header includes a random number, so that the writer can recognize its own message.
-    pub(super) fn to_message(&self) -> Message {
-        let head = &self.head;
-        let numbers = [
-            VERSION,
-            head.first.0,
-            head.next.0,
-            head.total_bytes,
-            head.total_frames,
-            head.latest_ms,
-            head.appended_ms,
-            head.following,
-            random(),
-        ];
-        Message {
-            sequence: head.sequence,
-            subject: SUBJECT.to_owned(),
-            header: numbers.map(|it| it.to_string()).join(" "),
-            payload: joined(&self.frames).into(),
-        }
+    /// Gives the block as many messages as it needs.
+    pub(super) fn split(&mut self, payload_bytes_max: u64) {
+        let head = &mut self.head;
+        let splits = head.bytes.saturating_sub(1) / payload_bytes_max;
+        (head.sequence, head.splits) = (head.start() + splits, splits);
+    }
+
+    /// Encodes the block. Each header includes a random number, so that the writer can recognize its own message.
+    pub(super) fn to_messages(&self) -> impl Iterator<Item = Message> {
+        let (head, payload) = (self.head, Bytes::from(joined(&self.frames)));
+        (0..=head.splits).map(move |before| {
+            let after = head.splits - before;
+            let (version, count) = match head.splits {
+                0 => (WHOLE, 9),
+                _ => (PART, 12),
+            };
+            let numbers = [
+                version,
+                head.first.0,
+                head.next.0,
+                head.total_bytes,
+                head.total_frames,
+                head.latest_ms,
+                head.appended_ms,
+                head.following.saturating_add(after),
+                random(),
+                head.bytes,
+                before,
+                after,
+            ];
+            let position = |part| {
+                let position = payload.len() as u64 * part / (head.splits + 1);
+                usize::try_from(position).unwrap_or(payload.len())
+            };
+            Message {
+                sequence: head.start() + before,
+                subject: SUBJECT.to_owned(),
+                header: Vec::from_iter(numbers[..count].iter().map(u64::to_string)).join(" "),
+                payload: payload.slice(position(before)..position(before + 1)),
+            }
+        })
     }
 }
 
@@ -178,8 +234,8 @@ mod tests {
         for frame in frames.checked_from(Offset(0)).unwrap() {
             block.push(frame, 7);
         }
-        let sound = block.to_message();
-        let read = |message: &Message| Block::of(message, Head::of(message)?.unwrap());
+        let sound = block.to_messages().next().unwrap();
+        let read = |it: &Message| Block::of(std::slice::from_ref(it), Head::of(it)?.unwrap());
         assert_eq!(read(&sound).unwrap().head, block.head);
         for bit in 0..sound.payload.len() * 8 {
             let mut flipped = sound.payload.to_vec();

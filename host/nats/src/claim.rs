@@ -4,16 +4,18 @@
 //! if it gets a reply. A writer that is killed or disconnected stops replying, so no lease has to expire. Data safety
 //! does not depend on claims: see [`super::writer`].
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
 use bytes::Bytes;
-use tokio::{sync::oneshot, task::JoinHandle};
+use tokio::{sync::oneshot, task::JoinHandle, time::sleep};
 use tokio_stream::StreamExt;
 
 use super::{NatsCluster, cluster::Fault, jet_stream::JetStream};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, random};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// Replaces [`ANSWER_WAIT`] while somebody watches the subjects, because silence is then the usual case.
+const OBSERVED_WAIT: Duration = Duration::from_millis(250);
 
 /// The right to write to a log. Dropping the claim releases it.
 pub(super) struct Claim {
@@ -28,8 +30,14 @@ impl Claim {
     pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
         let subject = format!("proglog.writer.{}", stream.name);
-        let asked = client.request(subject.clone(), Bytes::new());
-        let answer = cluster.wait(ANSWER_WAIT, asked);
+        let asked = async {
+            tokio::select! {
+                biased;
+                answer = client.request(subject.clone(), Bytes::new()) => Some(answer),
+                () = only_observers_listen(stream) => None,
+            }
+        };
+        let answer = cluster.wait(ANSWER_WAIT, asked).flatten();
         if let Some(Ok(_)) = answer {
             let message = format!(
                 "the NATS stream {} is in use by another writer; stop it first",
@@ -60,6 +68,24 @@ impl Claim {
             release: Some(release),
             cluster,
         })
+    }
+}
+
+/// Ends if the silence after a request is explained by a subscriber to a wildcard, as in `nats sub ">"`. NATS reports
+/// that there is no writer only if nobody at all subscribes.
+async fn only_observers_listen(stream: &JetStream) {
+    let (client, name) = (&stream.cluster.client, &stream.name);
+    sleep(stream.cluster.hedging.delay()).await;
+    // No writer has the first subject. A node answers in order, so it reports that before it answers the second request.
+    let is_observed = tokio::select! {
+        biased;
+        _ = client.request(format!("proglog.writer.{}", random()), Bytes::new()) => false,
+        answer = client.request(format!("$JS.API.STREAM.INFO.{name}"), Bytes::new()) => answer.is_ok(),
+    };
+    if !is_observed {
+        pending().await
+    } else if !stream.is_served {
+        sleep(OBSERVED_WAIT).await;
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::syncing::Monitors;
+use super::{hedging::Hedging, syncing::Monitors};
 use crate::{Error, ErrorKind, Result};
 
 /// The base timeout for one attempt. One microsecond is added for each byte sent.
@@ -85,6 +85,7 @@ pub struct NatsCluster {
     pub(super) client: Client,
     pub(super) options: Arc<NatsOptions>,
     pub(super) monitors: Arc<Monitors>,
+    pub(super) hedging: Arc<Hedging>,
     runtime: Handle,
     /// The hosts and ports, without credentials.
     address: Arc<str>,
@@ -111,8 +112,11 @@ pub(super) const NO_MESSAGE: &[u32] = &[10037];
 pub(super) const NO_STREAM: &[u32] = &[10059, 10060];
 pub(super) const SUBJECT_TAKEN: &[u32] = &[10065];
 pub(super) const WRONG_SEQUENCE: &[u32] = &[10071, 10164];
-/// Error codes worth retrying: no leader, too few nodes, too many requests, or a partly lost atomic batch.
-const TRANSIENT: &[u32] = &[10005, 10008, 10009, 10118, 10167, 10176, 10194, 10210];
+pub(super) const SIZE_REQUIRED: u32 = 10113;
+const NO_PLACEMENT: u32 = 10005;
+const SIZE_TOO_HIGH: u32 = 10122;
+/// Error codes worth retrying: no leader, too many requests, or a partly lost atomic batch.
+const TRANSIENT: &[u32] = &[10008, 10009, 10118, 10167, 10176, 10194, 10210];
 const NO_SPACE: &[u32] = &[10002, 10023, 10027, 10028, 10047];
 const NOT_STORED: u32 = 10077;
 const TOO_LARGE: &[u32] = &[10054, 10199];
@@ -173,6 +177,7 @@ impl NatsCluster {
             client,
             options: Arc::new(options),
             monitors: Arc::default(),
+            hedging: Arc::default(),
             runtime: runtime.handle().clone(),
             address: address.into(),
         })
@@ -187,6 +192,11 @@ impl NatsCluster {
     /// Blocks until a future is done. Returns `None` if that takes longer than `time`.
     pub(super) fn wait<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
         wait(&self.runtime, async { timeout(time, future).await.ok() })
+    }
+
+    /// Blocks until a future is done. The future must limit its own time.
+    pub(super) fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        wait(&self.runtime, future)
     }
 
     /// Calls a function of JetStream's API once.
@@ -346,6 +356,26 @@ impl Fault {
 }
 
 impl ApiError {
+    /// Explains why NATS has refused to create a stream with these settings.
+    pub(super) fn of_creation(self, config: &Value) -> Error {
+        let (kind, advice) = if self.is_out_of_space() {
+            let advice = "delete a log, or raise the limits of the account or the nodes; each log reserves its whole \
+                          --nats-bytes-max";
+            (ErrorKind::Full, advice.to_owned())
+        } else if self.err_code == NO_PLACEMENT {
+            let advice = format!(
+                "it needs {} nodes, and counts only those that were running at some time since the cluster's leader \
+                 started; start the nodes that are down",
+                config["num_replicas"]
+            );
+            (ErrorKind::Unavailable, advice)
+        } else {
+            return self.into();
+        };
+        let what = self.description;
+        Error::new(kind, format!("NATS cannot create a log: {what}; {advice}"))
+    }
+
     fn is_out_of_space(&self) -> bool {
         // Check the description too, because two JetStream codes are ambiguous. One means a full stream or a failing
         // node. The other means that nodes are full or missing.
@@ -379,6 +409,8 @@ impl From<ApiError> for Error {
                 "remove old records with `proglog truncate` (pass the server's URL if the log is being served), or \
                  raise the limit with `nats stream edit`",
             ),
+            SIZE_REQUIRED => (ErrorKind::Unsupported, "give --nats-bytes-max"),
+            SIZE_TOO_HIGH => (ErrorKind::Unsupported, "give a lower --nats-bytes-max"),
             code if TOO_LARGE.contains(&code) => (ErrorKind::TooLarge, "raise the limit in NATS"),
             NOT_CLUSTERED => (
                 ErrorKind::Unsupported,

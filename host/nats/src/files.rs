@@ -46,6 +46,10 @@ impl Files {
         Ok(())
     }
 
+    pub(super) fn is_taken_over(&self) -> bool {
+        self.owner.get().is_some()
+    }
+
     /// Fails if another server has become the active one.
     pub(super) fn check_in_charge(&self) -> Result<()> {
         let (log, file) = OWNER;

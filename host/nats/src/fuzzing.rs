@@ -4,12 +4,13 @@ use proglog::{Frames, Offset};
 
 use crate::{
     ErrorKind,
-    block::{Block, Head, SUBJECT, records},
+    block::{BATCH_MESSAGES_MAX, Block, Head, SUBJECT, records},
+    copy::joined,
     jet_stream::Message,
 };
 
-/// Returns the header of a log's first block, if that has these frames.
-pub fn header_for(frames: &[u8]) -> String {
+/// Returns the header of a log's first block, if that has these frames. With `is_split`, the block has two messages.
+pub fn header_for(frames: &[u8], is_split: bool) -> String {
     let mut block = Block::after(Head::default());
     for frame in Frames::new(frames.to_vec())
         .checked_from(Offset(0))
@@ -17,35 +18,42 @@ pub fn header_for(frames: &[u8]) -> String {
     {
         block.push(frame, 7);
     }
-    block.to_message().header
+    if is_split {
+        block.split(block.head.bytes - 1);
+    }
+    block.to_messages().next().unwrap().header
 }
 
-/// Returns whether a message is a block. A block survives a round trip, and has a frame for each of its offsets. Any
-/// other message is foreign or corrupt.
+/// Returns whether a header and the payloads of its messages, joined, are a block. A block survives a round trip in any
+/// number of parts, and has a frame for each of its offsets. Any other message is foreign or corrupt.
 pub fn check(header: &str, payload: &[u8]) -> bool {
-    let read = |message: &Message| {
-        Head::of(message)?
-            .map(|it| Block::of(message, it))
-            .transpose()
-    };
     let message = Message {
-        sequence: 1,
+        sequence: BATCH_MESSAGES_MAX,
         subject: SUBJECT.to_owned(),
         header: header.to_owned(),
         payload: payload.to_vec().into(),
     };
-    let read_once = read(&message).inspect_err(|it| assert_eq!(it.kind(), ErrorKind::Corrupt));
+    let read_once = Head::of(&message)
+        .and_then(|head| head.map(|it| Block::of(&[message], it)).transpose())
+        .inspect_err(|it| assert_eq!(it.kind(), ErrorKind::Corrupt));
     let Ok(Some(block)) = read_once else {
         return false;
     };
-    let (head, again) = (block.head, read(&block.to_message()).unwrap().unwrap());
-    assert_eq!(
-        Head {
-            bytes: head.bytes,
-            ..again.head
-        },
-        head
-    );
+    let (head, mut copy) = (block.head, block.clone());
+    (copy.head.bytes, copy.head.following) = (joined(&block.frames).len() as u64, 0);
+    let bytes_max = (copy.head.bytes / (head.splits + 2)).max(copy.head.bytes / 500 + 1);
+    copy.split(bytes_max);
+    let parts = Vec::from_iter(copy.to_messages());
+    for (part, following) in parts.iter().rev().zip(0..) {
+        let expected = Head {
+            following,
+            ..copy.head
+        };
+        assert_eq!(Head::of(part), Ok(Some(expected)));
+        assert!(part.payload.len() as u64 <= bytes_max);
+    }
+    assert!(parts.len() == 1 || Block::of(&parts[1..], copy.head).is_err());
+    let again = Block::of(&parts, copy.head).unwrap();
     let frames = |it: &Block| Vec::from_iter(records(&it.frames).map(|it| it.frame().to_vec()));
     assert_eq!(frames(&again), frames(&block));
     let (mut next, mut following) = (head.first, Block::after(head));
@@ -64,6 +72,8 @@ fn a_written_block_has_the_properties() {
     let log = proglog::Log::open_on(proglog::MemoryBackend::new(), Default::default()).unwrap();
     log.append_batch(["one", "two"]).unwrap();
     let frames = log.read_batch(Offset(0), 1 << 20).unwrap();
-    let header = header_for(frames.as_bytes());
-    assert!(check(&header, frames.as_bytes()) && !check(&header, &frames.as_bytes()[1..]));
+    for is_split in [false, true] {
+        let header = header_for(frames.as_bytes(), is_split);
+        assert!(check(&header, frames.as_bytes()) && !check(&header, &frames.as_bytes()[1..]));
+    }
 }

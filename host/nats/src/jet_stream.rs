@@ -5,32 +5,37 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use async_nats::HeaderMap;
+use async_nats::{HeaderMap, Request};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
 
 use super::{
     NatsCluster,
-    cluster::{Fault, NO_MESSAGE, NO_STREAM, SUBJECT_TAKEN},
+    cluster::{Fault, NO_MESSAGE, NO_STREAM, SIZE_REQUIRED, SUBJECT_TAKEN},
     random,
 };
 use crate::{Error, ErrorKind, Result};
 
 /// The name of the only header that proglog itself defines.
 const HEADER: &str = "Proglog";
-/// How long to wait for messages from a replica before asking the leader instead.
+/// How long to wait for more messages from a replica that has begun to answer.
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
 const READ_MESSAGES_MAX: u64 = 4096;
+/// The size of a stream that is not a log, in an account that requires sizes. A lower `bytes_max` replaces it.
+const RESERVED_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) struct JetStream {
     pub(super) cluster: NatsCluster,
     pub(super) name: String,
+    /// Whether the log is a stream of a server that runs in this process, and so has no other server as its writer.
+    pub(super) is_served: bool,
     /// The prefix of all the stream's subjects, without the trailing dot.
     prefix: String,
 }
@@ -120,12 +125,32 @@ impl JetStream {
         config["storage"] = json!(if options.in_memory { "memory" } else { "file" });
         config["allow_atomic"] = json!(true);
         let create = format!("STREAM.CREATE.{name}");
-        let name = cluster.retry(|| match cluster.api::<Value>(&create, &config) {
-            Err(fault) if fault.is(SUBJECT_TAKEN) => name_of(cluster, prefix)?.ok_or_else(|| {
-                Fault::Transient(format!("another stream uses the subjects of {prefix}"))
-            }),
-            created => created.map(|_| name.clone()),
-        })?;
+        let size = json!(options.bytes_max.map(|it| it.min(RESERVED_BYTES_MAX)));
+        let mut refusal = None;
+        let created = cluster.retry(|| {
+            refusal = None;
+            match cluster.api::<Value>(&create, &config) {
+                Err(fault) if fault.is(SUBJECT_TAKEN) => {
+                    name_of(cluster, prefix)?.ok_or_else(|| {
+                        Fault::Transient(format!("another stream uses the subjects of {prefix}"))
+                    })
+                }
+                Err(fault) if fault.is(&[SIZE_REQUIRED]) && config["max_bytes"] != size => {
+                    config["max_bytes"] = size.clone();
+                    config["discard"] = json!("new");
+                    Err(Fault::Transient("the account requires a size".to_owned()))
+                }
+                Err(Fault::Api(error)) => match error.of_creation(&config) {
+                    // The nodes of a cluster that has just started may not know each other yet.
+                    error if error.kind() == ErrorKind::Unavailable => {
+                        Err(Fault::Transient(refusal.insert(error).to_string()))
+                    }
+                    error => Err(error.into()),
+                },
+                created => created.map(|_| name.clone()),
+            }
+        });
+        let name = created.map_err(|error| refusal.unwrap_or(error))?;
         Ok(Self::named(cluster, prefix, name))
     }
 
@@ -133,6 +158,7 @@ impl JetStream {
         Self {
             cluster: cluster.clone(),
             name,
+            is_served: false,
             prefix: prefix.to_owned(),
         }
     }
@@ -264,33 +290,63 @@ impl JetStream {
         }))
     }
 
-    /// Asks any replica for about `bytes_max` bytes of messages, starting at `sequence`. This is much faster than
-    /// [`JetStream::next`], but returns too few messages or none if the replica is behind or down.
+    /// Asks any replica for one message. This is much faster than [`JetStream::next`], but returns `None` if the replica
+    /// is behind.
+    pub(super) fn of_replica(&self, sequence: u64) -> Option<Message> {
+        let (client, hedging) = (&self.cluster.client, &self.cluster.hedging);
+        let ask = || async {
+            let mut request = Request::new().timeout(None);
+            // An inbox of its own is slower, but the shared one never frees a request that stays unanswered.
+            if hedging.suspects_a_node() {
+                request = request.inbox(client.new_inbox());
+            }
+            let request = request.payload(format!("{{\"seq\":{sequence}}}").into());
+            client.send_request(self.direct_get(), request).await.ok()
+        };
+        self.direct_message(self.cluster.run(hedging.first(ask))??)
+    }
+
+    /// Like [`JetStream::of_replica`], for about `bytes_max` bytes of messages, starting at `sequence`.
     pub(super) fn next_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Message> {
+        if bytes_max <= 1 {
+            return Vec::from_iter(self.of_replica(sequence));
+        }
         let client = &self.cluster.client;
-        let mut messages = Vec::new();
-        self.cluster.wait(REPLICA_WAIT, async {
+        let request = json!({"seq": sequence, "batch": READ_MESSAGES_MAX, "max_bytes": bytes_max});
+        let ask = || async {
             let inbox = client.new_inbox();
             let mut answers = client.subscribe(inbox.clone()).await.ok()?;
-            let request =
-                json!({"seq": sequence, "batch": READ_MESSAGES_MAX, "max_bytes": bytes_max.max(1)});
-            let call = format!("$JS.API.DIRECT.GET.{}", self.name);
-            let asked = client.publish_with_reply(call, inbox, request.to_string().into());
+            let request = request.to_string().into();
+            let asked = client.publish_with_reply(self.direct_get(), inbox, request);
             asked.await.ok()?;
-            // A status reply marks the end of the batch.
-            while let Some(answer) = answers.next().await.filter(|it| it.status.is_none()) {
-                let headers = answer.headers?;
-                let text = |name: &str| headers.get_last(name).map_or("", |it| it.as_str());
-                messages.push(Message {
-                    sequence: text("Nats-Sequence").parse().ok()?,
-                    subject: self.after_prefix(text("Nats-Subject")),
-                    header: text(HEADER).to_owned(),
-                    payload: answer.payload,
-                });
+            Some((answers.next().await?, answers))
+        };
+        let mut messages = Vec::new();
+        self.cluster.run(async {
+            let (mut answer, mut answers) = self.cluster.hedging.first(ask).await??;
+            while let Some(message) = self.direct_message(answer) {
+                messages.push(message);
+                answer = timeout(REPLICA_WAIT, answers.next()).await.ok()??;
             }
             Some(())
         });
         messages
+    }
+
+    fn direct_get(&self) -> String {
+        format!("$JS.API.DIRECT.GET.{}", self.name)
+    }
+
+    /// Reads a replica's answer. Returns `None` for a status, which marks a missing message or the end of a batch.
+    fn direct_message(&self, answer: async_nats::Message) -> Option<Message> {
+        let headers = answer.headers.filter(|_| answer.status.is_none())?;
+        let text = |name: &str| headers.get_last(name).map_or("", |it| it.as_str());
+        Some(Message {
+            sequence: text("Nats-Sequence").parse().ok()?,
+            subject: self.after_prefix(text("Nats-Subject")),
+            header: text(HEADER).to_owned(),
+            payload: answer.payload,
+        })
     }
 
     /// Publishes messages atomically and conditionally. `condition` names a JetStream precondition header, and

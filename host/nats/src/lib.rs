@@ -6,6 +6,7 @@ mod cluster;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
+mod hedging;
 mod jet_stream;
 mod log;
 mod reader;
@@ -179,7 +180,7 @@ impl HomeBackend for NatsHome {
             Error::new(ErrorKind::NotFound, message)
         };
         let must_sync = mode == Mode::Write && options.durability != Durability::Written;
-        let stream = match (self.find()?, mode) {
+        let mut stream = match (self.find()?, mode) {
             (Some(stream), _) => stream,
             (None, Mode::Read) => return Err(missing()),
             (None, Mode::Write) => {
@@ -190,6 +191,7 @@ impl HomeBackend for NatsHome {
                 JetStream::create(cluster, &self.prefix(), config)?
             }
         };
+        stream.is_served = self.files.is_taken_over();
         let timeout = match mode {
             Mode::Write => SILENT_WAIT,
             Mode::Read => Duration::ZERO,

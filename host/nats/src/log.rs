@@ -237,7 +237,7 @@ impl Engine for NatsLog {
             }
             let kept = if offset == bounds.last.next {
                 // Purge first: a full stream has no space for the marker block.
-                reader.stream.purge(bounds.last.sequence, None)?;
+                reader.stream.purge(bounds.last.start(), None)?;
                 writer.publish_empty_block()?;
                 writer.end().sequence
             } else {

@@ -15,8 +15,10 @@ use super::{
 };
 use crate::{Error, ErrorKind, Result, scan::READ_BYTES};
 
-/// How many block heads are cached as starting points for searches.
+/// How many heads of the latest reads are cached, so that a scan continues without a search.
 const LANDMARKS_MAX: usize = 256;
+/// How many heads that searches have met are cached: 640 KiB at most.
+const INDEX_MAX: usize = 8192;
 
 pub(super) struct Reader {
     pub(super) stream: JetStream,
@@ -27,9 +29,14 @@ pub(super) struct Reader {
 struct Cache {
     bounds: Bounds,
     landmarks: VecDeque<Head>,
+    /// Sorted by sequence. Grows only where interpolation misses, so a log with even blocks needs none.
+    index: Vec<Head>,
     /// The blocks that were last read or published. Readers at the end of the log share them.
     recent: Arc<[Block]>,
 }
+
+/// A message, and the head of its block.
+type Probed = (Message, Head);
 
 /// The first and the last block of a log.
 #[derive(Clone, Copy, Default)]
@@ -51,10 +58,10 @@ impl Reader {
         lock(&self.cache).bounds
     }
 
-    /// Returns the size of the cached blocks.
+    /// Returns the size of the cached blocks and of the index.
     pub(super) fn cached_bytes(&self) -> u64 {
         let cache = lock(&self.cache);
-        cache.recent.iter().map(|it| it.head.bytes).sum()
+        bytes_of(&cache.recent) + size_of_val(&*cache.index) as u64
     }
 
     /// Asks the leader where the log begins and ends. The bounds never move back.
@@ -73,20 +80,27 @@ impl Reader {
             return Err(self.emptied().into());
         }
         for sequence in (state.first_seq.max(sequence + 1)..=state.last_seq).rev() {
-            let head = match self.stream.next(sequence, ">")? {
-                Some(message) => Head::of(&message)?,
+            let found = match self.stream.next(sequence, ">")? {
+                Some(message) => Head::of(&message)?.map(|head| (message, head)),
                 // A writer has removed a torn tail.
                 None if status.is_single() => None,
                 // Try the replicas: the leader's copy of the message may be damaged.
-                None => Some(self.head(sequence)?.ok_or_else(|| self.emptied())?),
+                None => Some(self.probe(sequence)?.ok_or_else(|| self.emptied())?),
             };
-            if let Some(head) = head.filter(|head| head.following == 0) {
+            if let Some((message, head)) = found.filter(|(_, head)| head.following == 0) {
+                // Keep the block for readers that follow the log.
+                if last.sequence > 0
+                    && head.splits == 0
+                    && let Ok(block) = Block::of(&[message], head)
+                {
+                    lock(&self.cache).insert(&[block].into());
+                }
                 last = head;
                 break;
             }
         }
         if last.sequence > 0 && state.first_seq > first.sequence {
-            first = self.head(state.first_seq)?.ok_or_else(|| self.emptied())?;
+            (_, first) = self.probe(state.first_seq)?.ok_or_else(|| self.emptied())?;
         }
         Ok(lock(&self.cache).advance(first, last, state.last_seq))
     }
@@ -106,7 +120,9 @@ impl Reader {
         if let Some(last) = blocks.last() {
             cache.advance(Head::default(), last.head, 0);
         }
-        cache.insert(&blocks.into());
+        if bytes_of(&blocks) <= 2 * READ_BYTES as u64 {
+            cache.insert(&blocks.into());
+        }
     }
 
     /// Returns about `bytes_max` bytes of consecutive blocks, starting with the block that contains `offset`. Always
@@ -117,12 +133,15 @@ impl Reader {
         if let Some(blocks) = Blocks::with(recent, offset) {
             return Ok(blocks);
         }
-        let sequence = self.search(Key::Offset, offset.0)?;
-        let of_replica =
-            || Blocks::with(self.blocks_of_replica(sequence, bytes_max).into(), offset);
-        let blocks = match of_replica().map_or_else(|| self.block_of_leader(sequence, offset), Ok) {
+        let (sequence, probed) = self.find(Key::Offset, offset.0)?;
+        let of_replica = |probed| {
+            let blocks = self.blocks_of_replica(sequence, probed, bytes_max);
+            Blocks::with(blocks.into(), offset)
+        };
+        let of_leader = || self.block_of_leader(sequence, offset);
+        let blocks = match of_replica(probed).map_or_else(of_leader, Ok) {
             Err(error) if error.kind() == ErrorKind::Corrupt => {
-                of_any_replica(of_replica).ok_or(error)
+                of_any_replica(|| of_replica(None)).ok_or(error)
             }
             read => read,
         }?;
@@ -130,21 +149,54 @@ impl Reader {
         Ok(blocks)
     }
 
-    /// Reads consecutive blocks from one replica, starting at `sequence`. Stops at the first invalid block.
-    fn blocks_of_replica(&self, sequence: u64, bytes_max: usize) -> Vec<Block> {
-        let mut read: Vec<Block> = Vec::new();
-        let end = self.bounds().last.sequence;
-        let bytes_max = bytes_max.min(READ_BYTES);
-        for message in self.stream.next_of_replica(sequence, bytes_max) {
-            let follows = |it: &Head| read.last().is_none_or(|last| last.head.next == it.first);
-            let head = Head::of(&message).ok().flatten();
-            let head = head.filter(|it| it.sequence <= end && follows(it));
-            match head.and_then(|head| Block::of(&message, head).ok()) {
-                Some(block) => read.push(block),
-                None => break,
+    /// Reads consecutive blocks from one replica, starting at `sequence`. Stops at the first invalid block. `probed` is
+    /// a message of the first block that was downloaded already.
+    fn blocks_of_replica(
+        &self,
+        sequence: u64,
+        probed: Option<Probed>,
+        bytes_max: usize,
+    ) -> Vec<Block> {
+        let (end, bytes_max) = (self.bounds().last.sequence, bytes_max.min(READ_BYTES));
+        let messages = match probed {
+            Some((message, head)) if head.splits > 0 || head.bytes >= bytes_max as u64 => {
+                vec![message]
             }
+            _ => self.stream.next_of_replica(sequence, bytes_max),
+        };
+        let (mut read, mut rest): (Vec<Block>, _) = (Vec::new(), &messages[..]);
+        while let Some(Ok(Some(head))) = rest.first().map(Head::of)
+            && head.sequence <= end
+            && read.last().is_none_or(|last| last.head.next == head.first)
+        {
+            let parts = rest.partition_point(|it| it.sequence <= head.sequence);
+            let is_wanted = read.is_empty() || parts as u64 > head.splits;
+            match is_wanted.then(|| self.block(head, &rest[..parts])) {
+                Some(Ok(block)) => read.push(block),
+                _ => break,
+            }
+            rest = &rest[parts..];
         }
         read
+    }
+
+    /// Reads a block from at least one of its messages, and fetches the others.
+    fn block(&self, head: Head, known: &[Message]) -> Result<Block> {
+        if head.splits == 0 {
+            return Block::of(known, head);
+        }
+        let mut parts = Vec::new();
+        for sequence in head.start()..=head.sequence {
+            let part = match known.iter().find(|it| it.sequence == sequence) {
+                Some(part) => Some(part.clone()),
+                None => self.probe(sequence)?.map(|(part, _)| part),
+            };
+            match part.filter(|it| it.sequence == sequence) {
+                Some(part) => parts.push(part),
+                None => return Err(self.missing(head.first)),
+            }
+        }
+        Block::of(&parts, head)
     }
 
     /// Asks the leader for the block that contains `offset`, searching forward from `sequence`.
@@ -152,18 +204,23 @@ impl Reader {
         while let Some((message, head)) = self.of_leader(sequence)?
             && head.first <= offset
         {
-            if let Some(blocks) = Blocks::with([Block::of(&message, head)?].into(), offset) {
+            if let Some(blocks) = Blocks::with([self.block(head, &[message])?].into(), offset) {
                 return Ok(blocks);
             }
             sequence = head.sequence + 1;
         }
-        self.stream
-            .cluster
-            .retry(|| self.refresh())?
-            .check(offset)?;
+        Err(self.missing(offset))
+    }
+
+    /// Returns the error for a record whose message NATS does not have. It may have been removed on purpose.
+    fn missing(&self, offset: Offset) -> Error {
+        let bounds = self.stream.cluster.retry(|| self.refresh());
+        if let Err(error) = bounds.and_then(|it| it.check(offset)) {
+            return error;
+        }
         let name = &self.stream.name;
         let message = format!("record {offset} is missing from the NATS stream {name}");
-        Err(Error::new(ErrorKind::Corrupt, message))
+        Error::new(ErrorKind::Corrupt, message)
     }
 
     /// Returns the first offset of the first block whose key is above `value`, or else the log's next offset.
@@ -175,72 +232,82 @@ impl Reader {
         if key.of(&last) <= value {
             return Ok(last.next);
         }
-        let head = self.head(self.search(key, value)?)?;
-        Ok(head.map_or(last.next, |head| head.first))
+        let probed = match self.find(key, value)? {
+            (sequence, None) => self.probe(sequence)?,
+            (_, probed) => probed,
+        };
+        Ok(probed.map_or(last.next, |(_, head)| head.first))
     }
 
-    /// Returns the sequence of the first block whose key is above `value`. The last block's key must be above `value`.
-    /// Uses interpolation search, and bisects after two poor guesses.
+    /// Returns the sequence at which the first block begins whose key is above `value`. The last block's key must be
+    /// above `value`.
     pub(super) fn search(&self, key: Key, value: u64) -> Result<u64> {
-        let cache = lock(&self.cache);
-        let (mut low, mut high) = (cache.bounds.first, cache.bounds.last);
+        Ok(self.find(key, value)?.0)
+    }
+
+    /// Like [`Reader::search`], but also returns the block's message if the search has downloaded it. Uses
+    /// interpolation search, and bisects after two poor guesses.
+    fn find(&self, key: Key, value: u64) -> Result<(u64, Option<Probed>)> {
+        let (mut low, mut high) = lock(&self.cache).around(key, value);
         if key.of(&low) > value {
-            return Ok(low.sequence);
+            return Ok((low.start(), None));
         }
-        for &head in &cache.landmarks {
-            if (low.sequence..high.sequence).contains(&head.sequence) {
-                match key.of(&head) > value {
-                    true => high = head,
-                    false => low = head,
-                }
-            }
-        }
-        drop(cache);
-        let mut poor_guesses = 0;
-        while let between @ 1.. = high.sequence.saturating_sub(low.sequence + 1) {
-            match key {
+        let (mut end, mut found) = (high.start(), None);
+        let (mut met, mut poor_guesses) = (Vec::new(), 0);
+        while let between @ 1.. = end.saturating_sub(low.sequence + 1) {
+            let (above, messages) = match key {
                 Key::Offset if high.first.0 <= value => break,
-                Key::Offset if low.next.0 == value => return Ok(low.sequence + 1),
-                _ => {}
-            }
-            let range = key.of(&high).saturating_sub(key.of(&low)).max(1);
-            let part =
-                u128::from(value - key.of(&low)) * u128::from(between + 1) / u128::from(range);
+                Key::Offset if low.next.0 == value => {
+                    (end, found) = (low.sequence + 1, None);
+                    break;
+                }
+                Key::Offset => (high.first.0, between),
+                _ => (key.of(&high), between + 1),
+            };
+            let range = above.saturating_sub(key.of(&low)).max(1);
+            let part = u128::from(value - key.of(&low)) * u128::from(messages) / u128::from(range);
             let step = match u64::try_from(part) {
                 Ok(step) if poor_guesses < 2 => step.min(between - 1),
                 _ => between / 2,
             };
             let guess = low.sequence + 1 + step;
-            match self.head(guess)?.filter(|it| it.sequence < high.sequence) {
-                Some(head) if key.of(&head) > value => high = head,
-                Some(head) => low = head,
-                None => high.sequence = guess,
+            match self.probe(guess)?.filter(|(_, it)| it.sequence < end) {
+                Some((message, head)) if key.of(&head) > value => {
+                    met.push(head);
+                    (high, end, found) = (head, head.start(), Some((message, head)));
+                }
+                Some((_, head)) => {
+                    met.push(head);
+                    low = head;
+                }
+                None => end = guess,
             }
-            let is_poor = high.sequence - low.sequence > between / 2 + 1;
+            let is_poor = end.saturating_sub(low.sequence) > between / 2 + 1;
             poor_guesses = if is_poor { poor_guesses + 1 } else { 0 };
         }
-        Ok(high.sequence)
+        if met.len() > usize::from(found.is_some()) {
+            lock(&self.cache).add_to_index(met);
+        }
+        Ok((end, found.filter(|(_, head)| head.start() == end)))
     }
 
-    /// Returns the head of the first block at or after `sequence`.
-    fn head(&self, sequence: u64) -> Result<Option<Head>> {
+    /// Returns the first message of a block at or after `sequence`.
+    fn probe(&self, sequence: u64) -> Result<Option<Probed>> {
         let of_replica = || {
-            let head = Head::of(self.stream.next_of_replica(sequence, 1).first()?).ok()?;
-            head.filter(|it| it.sequence == sequence)
+            let message = self.stream.of_replica(sequence)?;
+            Head::of(&message).ok()?.map(|head| (message, head))
         };
-        let mut head = of_replica();
-        if head.is_none() {
-            head = self.of_leader(sequence)?.map(|it| it.1);
+        if let Some(probed) = of_replica() {
+            return Ok(Some(probed));
         }
-        if head.is_none_or(|it| it.sequence != sequence) {
-            head = of_any_replica(of_replica).or(head);
-        }
-        lock(&self.cache).mark(head);
-        Ok(head)
+        Ok(match self.of_leader(sequence)? {
+            Some((message, head)) if message.sequence == sequence => Some((message, head)),
+            later => of_any_replica(of_replica).or(later),
+        })
     }
 
     /// Asks the leader for the first block at or after `sequence`.
-    fn of_leader(&self, mut sequence: u64) -> Result<Option<(Message, Head)>> {
+    fn of_leader(&self, mut sequence: u64) -> Result<Option<Probed>> {
         let stream = &self.stream;
         while let Some(message) = stream.cluster.retry(|| stream.next(sequence, SUBJECT))? {
             if let Some(head) = Head::of(&message)? {
@@ -257,6 +324,10 @@ fn of_any_replica<T>(ask: impl Fn() -> Option<T>) -> Option<T> {
     (0..16).find_map(|_| ask())
 }
 
+fn bytes_of(blocks: &[Block]) -> u64 {
+    blocks.iter().map(|it| it.head.bytes).sum()
+}
+
 impl Cache {
     fn advance(&mut self, first: Head, last: Head, sequence: u64) -> Bounds {
         let later = |a: Head, b: Head| if a.sequence < b.sequence { b } else { a };
@@ -268,16 +339,40 @@ impl Cache {
     }
 
     fn insert(&mut self, blocks: &Arc<[Block]>) {
-        self.mark(blocks.last().map(|it| it.head));
-        if blocks.iter().map(|it| it.head.bytes).sum::<u64>() <= 2 * READ_BYTES as u64 {
-            self.recent = Arc::clone(blocks);
-        }
-    }
-
-    fn mark(&mut self, head: Option<Head>) {
-        self.landmarks.extend(head);
+        self.landmarks.extend(blocks.last().map(|it| it.head));
         if self.landmarks.len() > LANDMARKS_MAX {
             self.landmarks.pop_front();
+        }
+        self.recent = Arc::clone(blocks);
+    }
+
+    /// Returns the closest known heads whose keys are at most `value`, and above it. The log's bounds are the default.
+    fn around(&self, key: Key, value: u64) -> (Head, Head) {
+        let (mut low, mut high) = (self.bounds.first, self.bounds.last);
+        let above = self.index.partition_point(|it| key.of(it) <= value);
+        let neighbours = self.index.iter().skip(above.saturating_sub(1)).take(2);
+        for head in neighbours.chain(&self.landmarks) {
+            if (low.sequence..high.sequence).contains(&head.sequence) {
+                match key.of(head) > value {
+                    true => high = *head,
+                    false => low = *head,
+                }
+            }
+        }
+        (low, high)
+    }
+
+    fn add_to_index(&mut self, heads: Vec<Head>) {
+        let (index, first) = (&mut self.index, self.bounds.first.sequence);
+        index.drain(..index.partition_point(|it| it.sequence < first));
+        for head in heads {
+            if index.len() == INDEX_MAX {
+                // Keep every second head, which leaves them spread over the log.
+                *index = index.iter().step_by(2).copied().collect();
+            }
+            if let Err(at) = index.binary_search_by_key(&head.sequence, |it| it.sequence) {
+                index.insert(at, head);
+            }
         }
     }
 }

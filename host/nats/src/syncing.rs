@@ -12,6 +12,8 @@ use super::{NatsOptions, jet_stream::Node, lock};
 use crate::{Error, ErrorKind, Result};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// The first wait for a port that was silent the last time, so that a node that hangs does not delay opening.
+const SILENT_WAIT: Duration = Duration::from_millis(50);
 /// How long successful answers are cached, so that opening a log need not query every node.
 const ANSWERS_CACHED: Duration = Duration::from_secs(60);
 
@@ -40,19 +42,22 @@ impl Monitors {
             };
         }
         let mut last = lock(&self.0);
-        if let Some((time, answers)) = &*last
-            && time.elapsed() < ANSWERS_CACHED
-            && answers.cover(nodes).is_ok()
-        {
-            return Ok(());
+        if let Some((time, answers)) = &mut *last {
+            if time.elapsed() >= ANSWERS_CACHED {
+                *answers = Answers::ask(&options.monitors, &answers.silent)?;
+                *time = Instant::now();
+            }
+            if answers.cover(nodes).is_ok() {
+                return Ok(());
+            }
         }
-        let answers = Answers::ask(&options.monitors)?;
+        let answers = Answers::ask(&options.monitors, &[])?;
         last.insert((Instant::now(), answers)).1.cover(nodes)
     }
 }
 
 impl Answers {
-    fn ask(urls: &[String]) -> Result<Self> {
+    fn ask(urls: &[String], silent: &[String]) -> Result<Self> {
         let mut answers = Self::default();
         for url in urls {
             let agent = crate::remote::agent(url, &crate::RemoteAccess::default());
@@ -60,11 +65,15 @@ impl Answers {
                 Error::new(ErrorKind::Unavailable, format!("--nats-monitor: {error}"))
             })?;
             let request = agent.get(format!("{}/varz", url.trim_end_matches('/')));
-            let request = request.config().timeout_global(Some(ANSWER_WAIT)).build();
-            let body = request.call().and_then(|it| it.into_body().read_to_vec());
-            let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
             // Strip credentials, because the URL appears in messages.
             let url = url.rsplit('@').next().unwrap_or_default();
+            let time = match silent.iter().any(|it| it == url) {
+                true => SILENT_WAIT,
+                false => ANSWER_WAIT,
+            };
+            let request = request.config().timeout_global(Some(time)).build();
+            let body = request.call().and_then(|it| it.into_body().read_to_vec());
+            let node: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
             let config = &node["jetstream"]["config"];
             match node["server_name"].as_str().filter(|_| config.is_object()) {
                 None => answers.silent.push(url.to_owned()),

@@ -19,7 +19,7 @@ use proglog::{AppendOptions, Frame, NewRecord, Offset, Options, Sequencer};
 
 use super::{
     NatsCluster,
-    block::{Block, Head, records},
+    block::{BATCH_MESSAGES_MAX, Block, Head, records},
     claim::Claim,
     cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message},
@@ -166,7 +166,8 @@ impl Writer {
     /// Buffers frames. They will be published together.
     pub(super) fn buffer(&mut self, frames: Vec<Frame>) -> Result<()> {
         let cluster = &self.reader.stream.cluster;
-        let block_bytes_max = BLOCK_BYTES_MAX.min(cluster.payload_bytes_max() as u64);
+        let payload_bytes_max = cluster.payload_bytes_max() as u64;
+        let block_bytes_max = BLOCK_BYTES_MAX.min(payload_bytes_max);
         let bytes = check_sizes(cluster, &frames)?;
         if self.end().total_bytes - self.published.total_bytes + bytes > BUFFERED_BYTES_MAX {
             self.flush()?;
@@ -180,6 +181,7 @@ impl Writer {
                 .pop_if(|it| it.head.bytes + bytes <= block_bytes_max);
             let mut block = with_space.unwrap_or_else(|| Block::after(self.end()));
             block.push(frame, now_ms);
+            block.split(payload_bytes_max);
             self.buffered.push(block);
         }
         self.counters.next.store(self.end().next.0, SeqCst);
@@ -199,10 +201,11 @@ impl Writer {
             return Ok(());
         }
         if self.sent.is_empty() {
-            for (block, following) in self.buffered.iter_mut().rev().zip(0..) {
-                block.head.following = following;
+            let last = self.end().sequence;
+            for block in &mut self.buffered {
+                block.head.following = last - block.head.sequence;
             }
-            self.sent = self.buffered.iter().map(Block::to_message).collect();
+            self.sent = self.buffered.iter().flat_map(Block::to_messages).collect();
         }
         match self.retry(Self::publish) {
             Ok(()) => {
@@ -369,24 +372,21 @@ pub(super) fn find_producers(reader: &Reader, options: &Options) -> Result<Seque
 
 /// Fails if NATS cannot store these frames together. Returns their size in bytes.
 pub(super) fn check_sizes(cluster: &NatsCluster, frames: &[Frame]) -> Result<u64> {
-    let (bytes_max, mut total) = (cluster.payload_bytes_max(), 0);
+    let bytes_max = BATCH_BYTES_MAX.min(BATCH_MESSAGES_MAX * cluster.payload_bytes_max() as u64);
+    let mut total = 0;
     for frame in frames {
-        let (offset, bytes) = (frame.offsets().start, frame.bytes().len());
-        total += bytes as u64;
-        let message = if bytes > bytes_max {
-            format!(
-                "record {offset} has {bytes} bytes, more than the {bytes_max} that {cluster} accepts; raise `max_payload` \
-                 on its nodes"
-            )
-        } else if total > BATCH_BYTES_MAX {
-            format!(
-                "the batch containing record {offset} exceeds the {BATCH_BYTES_MAX} bytes that NATS can store \
-                 atomically; split the batch"
-            )
-        } else {
-            continue;
-        };
-        return Err(Error::new(ErrorKind::TooLarge, message));
+        total += frame.bytes().len() as u64;
+        if total > bytes_max {
+            let advice = match bytes_max {
+                BATCH_BYTES_MAX => "split it".to_owned(),
+                _ => format!("split it, or raise `max_payload` on the nodes of {cluster}"),
+            };
+            let message = format!(
+                "record {} or its batch exceeds the {bytes_max} bytes that NATS can store atomically; {advice}",
+                frame.offsets().start
+            );
+            return Err(Error::new(ErrorKind::TooLarge, message));
+        }
     }
     Ok(total)
 }

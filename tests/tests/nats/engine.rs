@@ -17,8 +17,9 @@ use crate::{
 
 #[test]
 fn random_calls_give_the_bytes_and_errors_of_the_native_log() {
-    let nodes = Nodes::start(1, SYNCED);
-    for seed in 0..4 {
+    // With the second setting, the largest records span several messages.
+    let nodes = ["", "max_payload: 12KB"].map(|it| Nodes::start(1, &format!("{SYNCED}\n{it}")));
+    for (seed, nodes) in (0..4).zip(nodes.iter().cycle()) {
         let mut rng = Rng::with_seed(seed);
         let home = nodes.home(&format!("any name.* > {seed}"));
         let options = Options::new().clock(Clock::NONE).initial_offset(seed << 40);

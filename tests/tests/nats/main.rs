@@ -3,8 +3,10 @@
 
 mod engine;
 mod faults;
+mod jet_stream;
 mod mirror;
 mod nodes;
+mod observer;
 mod refusals;
 mod served;
 mod vectors;

@@ -144,10 +144,11 @@ fn a_log_that_does_not_fit_or_differs_is_refused_before_anything_is_copied() {
     let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
     let log = Log::open(root.path(), Options::new()).unwrap();
     let there = || mirror(&nodes, root.path(), "--to", "log");
-    for bytes in [900_000, 900_000, 2_000_000] {
+    for bytes in [900_000, 2_000_000] {
         log.append(&vec![0; bytes]).unwrap();
     }
-    refused(&mut there(), "too_large", "record 2 ");
+    log.append_batch([&vec![0; 16_000_000]; 2]).unwrap();
+    refused(&mut there(), "too_large", "record 3 ");
     refused(
         &mut nodes.proglog("info log --engine nats"),
         "not_found",

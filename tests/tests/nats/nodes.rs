@@ -28,7 +28,7 @@ pub(crate) struct Nodes(pub(crate) Vec<Node>);
 
 pub(crate) struct Node {
     directory: TempDir,
-    port: u16,
+    pub(crate) port: u16,
     monitor: String,
     process: Option<Child>,
 }
@@ -196,6 +196,12 @@ impl Node {
 
     pub(crate) fn store(&self) -> PathBuf {
         self.directory.path().join("store")
+    }
+
+    /// Returns whether the node takes direct reads of some stream. A follower begins to, a while after the leader.
+    pub(crate) fn answers_reads(&self) -> bool {
+        let subscriptions = self.ask("subsz?subs=1&limit=100000").to_string();
+        subscriptions.contains("$JS.API.DIRECT.GET.proglog")
     }
 
     fn ask(&self, path: &str) -> Value {

@@ -214,7 +214,7 @@ fn appends_go_on_after_a_record_that_is_too_large_and_a_full_stream() {
                 .inspect_err(|error| println!("{error}"));
             appended.map(|it| it.start.0).map_err(|error| error.kind())
         };
-        assert_eq!(append(1 << 20, 0..1), Err(ErrorKind::TooLarge));
+        assert_eq!(append(1 << 20, 0..1), Err(ErrorKind::Full));
         assert_eq!(append(1_000_000, 0..32), Err(ErrorKind::TooLarge));
         assert_eq!(append(200_000, 0..3), Ok(0));
         assert_eq!(append(200_000, 3..6), Err(ErrorKind::Full));

@@ -1,0 +1,206 @@
+//! The engine copes with JetStream's limits and habits, and asks little of it.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use fastrand::Rng;
+use proglog::{NewRecord, Offset, Options};
+use proglog_host::{Engine, ErrorKind, Home, Mode, NatsCluster};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::{
+    nodes::{Nodes, SYNCED, wait_until},
+    observer::Observer,
+    refusals::refused,
+    served::Served,
+};
+
+#[test]
+fn a_full_batch_of_the_protocols_producer_is_stored_once() {
+    let nodes = Nodes::start(1, SYNCED);
+    let first = Served::start(&nodes, "--dir shop");
+    first.ok("PUT /v1/stream/s", "");
+    let batches = [1_048_600, 5, 3_500_000].map(|bytes| format!("\"{}\"", "x".repeat(bytes)));
+    for (batch, sequence) in batches.iter().zip(0..) {
+        assert_eq!(first.produce("s", "p", sequence, batch), 200);
+    }
+    drop(first);
+    let open = || nodes.home("shop").open(Mode::Write, Options::new());
+    wait_until("the log is free", || open().is_ok());
+    let second = Served::start(&nodes, "--dir shop");
+    assert_eq!(second.produce("s", "p", 2, &batches[2]), 204);
+    let log = nodes
+        .home("shop/streams/s")
+        .open(Mode::Read, Options::new())
+        .unwrap();
+    let values = log.scan(Offset(0)).map(|it| it.unwrap().value_bytes());
+    assert!(values.eq(batches));
+}
+
+#[test]
+fn a_record_in_several_messages_is_kept_whole_by_truncation_and_is_damaged_if_one_is_lost() {
+    let nodes = Nodes::start(1, &format!("{SYNCED}\nmax_payload: 4KB"));
+    let home = nodes.home("log");
+    let log = home.open(Mode::Write, Options::new()).unwrap();
+    let value = |offset: u64| offset.to_le_bytes().repeat(1000);
+    for offset in 0..6 {
+        log.append_batch(&[NewRecord::new(&value(offset))]).unwrap();
+    }
+    log.truncate_before(Offset(2)).unwrap();
+    // Each record has three messages, and the log began with an empty one.
+    for lost in [11, 15] {
+        let deleted = nodes.api("MSG.DELETE", "log", &json!({"seq": lost}));
+        assert_eq!(deleted["success"], true);
+    }
+    let reader = home.open(Mode::Read, Options::new()).unwrap();
+    let read = |offset| match reader.read(Offset(offset)) {
+        Ok(record) => Ok(record.value() == value(offset)),
+        Err(error) => Err(error.kind()),
+    };
+    let (removed, damaged) = (Err(ErrorKind::OffsetOutOfRange), Err(ErrorKind::Corrupt));
+    assert_eq!(
+        [1, 2, 3, 4, 5].map(read),
+        [removed, Ok(true), damaged, damaged, Ok(true)]
+    );
+    log.truncate_before(Offset(6)).unwrap();
+    assert_eq!(log.lowest_offset(), Ok(Offset(6)));
+}
+
+#[test]
+fn a_record_that_a_full_node_stores_in_part_does_not_count() {
+    let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 5000000 }"));
+    let home = nodes.home("log");
+    let log = home.open(Mode::Write, Options::new()).unwrap();
+    let append = |bytes| log.append_batch(&[NewRecord::new(&vec![7; bytes])]);
+    append(2_000_000).unwrap();
+    assert_eq!(append(6_000_000).unwrap_err().kind(), ErrorKind::Full);
+    let lengths = || {
+        let reader = home.open(Mode::Read, Options::new()).unwrap();
+        Vec::from_iter(reader.scan(Offset(0)).map(|it| it.unwrap().value().len()))
+    };
+    assert_eq!(lengths(), [2_000_000]);
+    append(1_500_000).unwrap();
+    assert_eq!(lengths(), [2_000_000, 1_500_000]);
+}
+
+/// Fills a log with blocks of uneven sizes.
+fn fill(home: &Home, blocks: usize) {
+    let (log, mut rng) = (
+        home.open(Mode::Write, Options::new()).unwrap(),
+        Rng::with_seed(1),
+    );
+    for _ in 0..blocks {
+        let batch = vec![NewRecord::new("a value"); rng.usize(1..60)];
+        log.append_batch(&batch).unwrap();
+    }
+}
+
+fn read_at_random(log: &dyn Engine, reads: usize) {
+    for _ in 0..reads {
+        let offset = Offset(fastrand::u64(..log.next_offset().unwrap().0));
+        assert_eq!(log.read(offset).unwrap().offset(), offset);
+    }
+}
+
+#[test]
+fn a_random_read_takes_one_request() {
+    let nodes = Nodes::start(1, SYNCED);
+    fill(&nodes.home("log"), 600);
+    let log = nodes.home("log").open(Mode::Read, Options::new()).unwrap();
+    read_at_random(&*log, 1000);
+    let mut observer = Observer::of(&nodes, "$JS.API.>");
+    read_at_random(&*log, 1000);
+    let requests = observer.subjects().len();
+    println!("{requests} requests for 1000 reads");
+    // On a busy machine, late requests are repeated.
+    assert!((900..1700).contains(&requests));
+}
+
+#[test]
+fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
+    let mut nodes = Nodes::start(3, SYNCED);
+    let mut options = nodes.options();
+    options.timeout = Duration::from_secs(150);
+    let first = nodes.url().split(',').next().unwrap().to_owned();
+    let home = Home::nats(&NatsCluster::connect(&first, options).unwrap(), "log").unwrap();
+    fill(&home, 50);
+    nodes.make_leader("log", 0);
+    let log = home.open(Mode::Read, Options::new()).unwrap();
+    wait_until("all replicas answer reads", || {
+        nodes.0.iter().all(|node| node.answers_reads())
+    });
+    nodes.0[2].signal(Signal::STOP);
+    let mut of_leader = Observer::of(&nodes, "$JS.API.STREAM.MSG.GET.>");
+    read_at_random(&*log, 300);
+    assert_eq!(
+        log.scan(Offset(0)).count() as u64,
+        log.next_offset().unwrap().0
+    );
+    // A third of the requests go to the node that hangs. The leader is the last resort.
+    let given_up = of_leader.subjects().len();
+    assert!(given_up < 50, "{given_up}");
+
+    nodes.0.iter_mut().for_each(|node| node.kill());
+    nodes.0[..2].iter_mut().for_each(|node| node.start());
+    let create = |nodes: &Nodes| {
+        let mut append = nodes.proglog("append new --engine nats --nats-timeout 1s");
+        String::from_utf8(append.output().unwrap().stderr).unwrap()
+    };
+    wait_until("the error names the reason", || {
+        let error = create(&nodes);
+        error.contains("start the nodes that are down") && !error.contains("majority")
+    });
+    nodes.0[2].start();
+    wait_until("the log is created", || {
+        nodes.home("new").open(Mode::Write, Options::new()).is_ok()
+    });
+}
+
+#[test]
+fn an_account_that_requires_sizes_works_with_one() {
+    let account = "accounts { A { jetstream { max_bytes_required: true, disk_max_stream_bytes: 20MB, max_file: 35MB }, \
+                   users: [{ user: a, password: a }] } }\nno_auth_user: a";
+    let nodes = Nodes::start(1, &format!("{SYNCED}\n{account}"));
+    let append = |words: &str| nodes.proglog(&format!("append log --engine nats {words}"));
+    refused(&mut append(""), "unsupported", "give --nats-bytes-max");
+    refused(&mut append("--nats-bytes-max 30M"), "unsupported", "lower");
+    let server = Served::start(&nodes, "--dir shop --nats-bytes-max 10M");
+    server.ok("PUT /v1/stream/s", "[1,2]");
+    server.ok("PUT /v1/readers/billing/s", r#"{"offset":1}"#);
+    assert_eq!(server.ok("GET /v1/stream/s?reader=billing", ""), "[2]");
+    refused(&mut append("--nats-bytes-max 10M"), "full", "reserves");
+    // A full stream must refuse new files, not drop old ones.
+    let files = nodes.api("INFO", "files.shop", &json!({}));
+    assert_eq!(files["config"]["discard"], "new");
+}
+
+#[test]
+fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
+    let nodes = Nodes::start(1, SYNCED);
+    let server = Served::start(&nodes, "--dir shop");
+    let _observer = Observer::of(&nodes, ">");
+    let open = || nodes.home("log").open(Mode::Write, Options::new());
+    // A writer that is silent gets a second to answer, so with that wait no attempt could be this fast.
+    let is_fast = |work: &dyn Fn()| {
+        let began = Instant::now();
+        work();
+        began.elapsed() < Duration::from_secs(1)
+    };
+    let create = || drop(server.ok(&format!("PUT /v1/stream/{}", fastrand::u64(..)), ""));
+    wait_until("a stream is created at once", || is_fast(&create));
+    wait_until("a log is opened at once", || is_fast(&|| drop(open())));
+    wait_until("a second writer is refused", || {
+        open().is_ok_and(|_first| open().is_err_and(|it| it.kind() == ErrorKind::Locked))
+    });
+}
+
+/// The client of NATS trusts only the system's authorities, and Debian's small image has none.
+#[test]
+fn the_image_has_certificate_authorities() {
+    let file = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../Dockerfile")).unwrap();
+    let (_, last_stage) = file.rsplit_once("\nFROM ").unwrap();
+    assert!(last_stage.contains(" ca-certificates"));
+}
