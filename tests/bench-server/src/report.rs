@@ -44,7 +44,7 @@ impl Report<'_> {
         format!("{}\n{}", self.goals(), self.details())
     }
 
-    /// Writes the tables into the document, and draws a plot of each line that has a ratio as its goal.
+    /// Writes the table of goals into the document, and draws a plot of each line that has a ratio as its goal.
     pub fn write(&self, root: &Path) -> Result<()> {
         let mut text = self.goals();
         fs::create_dir_all(root.join(PLOTS))?;
@@ -61,7 +61,7 @@ impl Report<'_> {
         let parts = document.split_once(BEGIN).zip(document.split_once(END));
         let ((before, _), (_, after)) =
             parts.with_context(|| format!("{DOCUMENT} lacks {BEGIN}"))?;
-        let document = format!("{before}{BEGIN}\n{text}\n{}\n{END}{after}", self.details());
+        let document = format!("{before}{BEGIN}\n{text}\n{END}{after}");
         Ok(fs::write(root.join(DOCUMENT), document)?)
     }
 

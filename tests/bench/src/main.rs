@@ -37,7 +37,7 @@ use crate::{
 const USAGE: &str = "\
 bench [--only ROW,ROW…] [--rounds N] [--quick] [--long] [--directory DIR] [--output DIR]
 
-  --only       these rows, whose tables are printed; see --list
+  --only       only these rows; see --list
   --rounds     how often each subject is run (3; with --quick once)
   --quick      a short form: smaller logs, shorter parts; its numbers say little
   --long       the rows that need a log of 10 GiB, too
@@ -135,9 +135,7 @@ fn all(arguments: Arguments) -> Result<()> {
         let row = rows.remove(0);
         eprintln!("{:>5.0} s  {}", start.elapsed().as_secs_f64(), row.title);
         let outcome = runner.run(row);
-        if !arguments.only.is_empty() {
-            println!("{}", report::table(&outcome));
-        }
+        println!("{}", report::table(&outcome));
         outcomes.push(outcome);
         runner.forget_all_but(&rows)?;
     }

@@ -1,4 +1,4 @@
-//! Writes the results to BENCHMARKS.md, as Markdown tables.
+//! Formats the results as Markdown tables, and writes BENCHMARKS.md.
 
 use std::{
     fmt::Write as _,
@@ -12,7 +12,7 @@ use anyhow::Result;
 use crate::{
     judge::judge,
     plot,
-    proglog::RESERVED,
+    proglog::{PROGLOG, RESERVED},
     rows::{Check, Unit},
     runner::Outcome,
     stats::Spread,
@@ -41,65 +41,42 @@ pub fn write(root: &Path, run: &Run, outcomes: &[Outcome]) -> Result<()> {
     let path = root.join("BENCHMARKS.md");
     let mut text = head(run);
     text.push_str(&goals(outcomes));
+    text.push_str(&peers(outcomes));
     text.push_str(READING);
     for outcome in outcomes {
-        text.push_str(&table(outcome));
         if let Some(svg) = plot::bars(outcome) {
             let path = plots.join(format!("{}.svg", outcome.row.id));
             fs::write(root.join(&path), svg)?;
             writeln!(text, "![{}]({})\n", outcome.row.title, path.display())?;
+            if !outcome.row.note.is_empty() {
+                writeln!(text, "{}\n", outcome.row.note)?;
+            }
         }
     }
     Ok(fs::write(path, text.trim_end().to_owned() + "\n")?)
 }
 
+/// The columns of the table of peers. The plots have all peers.
+const PEERS: [&str; 5] = ["commitlog", "okaywal", "raft-engine", "LMDB", "SQLite"];
+
 const READING: &str = "\
-## How to read the tables
+## How to read the figures
 
-Compare the ratios, not the numbers themselves. The speed of this machine changes by a third within minutes, and by
-more if other programs run. Therefore each row is measured once per round, and a ratio compares two measurements of
-the same round. The tables show the median of all rounds and, in parentheses, the smallest and the largest value.
+Compare the ratios, not the numbers themselves: the speed of this machine changes by a third within minutes. Each
+subject is measured once a round, and a ratio compares two measurements of the same round. Figures are medians, with
+their ranges. Rates are records a second, or MiB a second for records of 64 KiB. Times are milliseconds.
 
-The columns:
+* Each measurement is a new process, and most take 200 ms. Appends go to a new log. Reads come from the page cache,
+  and their results are checked.
+* The peers have the fastest settings that we found, without compression. Where one has no buffered appends, its
+  records survive `kill -9`. The syncs of sled do not flush the disk. A peer that cannot do a workload is left out.
+* *Floors* are programs of a few lines that write or read each value with its length and checksum. Their file grows,
+  unless it was *zero-filled* and synced, or *fallocated*, before the measurement. The pages of a mapped file are
+  *populated* ahead of the writes, or cause *faults*.
+* With *space reserved*, `Log::reserve` has prepared proglog's file: compare that with the zero-filled floors. With
+  *no clock*, records have no timestamps. With *records kept*, a scan returns records instead of lending them.
 
-* *proglog is … × as good*: 2 means that proglog handles twice as many records per second as this row, or needs half
-  the time, space or memory.
-* *survives*: what a record survives once its append has returned, or once the sync has returned if there is one after
-  a batch. This is nothing, `kill -9` or a power cut. Some logs cannot promise exactly what the table is about, and
-  promise more or less.
-* *compared with*, in the table of goals: if a goal names several logs, this is the one that does best.
-* `-`: this was not measured. The reason is below the table.
-
-The rows of proglog:
-
-* *space reserved*: `Log::reserve` has prepared the space for all records. Compare this row with the zero-filled
-  floors, and the row *proglog* with the floors that grow.
-* *no clock*: the records have no timestamps.
-* *records kept*: the scan returns records that the program can keep. The other scans only lend them, which is faster.
-
-The rows called *floor* are programs of a few lines that do only what any log has to do. They write each value with 8
-bytes of length and 9 bytes of checksum, as proglog does. Rows with *no checksum* do not compute it, and *memcpy* only
-copies the values. The other words in their names:
-
-* *zero-filled*: before the measurement, zeros were written to the file and synced, in pieces of 64 KiB or of the size
-  in the name. They are still in the page cache.
-* *fallocated*: disk space was reserved for the file, but nothing was written to it.
-* *growing*, or none of these words: the file grows with each write.
-* *mapped write*: the file is mapped into memory. It is fallocated unless it is zero-filled.
-* *faults*: the first write to each page of the mapping causes a page fault.
-* *populated*: the pages are prepared earlier: by the thread that appends (*inline*), by another thread, or before the
-  measurement (*beforehand*).
-
-The other rows are logs and databases, with the fastest settings that we found for what the table is about.
-Compression is off, or has no effect because the values are random bytes. laminarmq reads only 30 thousand records per
-second, so it is missing in the tables about reading, opening and memory.
-
-How it is measured:
-
-* Each measurement is a new process with a new log. It starts when everything written before is on the disk.
-* Measurements that only read use the same log again. Its files are in the page cache.
-* Most measurements take 200 ms. Those that take more than 4 s are made only twice.
-* All readers add up the bytes of the values that they read, and the benchmark checks the sums.
+## Plots
 
 ";
 
@@ -113,14 +90,13 @@ fn head(run: &Run) -> String {
     }
     format!(
         "# Benchmarks\n\n\
-         `{command}` has written this page in {} min {} s.\n\n\
-         It compares proglog with other logs and databases, and with *floors*, which do only what any log has to do.\n\
-         See [how to read the tables](#how-to-read-the-tables). [docs/benchmarks.md](docs/benchmarks.md) says why\n\
-         some goals are missed, and has measurements in browsers.\n\n\
+         `{command}` wrote this page in {} min {} s. It compares proglog with other logs and databases, and with\n\
+         *floors*, which do only what any log has to do. [docs/benchmarks.md](docs/benchmarks.md) says why some goals\n\
+         are missed, and measures the server and the browser.\n\n\
          | | |\n|-|-|\n\
          | machine | {} |\n| kernel | {} |\n| file system | {} |\n| compiler | {} |\n\
          | commit | {} |\n| date | {} |\n\
-         | load average before | {} (1 means that other programs keep one core busy) |\n\n",
+         | load average before | {} |\n\n",
         run.seconds / 60,
         run.seconds % 60,
         machine(),
@@ -228,6 +204,38 @@ pub fn goals(outcomes: &[Outcome]) -> String {
     text
 }
 
+/// Returns a table of proglog's ratios to [`PEERS`], in the rows that measure most of them.
+fn peers(outcomes: &[Outcome]) -> String {
+    let mut text = format!(
+        "## Peers\n\n\
+         How many times as good proglog is. 2 means twice the speed, or half the time, space or memory.\n\n\
+         | workload | {} |\n|-|{}\n",
+        PEERS.join(" | "),
+        "-:|".repeat(PEERS.len()),
+    );
+    for outcome in outcomes {
+        let ratios = PEERS.map(|peer| {
+            let (ours, theirs) = (outcome.of(PROGLOG.name)?, outcome.of(peer)?);
+            advantage(ours, theirs, outcome.row.unit)
+        });
+        if ratios.iter().flatten().count() > PEERS.len() / 2 {
+            let cells = ratios.map(|ratio| ratio.map_or("-".to_owned(), ratio_text));
+            let _ = writeln!(text, "| {} | {} |", outcome.row.title, cells.join(" | "));
+        }
+    }
+    text.push('\n');
+    text
+}
+
+/// Returns how many times as good our numbers are as theirs, round by round.
+fn advantage(ours: &[f64], theirs: &[f64], unit: Unit) -> Option<Spread> {
+    if unit.more_is_better() {
+        Spread::of_ratio(ours, theirs)
+    } else {
+        Spread::of_ratio(theirs, ours)
+    }
+}
+
 /// Returns the table of a row, with the reasons for missing numbers below it.
 pub fn table(outcome: &Outcome) -> String {
     let row = &outcome.row;
@@ -275,13 +283,8 @@ pub fn table(outcome: &Outcome) -> String {
         };
         let _ = write!(text, "| {name} | {number} |");
         if let Some((_, ours)) = own {
-            let ratio = numbers.as_ref().ok().and_then(|theirs| {
-                if row.unit.more_is_better() {
-                    Spread::of_ratio(ours, theirs)
-                } else {
-                    Spread::of_ratio(theirs, ours)
-                }
-            });
+            let theirs = numbers.as_ref().ok();
+            let ratio = theirs.and_then(|theirs| advantage(ours, theirs, row.unit));
             let ratio = ratio.filter(|_| contender.kind.group != Group::Proglog);
             let _ = write!(text, " {} |", ratio.map_or(String::new(), ratio_text));
         }

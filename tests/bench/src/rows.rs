@@ -8,7 +8,7 @@ use crate::{
     workload::{Kill, Workload},
 };
 
-/// A comparison of several contenders. It becomes a table and a plot in BENCHMARKS.md.
+/// A comparison of several contenders. It becomes a printed table, and a plot in BENCHMARKS.md.
 pub struct Row {
     pub id: &'static str,
     pub title: &'static str,
@@ -517,8 +517,7 @@ fn sizes() -> Vec<Row> {
             vec![at_most("≤ 1.40", 1.40)],
         ),
         Row {
-            note: "While a log is open, proglog prepares space for later segments. Compare this with the table \
-                   for a closed log to see how much.",
+            note: "While a log is open, proglog prepares space for later segments.",
             ..disk(
                 "disk_open",
                 "Disk per payload byte, 1 KiB, while open",
