@@ -181,6 +181,11 @@ pub trait Engine: Send + Sync {
     fn generation(&self) -> u64 {
         0
     }
+    /// Returns `None` unless other servers write to the log too.
+    #[doc(hidden)]
+    fn joined(&self) -> Option<&dyn crate::joined::JoinedLog> {
+        None
+    }
 }
 
 /// Returns the error for reading an offset in a gap.

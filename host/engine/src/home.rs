@@ -4,12 +4,18 @@ use std::{fmt, path::Path, sync::Arc};
 
 use proglog::{Frame, Options};
 
-use crate::{Engine, Mode, Result, outage::OutageReporter};
+use crate::{Engine, Mode, Result, joined::JoinedHome, outage::OutageReporter};
 
 /// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
 /// A stream's configuration file. Its presence marks a log as a stream.
 pub const CONFIG_FILE: &str = "stream.json";
+
+/// Receives the display name of a home that has changed, and whether the change was to more than its records. It must not
+/// block.
+pub type Wake = Box<dyn Fn(&str, bool) + Send + Sync>;
+/// Ends [`HomeBackend::watch`] when it is dropped.
+pub type Watching = Box<dyn Send + Sync>;
 
 /// The place where a log is stored (its home): a directory, or a name on NATS.
 pub trait HomeBackend: fmt::Display + Send + Sync {
@@ -63,4 +69,17 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;
     /// Deletes the files of a discarded stream.
     fn delete(&self) -> Result<()>;
+    /// Calls `wake` when another program changes this log or, `with_streams`, any log of its server. Calls may be
+    /// missed. Returns `None` if the home cannot be watched.
+    fn watch(&self, _with_streams: bool, _wake: Wake) -> Option<Watching> {
+        None
+    }
+    /// Returns this home for one of several servers, if it can have several.
+    fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
+        None
+    }
+    /// Returns `None` unless this home comes from [`HomeBackend::to_joined`].
+    fn joined(&self) -> Option<&dyn JoinedHome> {
+        None
+    }
 }

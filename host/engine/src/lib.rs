@@ -9,6 +9,8 @@ mod forward;
 #[doc(hidden)]
 pub mod home;
 #[doc(hidden)]
+pub mod joined;
+#[doc(hidden)]
 pub mod native;
 #[doc(hidden)]
 pub mod outage;

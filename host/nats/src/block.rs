@@ -9,6 +9,8 @@ use crate::{Error, ErrorKind, Result, copy::joined};
 
 /// The last token of a block's subject.
 pub(super) const SUBJECT: &str = "frames";
+/// Takes the place of [`SUBJECT`] in the block that [ends](Head::is_end) a log.
+const END_SUBJECT: &str = "end";
 /// JetStream stores at most this many messages atomically.
 pub(super) const BATCH_MESSAGES_MAX: u64 = 1000;
 /// The versions of the header: for a whole block, and for a part of one.
@@ -41,6 +43,8 @@ pub(super) struct Head {
     pub(super) appended_ms: u64,
     /// How many more messages of the same batch follow. Readers see this block only once the whole batch is stored.
     pub(super) following: u64,
+    /// Whether a joined server has deleted the log with this empty block. None of them publishes after it.
+    pub(super) is_end: bool,
 }
 
 impl Head {
@@ -87,6 +91,7 @@ impl Head {
             latest_ms,
             appended_ms,
             following,
+            is_end: message.subject == END_SUBJECT,
         })
     }
 
@@ -110,6 +115,7 @@ impl Block {
                 splits: 0,
                 first: before.next,
                 bytes: 0,
+                is_end: false,
                 ..before
             },
             frames: Vec::new(),
@@ -196,7 +202,7 @@ impl Block {
             };
             Message {
                 sequence: head.start() + before,
-                subject: SUBJECT.to_owned(),
+                subject: if head.is_end { END_SUBJECT } else { SUBJECT }.to_owned(),
                 header: Vec::from_iter(numbers[..count].iter().map(u64::to_string)).join(" "),
                 payload: payload.slice(position(before)..position(before + 1)),
             }

@@ -17,6 +17,9 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// Replaces [`ANSWER_WAIT`] while somebody watches the subjects, because silence is then the usual case.
 const OBSERVED_WAIT: Duration = Duration::from_millis(250);
 
+/// The reply of a joined server. That of any other writer is empty.
+const JOINED: &[u8] = b"joined";
+
 /// The right to write to a log. Dropping the claim releases it.
 pub(super) struct Claim {
     /// Whether another writer may still be connected, even though the claim request got no reply.
@@ -28,6 +31,15 @@ pub(super) struct Claim {
 
 impl Claim {
     pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
+        Self::answering(stream, b"")
+    }
+
+    /// Claims a log for all joined servers.
+    pub(super) fn share(stream: &JetStream) -> Result<Self, Fault> {
+        Self::answering(stream, JOINED)
+    }
+
+    fn answering(stream: &JetStream, own: &'static [u8]) -> Result<Self, Fault> {
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
         let subject = format!("proglog.writer.{}", stream.name);
         let asked = async {
@@ -38,11 +50,15 @@ impl Claim {
             }
         };
         let answer = cluster.wait(ANSWER_WAIT, asked).flatten();
-        if let Some(Ok(_)) = answer {
-            let message = format!(
-                "the NATS stream {} is in use by another writer; stop it first",
-                stream.name
-            );
+        if let Some(Ok(answer)) = &answer
+            && (own != JOINED || answer.payload != JOINED)
+        {
+            let rival = match (own, &*answer.payload) {
+                (_, JOINED) => "servers with --join; give --join too, or stop them first",
+                (JOINED, _) => "a writer without --join; stop it first",
+                _ => "another writer; stop it first",
+            };
+            let message = format!("the NATS stream {} is in use by {rival}", stream.name);
             return Err(Error::new(ErrorKind::Locked, message).into());
         }
         let (release, mut released) = oneshot::channel();
@@ -54,7 +70,7 @@ impl Claim {
                     tokio::select! {
                         _ = &mut released => break,
                         Some(question) = questions.next() => if let Some(reply) = question.reply {
-                            let _ = client.publish(reply, Bytes::new()).await;
+                            let _ = client.publish(reply, Bytes::from_static(own)).await;
                         },
                     }
                 }

@@ -86,6 +86,8 @@ pub struct NatsCluster {
     pub(super) options: Arc<NatsOptions>,
     pub(super) monitors: Arc<Monitors>,
     pub(super) hedging: Arc<Hedging>,
+    /// A random number if this is the connection of a joined server.
+    pub(super) member: Option<u64>,
     runtime: Handle,
     /// The hosts and ports, without credentials.
     address: Arc<str>,
@@ -178,6 +180,7 @@ impl NatsCluster {
             options: Arc::new(options),
             monitors: Arc::default(),
             hedging: Arc::default(),
+            member: None,
             runtime: runtime.handle().clone(),
             address: address.into(),
         })

@@ -6,18 +6,19 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use percent_encoding::percent_decode_str;
+use proglog_engine::joined::lost_race;
 use serde_json::json;
 
 use super::{
     NatsCluster,
     cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message, token},
+    notices::{Notice, Notices, decoded},
 };
 use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
-const OWNER: (&str, &str) = ("/", "server");
+pub(super) const OWNER: (&str, &str) = ("/", "server");
 
 pub(super) struct Files {
     pub(super) cluster: NatsCluster,
@@ -88,19 +89,26 @@ impl Files {
                     _ => return Err(Fault::Transient(format!("{file} is changing"))),
                 }
             }
+            if self.cluster.member.is_some() {
+                // Fails if the leader that has answered is outdated.
+                stream.status()?;
+            }
             Ok(Some(content))
         })
     }
 
-    pub(super) fn write(&self, log: &str, file: &str, content: &[u8]) -> Result<()> {
-        let stream = match self.stream()? {
+    fn stream_to_write(&self) -> Result<&JetStream> {
+        Ok(match self.stream()? {
             Some(stream) => stream,
             None => {
                 let config = json!({"max_msgs_per_subject": 1});
-                let created = JetStream::create(&self.cluster, &self.prefix, config)?;
+                let created = JetStream::create(&self.cluster, &self.prefix, random(), config)?;
                 self.stream.get_or_init(|| created)
             }
-        };
+        })
+    }
+
+    fn messages(&self, log: &str, file: &str, content: &[u8]) -> Vec<Message> {
         let parts = content.chunks(self.cluster.payload_bytes_max());
         let header = parts.len().to_string();
         let message = |(bytes, part)| Message {
@@ -109,7 +117,15 @@ impl Files {
             header: header.clone(),
             payload: Bytes::copy_from_slice(bytes),
         };
-        let messages: Vec<_> = parts.zip(0..).map(message).collect();
+        parts.zip(0..).map(message).collect()
+    }
+
+    fn announce(&self, log: &str) {
+        Notices::of(&self.cluster, log).send(Notice::Metadata);
+    }
+
+    pub(super) fn write(&self, log: &str, file: &str, content: &[u8]) -> Result<()> {
+        let (stream, messages) = (self.stream_to_write()?, self.messages(log, file, content));
         self.cluster.retry(|| {
             // Publish only if the file's sequence number is unchanged, so that a delayed attempt cannot replace a newer
             // version.
@@ -123,7 +139,63 @@ impl Files {
                 }
                 published => published.map(drop),
             }
-        })
+        })?;
+        self.announce(log);
+        Ok(())
+    }
+
+    /// Returns the sequence of the last message of any file of a log, or 0.
+    pub(super) fn version(&self, log: &str) -> Result<u64> {
+        let Some(stream) = self.stream()? else {
+            return Ok(0);
+        };
+        let last = self.cluster.retry(|| stream.last(&all_of(log)))?;
+        Ok(last.map_or(0, |it| it.sequence))
+    }
+
+    /// Writes a file if the log's files have this [version](Files::version), and returns the new one.
+    pub(super) fn write_if(
+        &self,
+        log: &str,
+        file: &str,
+        content: &[u8],
+        version: u64,
+    ) -> Result<u64> {
+        let (stream, messages) = (self.stream_to_write()?, self.messages(log, file, content));
+        let (expected, all) = (version.to_string(), stream.subject(&all_of(log)));
+        let condition = [
+            ("Nats-Expected-Last-Subject-Sequence", &*expected),
+            ("Nats-Expected-Last-Subject-Sequence-Subject", &*all),
+        ];
+        let mut is_in_doubt = false;
+        let written = self
+            .cluster
+            .retry(|| match stream.publish_if(&messages, &condition) {
+                Err(fault) if fault.is(WRONG_SEQUENCE) && !is_in_doubt => Err(lost_race().into()),
+                Err(fault) if fault.is(WRONG_SEQUENCE) => {
+                    let message = format!(
+                        "NATS was interrupted, so {file} may or may not be written; try again"
+                    );
+                    Err(Error::new(ErrorKind::Poisoned, message).into())
+                }
+                published => published.inspect_err(|_| is_in_doubt = true),
+            })?;
+        self.announce(log);
+        Ok(written)
+    }
+
+    /// Returns the oldest small file of this name that has a higher sequence, with that sequence and its log.
+    pub(super) fn next_after(
+        &self,
+        sequence: u64,
+        file: &str,
+    ) -> Result<Option<(u64, String, Vec<u8>)>> {
+        let Some(stream) = self.stream()? else {
+            return Ok(None);
+        };
+        let filter = format!("*.{}.0", token(file));
+        let found = self.cluster.retry(|| stream.next(sequence + 1, &filter))?;
+        Ok(found.map(|it| (it.sequence, log_in(&it.subject), it.payload.into())))
     }
 
     /// Returns the logs that have a file of this name.
@@ -133,9 +205,7 @@ impl Files {
         };
         let filter = format!("*.{}.0", token(file));
         let subjects = self.cluster.retry(|| stream.subjects(&filter))?;
-        let logs = subjects.iter().filter_map(|it| it.split('.').next());
-        let decoded = |log| percent_decode_str(log).decode_utf8_lossy().into_owned();
-        Ok(logs.map(decoded).collect())
+        Ok(subjects.iter().map(|it| log_in(it)).collect())
     }
 
     /// Removes all files of a log.
@@ -145,8 +215,23 @@ impl Files {
         };
         let last = self.cluster.retry(|| stream.status())?.state.last_seq;
         self.check_in_charge()?;
-        stream.purge(last + 1, Some(&format!("{}.>", token(log))))
+        self.remove_below(log, last + 1)
     }
+
+    /// Removes the files of a log that are older than this sequence.
+    pub(super) fn remove_below(&self, log: &str, sequence: u64) -> Result<()> {
+        (self.stream()?).map_or(Ok(()), |it| it.purge(sequence, Some(&all_of(log))))?;
+        self.announce(log);
+        Ok(())
+    }
+}
+
+fn all_of(log: &str) -> String {
+    format!("{}.>", token(log))
+}
+
+fn log_in(subject: &str) -> String {
+    decoded(subject.split('.').next().unwrap_or_default())
 }
 
 fn subject(log: &str, file: &str, part: u64) -> String {

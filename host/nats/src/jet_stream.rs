@@ -27,6 +27,8 @@ const HEADER: &str = "Proglog";
 const REPLICA_WAIT: Duration = Duration::from_millis(500);
 /// A replica counts as running if the leader heard from it within this time. Replicas respond every second.
 const HEARD_WITHIN: Duration = Duration::from_millis(1500);
+/// Replicas elect another leader after four seconds of silence at the earliest.
+const LEADS_FOR: Duration = Duration::from_secs(3);
 const READ_MESSAGES_MAX: u64 = 4096;
 /// The size of a stream that is not a log, in an account that requires sizes. A lower `bytes_max` replaces it.
 const RESERVED_BYTES_MAX: u64 = 256 << 20;
@@ -36,6 +38,8 @@ pub(super) struct JetStream {
     pub(super) name: String,
     /// Whether the log is a stream of a server that runs in this process, and so has no other server as its writer.
     pub(super) is_served: bool,
+    /// Whether a joined server has just created the stream, and nobody else publishes to it yet.
+    pub(super) is_new: bool,
     /// The prefix of all the stream's subjects, without the trailing dot.
     prefix: String,
 }
@@ -73,6 +77,9 @@ impl Status {
 pub(super) struct Sequences {
     pub(super) first_seq: u64,
     pub(super) last_seq: u64,
+    /// When the last message was stored, in RFC 3339 format.
+    #[serde(default)]
+    pub(super) last_ts: String,
     /// The subjects that match the request, and how many messages each has.
     #[serde(default)]
     subjects: BTreeMap<String, u64>,
@@ -83,6 +90,14 @@ struct Replicas {
     leader: Option<String>,
     #[serde(default)]
     replicas: Vec<Replica>,
+}
+
+impl Replicas {
+    /// Returns whether the leader has heard from so many so recently that there can be no other leader.
+    fn follow_their_leader(&self) -> bool {
+        let is_heard = |it: &&Replica| it.active > 0 && Duration::from_nanos(it.active) < LEADS_FOR;
+        2 * self.replicas.iter().filter(is_heard).count() >= self.replicas.len()
+    }
 }
 
 #[derive(Deserialize)]
@@ -113,10 +128,15 @@ impl JetStream {
     }
 
     /// Creates a stream from `config` plus the settings common to all streams. If another client creates the stream
-    /// first, returns that stream.
-    pub(super) fn create(cluster: &NatsCluster, prefix: &str, mut config: Value) -> Result<Self> {
+    /// first, returns that stream. `number` must be random.
+    pub(super) fn create(
+        cluster: &NatsCluster,
+        prefix: &str,
+        number: u64,
+        mut config: Value,
+    ) -> Result<Self> {
         let plain = prefix.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-        let name = format!("{plain:.80}-{:016x}", random());
+        let name = format!("{plain:.80}-{number:016x}");
         let options = &cluster.options;
         let is_cluster = cluster.client.server_info().cluster.is_some();
         config["name"] = json!(name);
@@ -159,8 +179,15 @@ impl JetStream {
             cluster: cluster.clone(),
             name,
             is_served: false,
+            is_new: false,
             prefix: prefix.to_owned(),
         }
+    }
+
+    /// Returns the random number at the end of the stream's name.
+    pub(super) fn number(&self) -> u64 {
+        let number = self.name.rsplit('-').next().unwrap_or_default();
+        u64::from_str_radix(number, 16).unwrap_or(0)
     }
 
     fn api<T: DeserializeOwned>(&self, call: &str, body: &Value) -> Result<T, Fault> {
@@ -196,6 +223,12 @@ impl JetStream {
         match &status.cluster {
             Some(Replicas { leader: None, .. }) => {
                 Err(Fault::Transient("the stream has no leader".into()))
+            }
+            // A leader that is cut off goes on answering, while other servers already write through its successor.
+            Some(replicas) if self.cluster.member.is_some() && !replicas.follow_their_leader() => {
+                Err(Fault::Transient(
+                    "the stream's leader has no majority".into(),
+                ))
             }
             _ => Ok(status),
         }
@@ -258,6 +291,15 @@ impl JetStream {
 
     /// Asks the leader for the first message at or after `sequence` that matches `subject`.
     pub(super) fn next(&self, sequence: u64, subject: &str) -> Result<Option<Message>, Fault> {
+        self.get(&json!({"seq": sequence, "next_by_subj": self.subject(subject)}))
+    }
+
+    /// Asks the leader for the last message that matches `subject`.
+    pub(super) fn last(&self, subject: &str) -> Result<Option<Message>, Fault> {
+        self.get(&json!({"last_by_subj": self.subject(subject)}))
+    }
+
+    fn get(&self, request: &Value) -> Result<Option<Message>, Fault> {
         #[derive(Deserialize)]
         struct Answer {
             message: Encoded,
@@ -270,8 +312,7 @@ impl JetStream {
             hdrs: String,
             data: String,
         }
-        let request = json!({"seq": sequence, "next_by_subj": self.subject(subject)});
-        let Answer { message } = match self.api("MSG.GET", &request) {
+        let Answer { message } = match self.api("MSG.GET", request) {
             Err(fault) if fault.is(NO_MESSAGE) => return Ok(None),
             answer => answer?,
         };
@@ -356,6 +397,15 @@ impl JetStream {
         messages: &[Message],
         (condition, expected): (&'static str, u64),
     ) -> Result<u64, Fault> {
+        self.publish_if(messages, &[(condition, &expected.to_string())])
+    }
+
+    /// Like [`JetStream::publish`], for a condition of several headers.
+    pub(super) fn publish_if(
+        &self,
+        messages: &[Message],
+        condition: &[(&'static str, &str)],
+    ) -> Result<u64, Fault> {
         #[derive(Deserialize)]
         struct Acknowledged {
             seq: Option<u64>,
@@ -366,7 +416,9 @@ impl JetStream {
             let mut headers = HeaderMap::new();
             headers.insert(HEADER, message.header.as_str());
             if number == 1 {
-                headers.insert(condition, expected.to_string());
+                for &(name, value) in condition {
+                    headers.insert(name, value);
+                }
                 headers.insert("Nats-Expected-Stream", self.name.as_str());
             }
             if messages.len() > 1 {

@@ -8,9 +8,12 @@ mod files;
 pub mod fuzzing;
 mod hedging;
 mod jet_stream;
+mod joined;
 mod log;
+mod notices;
 mod reader;
 mod syncing;
+mod turns;
 mod writer;
 
 use std::{
@@ -23,7 +26,7 @@ use std::{
 use proglog::{Durability, Frame, Options};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, RemoteAccess, Result, Subscription, copy, gap_error,
-    home::{CONFIG_FILE, HomeBackend, STREAMS},
+    home::{CONFIG_FILE, HomeBackend, STREAMS, Wake, Watching},
     lock,
     outage::{self, OutageReporter},
     random, remote, scan, wire,
@@ -34,7 +37,9 @@ pub use self::cluster::{NatsCluster, NatsOptions};
 use self::{
     files::Files,
     jet_stream::{JetStream, Node, Status, token},
+    joined::Joined,
     log::NatsLog,
+    notices::{Notice, Notices},
 };
 
 /// Maximum length of a log's name in bytes. Two encoded names must fit in a subject.
@@ -75,6 +80,58 @@ impl NatsHome {
 
     fn find(&self) -> Result<Option<JetStream>> {
         JetStream::find(&self.files.cluster, &self.prefix())
+    }
+
+    fn missing(&self) -> Error {
+        let message = format!("there is no log at {self}; `proglog append` creates one");
+        Error::new(ErrorKind::NotFound, message)
+    }
+
+    /// Creates the log's stream with this number in its name, or returns the one that exists.
+    fn create(&self, number: u64) -> Result<JetStream> {
+        let cluster = &self.files.cluster;
+        let config =
+            json!({"discard": "new", "allow_direct": true, "max_bytes": cluster.options.bytes_max});
+        JetStream::create(cluster, &self.prefix(), number, config)
+    }
+
+    fn find_or_create(&self, mode: Mode, options: &Options) -> Result<JetStream> {
+        match (self.find()?, mode) {
+            (Some(stream), _) => Ok(stream),
+            (None, Mode::Read) => Err(self.missing()),
+            (None, Mode::Write) => {
+                if options.durability != Durability::Written {
+                    self.check_syncs(self.files.cluster.options.in_memory, &[])?;
+                }
+                self.create(random())
+            }
+        }
+    }
+
+    fn open_stream(
+        &self,
+        stream: JetStream,
+        mode: Mode,
+        options: Options,
+        report: OutageReporter,
+    ) -> Result<Box<dyn Engine>> {
+        let timeout = match mode {
+            Mode::Write => SILENT_WAIT,
+            Mode::Read => Duration::ZERO,
+        };
+        let (status, syncs) = self.examine(&stream, timeout)?;
+        if mode == Mode::Write && options.durability != Durability::Written {
+            syncs.clone()?;
+        }
+        if mode == Mode::Write {
+            let needed = [
+                ("discard", json!("new")),
+                ("max_msgs_per_subject", json!(-1)),
+            ];
+            self.check_settings(&stream, &status.config, None, &needed)?;
+        }
+        let log = NatsLog::open(stream, mode, options, syncs, report)?;
+        Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
     /// Deletes the log and its files.
@@ -174,41 +231,9 @@ impl HomeBackend for NatsHome {
     ) -> Result<Box<dyn Engine>> {
         options.validate()?;
         self.check_in_charge()?;
-        let cluster = &self.files.cluster;
-        let missing = || {
-            let message = format!("there is no log at {self}; `proglog append` creates one");
-            Error::new(ErrorKind::NotFound, message)
-        };
-        let must_sync = mode == Mode::Write && options.durability != Durability::Written;
-        let mut stream = match (self.find()?, mode) {
-            (Some(stream), _) => stream,
-            (None, Mode::Read) => return Err(missing()),
-            (None, Mode::Write) => {
-                if must_sync {
-                    self.check_syncs(cluster.options.in_memory, &[])?;
-                }
-                let config = json!({"discard": "new", "allow_direct": true, "max_bytes": cluster.options.bytes_max});
-                JetStream::create(cluster, &self.prefix(), config)?
-            }
-        };
+        let mut stream = self.find_or_create(mode, &options)?;
         stream.is_served = self.files.is_taken_over();
-        let timeout = match mode {
-            Mode::Write => SILENT_WAIT,
-            Mode::Read => Duration::ZERO,
-        };
-        let (status, syncs) = self.examine(&stream, timeout)?;
-        if must_sync {
-            syncs.clone()?;
-        }
-        if mode == Mode::Write {
-            let needed = [
-                ("discard", json!("new")),
-                ("max_msgs_per_subject", json!(-1)),
-            ];
-            self.check_settings(&stream, &status.config, None, &needed)?;
-        }
-        let log = NatsLog::open(stream, mode, options, syncs, report)?;
-        Ok(Box::new(log.ok_or_else(missing)?))
+        self.open_stream(stream, mode, options, report)
     }
 
     fn take_over(&self) -> Result<()> {
@@ -278,6 +303,24 @@ impl HomeBackend for NatsHome {
             return Ok(());
         }
         self.erase()
+    }
+
+    fn watch(&self, with_streams: bool, wake: Wake) -> Option<Watching> {
+        let (cluster, notices) = (
+            &self.files.cluster,
+            Notices::of(&self.files.cluster, &self.name),
+        );
+        let cluster = cluster.to_string();
+        let watch = notices.watch(with_streams, move |log, _, notice| {
+            if let Notice::Published(_) | Notice::Metadata = notice {
+                wake(&format!("{cluster}/{log}"), notice == Notice::Metadata);
+            }
+        });
+        Some(Box::new(watch?))
+    }
+
+    fn to_joined(&self) -> Option<Arc<dyn HomeBackend>> {
+        Some(Arc::new(Joined::server(self)))
     }
 }
 

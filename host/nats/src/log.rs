@@ -1,5 +1,7 @@
 //! Implements [`Engine`] for a log on NATS.
 
+mod joined;
+
 use std::{
     ops::Range,
     sync::{
@@ -14,6 +16,7 @@ use proglog::{
     AppendOptions, Compacted, Compaction, Durability, Frame, Frames, Gap, GapCause, Location,
     NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
+use proglog_engine::joined::JoinedLog;
 
 use crate::{
     Engine, Error, ErrorKind, Mode, Result, Subscription,
@@ -24,6 +27,7 @@ use crate::{
     outage::OutageReporter,
     reader::{Blocks, Bounds, Key, Reader},
     scan::READ_BYTES,
+    turns::Turns,
     wire::time_of,
     writer::{Counters, Writer, find_producers},
 };
@@ -41,6 +45,8 @@ pub(super) struct NatsLog {
     /// `Ok` if the nodes sync each write. Otherwise, holds the error returned by appends that require a sync.
     syncs: Result<()>,
     may_buffer: AtomicBool,
+    /// Set for the writer of a joined server.
+    turns: Option<Turns>,
 }
 
 impl NatsLog {
@@ -52,6 +58,8 @@ impl NatsLog {
         syncs: Result<()>,
         report: OutageReporter,
     ) -> Result<Option<Self>> {
+        let member = stream.cluster.member.filter(|_| mode == Mode::Write);
+        let turns = member.map(|member| Turns::new(&stream, member));
         let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
         let open = || Writer::open(reader.clone(), options.clone(), counters.clone(), report);
         let writer = match mode {
@@ -66,9 +74,10 @@ impl NatsLog {
             mode,
             syncs,
             may_buffer: AtomicBool::new(true),
+            turns,
         };
         log.refresh()?;
-        if let Some(interval) = log.options.sync_interval {
+        if let Some(interval) = log.options.sync_interval.filter(|_| member.is_none()) {
             log.flush_every(interval.max(Duration::from_millis(1)));
         }
         Ok((log.reader.bounds().last.sequence > 0).then_some(log))
@@ -114,7 +123,8 @@ impl NatsLog {
     /// only published records.
     fn bounds_for(&self, offset: Offset) -> Result<Bounds> {
         let published = self.reader.bounds().last.next;
-        if self.reader.bounds().check(offset).is_err()
+        if self.turns.is_none()
+            && self.reader.bounds().check(offset).is_err()
             && published < self.next_offset()?
             && let Ok(writer) = &mut *lock(&self.writer)
         {
@@ -172,6 +182,9 @@ impl Engine for NatsLog {
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
         match self.mode {
             Mode::Read => Ok(find_producers(&self.reader, &self.options)?.producer_last(id)?),
+            Mode::Write if self.turns.is_some() => {
+                self.with_writer(|writer| Ok(writer.producers()?.producer_last(id)?))
+            }
             Mode::Write => self.change(self.options.durability, |writer| {
                 Ok(writer.producers()?.producer_last(id)?)
             }),
@@ -229,6 +242,9 @@ impl Engine for NatsLog {
     }
 
     fn truncate_before(&self, offset: Offset) -> Result<()> {
+        if self.turns.is_some() {
+            return self.purge_before(offset);
+        }
         self.change(Durability::Written, |writer| {
             writer.flush()?;
             let (reader, bounds) = (&self.reader, self.reader.bounds());
@@ -281,6 +297,9 @@ impl Engine for NatsLog {
     }
 
     fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
+        if self.turns.is_some() {
+            self.refreshed()?;
+        }
         self.truncate_before(self.retained_from(retention, now_ms)?)
     }
 
@@ -306,16 +325,25 @@ impl Engine for NatsLog {
     }
 
     fn lowest_offset(&self) -> Result<Offset> {
-        Ok(self.reader.bounds().first.first)
+        let lowest = self.reader.bounds().first.first;
+        Ok(match self.turns {
+            // Other servers may have removed records that this one has not seen yet.
+            Some(_) => lowest.min(self.published()),
+            None => lowest,
+        })
     }
 
     fn next_offset(&self) -> Result<Offset> {
         let buffered = Offset(self.counters.next.load(SeqCst));
-        Ok(self.reader.bounds().last.next.max(buffered))
+        Ok(match self.turns {
+            Some(_) => buffered,
+            None => self.reader.bounds().last.next.max(buffered),
+        })
     }
 
     fn durable_offset(&self) -> Result<Offset> {
         match self.syncs {
+            Ok(()) if self.turns.is_some() => Ok(self.published()),
             Ok(()) => Ok(self.reader.bounds().last.next),
             Err(_) => self.lowest_offset(),
         }
@@ -342,6 +370,10 @@ impl Engine for NatsLog {
 
     fn generation(&self) -> u64 {
         self.counters.generation.load(SeqCst)
+    }
+
+    fn joined(&self) -> Option<&dyn JoinedLog> {
+        self.turns.as_ref().map(|_| self as &dyn JoinedLog)
     }
 
     /// Returns an empty report: NATS recovers its streams itself.

@@ -10,7 +10,7 @@ use proglog::Offset;
 use super::{
     block::{Block, Head, SUBJECT},
     cluster::Fault,
-    jet_stream::{JetStream, Message},
+    jet_stream::{JetStream, Message, Status},
     lock,
 };
 use crate::{Error, ErrorKind, Result, scan::READ_BYTES};
@@ -66,6 +66,11 @@ impl Reader {
 
     /// Asks the leader where the log begins and ends. The bounds never move back.
     pub(super) fn refresh(&self) -> Result<Bounds, Fault> {
+        Ok(self.look()?.0)
+    }
+
+    /// Like [`Reader::refresh`], but also returns the leader's answer.
+    pub(super) fn look(&self) -> Result<(Bounds, Status), Fault> {
         let known = self.bounds();
         let (mut first, mut last, sequence) = (known.first, known.last, known.sequence);
         let status = self.stream.status()?;
@@ -102,7 +107,8 @@ impl Reader {
         if last.sequence > 0 && state.first_seq > first.sequence {
             (_, first) = self.probe(state.first_seq)?.ok_or_else(|| self.emptied())?;
         }
-        Ok(lock(&self.cache).advance(first, last, state.last_seq))
+        let bounds = lock(&self.cache).advance(first, last, state.last_seq);
+        Ok((bounds, status))
     }
 
     fn emptied(&self) -> Error {

@@ -5,6 +5,8 @@
 //! the stored message's header to see whether an earlier attempt succeeded. While the outcome of a publish is unknown,
 //! its blocks stay buffered and nothing else is published.
 
+mod joined;
+
 use std::{
     iter, mem,
     ops::Range,
@@ -16,13 +18,16 @@ use std::{
 };
 
 use proglog::{AppendOptions, Frame, NewRecord, Offset, Options, Sequencer};
+use proglog_engine::joined::lost_race;
 
+use self::joined::Race;
 use super::{
     NatsCluster,
     block::{BATCH_MESSAGES_MAX, Block, Head, records},
     claim::Claim,
     cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message},
+    notices::{Notice, Notices},
     reader::{Bounds, Key, Reader},
 };
 use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
@@ -48,6 +53,9 @@ pub(super) struct Writer {
     report: OutageReporter,
     /// `None` after another writer has published.
     claim: Option<Claim>,
+    /// Takes the place of the claim in a joined server.
+    race: Option<Race>,
+    notices: Notices,
     sequencer: Sequencer,
     knows_producers: bool,
     /// The head of the last published block, with `sequence` replaced by the stream's last sequence.
@@ -65,6 +73,8 @@ pub(super) struct Writer {
 pub(super) struct Counters {
     /// The offset after the buffered records.
     pub(super) next: AtomicU64,
+    /// In a joined server, the offset after the published records that the writer knows.
+    pub(super) published: AtomicU64,
     pub(super) buffered_bytes: AtomicU64,
     pub(super) generation: AtomicU64,
 }
@@ -78,6 +88,8 @@ impl Writer {
     ) -> Result<Self> {
         let mut writer = Self {
             sequencer: Sequencer::new(options.clone()),
+            race: reader.stream.cluster.member.map(|_| Race::default()),
+            notices: Notices::of_stream(&reader.stream),
             reader,
             options,
             counters,
@@ -90,6 +102,9 @@ impl Writer {
             outage: None,
             unreported: None,
         };
+        if writer.race.is_some() {
+            return writer.join().map(|()| writer);
+        }
         writer.settle()?;
         if writer.reader.bounds().last.sequence == 0 {
             writer.published.next = writer.options.initial_offset;
@@ -107,7 +122,10 @@ impl Writer {
         if !self.sent.is_empty() {
             self.flush()?;
         }
-        if self.claim.is_none() {
+        if self.has_lost() {
+            return Err(lost_race());
+        }
+        if self.claim.is_none() && self.race.is_none() {
             let (claim, bounds) = self.retry(|Self { reader, .. }| {
                 let (claim, bounds) = (Claim::take(&reader.stream)?, reader.refresh()?);
                 remove_torn_tail(&reader.stream, bounds)?;
@@ -134,6 +152,9 @@ impl Writer {
 
     /// Checks that the stream has a leader and that no other writer is using the stream.
     pub(super) fn check(&mut self) -> Result<()> {
+        if self.race.is_some() {
+            return self.retry(|writer| writer.reader.refresh()).map(drop);
+        }
         self.settle()?;
         let bounds = self.retry(|writer| writer.reader.refresh())?;
         if bounds.last.sequence > self.published.sequence {
@@ -155,6 +176,9 @@ impl Writer {
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
         if !options.copied && records.iter().any(|it| it.producer.is_some()) {
+            if self.race.is_some() {
+                self.flush_if_repeated(records)?;
+            }
             self.producers()?;
         }
         let (next, latest_ms) = (self.end().next, self.end().latest_ms);
@@ -172,7 +196,9 @@ impl Writer {
         if self.end().total_bytes - self.published.total_bytes + bytes > BUFFERED_BYTES_MAX {
             self.flush()?;
         }
-        self.sequencer.remember(records(&frames));
+        if self.race.is_none() {
+            self.sequencer.remember(records(&frames));
+        }
         let now_ms = self.options.clock.now_ms().unwrap_or(0);
         for frame in frames {
             let bytes = frame.bytes().len() as u64;
@@ -207,15 +233,24 @@ impl Writer {
             }
             self.sent = self.buffered.iter().flat_map(Block::to_messages).collect();
         }
-        match self.retry(Self::publish) {
+        let published = match self.race {
+            Some(_) => self.race_to_publish(),
+            None => self.retry(Self::publish),
+        };
+        match published {
             Ok(()) => {
                 self.published = self.end();
                 self.counters.buffered_bytes.store(0, SeqCst);
                 self.sent.clear();
                 self.reader.published(mem::take(&mut self.buffered));
+                self.count_end();
+                self.notices
+                    .send(Notice::Published(self.published.sequence));
                 Ok(())
             }
-            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+            Err(error) if error.kind() == ErrorKind::Unavailable && self.race.is_none() => {
+                Err(error)
+            }
             Err(error) => {
                 self.discard_buffered();
                 Err(error)
@@ -241,6 +276,12 @@ impl Writer {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
         match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
             Ok(sequence) if sequence == self.end().sequence => return Ok(()),
+            Err(fault)
+                if fault.is(WRONG_SEQUENCE)
+                    && self.race.as_ref().is_some_and(|it| !it.is_in_doubt) =>
+            {
+                return Err(lost_race().into());
+            }
             // Fail only if the stream has not grown. Otherwise an earlier attempt may have succeeded and filled the
             // stream.
             Err(fault @ Fault::Api(_)) if !fault.is(WRONG_SEQUENCE) => {
@@ -260,6 +301,12 @@ impl Writer {
                 for block in &mut self.buffered {
                     block.head.sequence += found.sequence - after;
                 }
+            }
+            // If retention has removed the message after `after`, that one may have been ours.
+            Some(found)
+                if !is_ours(&found) && self.race.is_some() && found.sequence == after + 1 =>
+            {
+                return Err(lost_race().into());
             }
             Some(found) if !is_ours(&found) => {
                 self.claim = None;
@@ -290,9 +337,18 @@ impl Writer {
         self.buffered.clear();
         self.sent.clear();
         self.knows_producers = false;
-        self.counters.next.store(0, SeqCst);
+        match self.race {
+            Some(_) => self.count_end(),
+            None => self.counters.next.store(0, SeqCst),
+        }
         self.counters.buffered_bytes.store(0, SeqCst);
-        self.counters.generation.fetch_add(1, SeqCst);
+        // After a lost race, the caller knows exactly which records are missing.
+        (self.counters.generation).fetch_add(u64::from(!self.has_lost()), SeqCst);
+    }
+
+    fn count_end(&self) {
+        self.counters.next.store(self.end().next.0, SeqCst);
+        self.counters.published.store(self.published.next.0, SeqCst);
     }
 
     /// Runs `attempt` with retries. During an outage, tries at most once, so that clients fail fast.
@@ -317,6 +373,9 @@ impl Writer {
 
     /// Returns the sequencer, after loading the producers from the log if necessary.
     pub(super) fn producers(&mut self) -> Result<&Sequencer> {
+        if self.race.is_some() {
+            return self.remember_published();
+        }
         if !self.knows_producers {
             self.flush()?;
             let find = |writer: &mut Self| Ok(find_producers(&writer.reader, &writer.options)?);
@@ -344,30 +403,52 @@ fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Reads the producers from the end of the log. Damaged records are skipped.
+/// Reads the producers from the end of the log.
 pub(super) fn find_producers(reader: &Reader, options: &Options) -> Result<Sequencer> {
+    let mut sequencer = Sequencer::new(options.clone());
+    let offsets = producers_start(reader)?..reader.bounds().last.next;
+    remember_producers(reader, &mut sequencer, offsets)?;
+    Ok(sequencer)
+}
+
+/// Returns the offset from which the log's producers are searched.
+fn producers_start(reader: &Reader) -> Result<Offset> {
     let last = reader.bounds().last;
     let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
     let by_bytes = back(Key::Bytes, last.total_bytes, PRODUCERS_BYTES)?;
-    let by_frames = back(Key::Frames, last.total_frames, PRODUCERS_FRAMES)?;
-    let (mut next, mut failure) = (by_bytes.max(by_frames), None);
+    Ok(by_bytes.max(back(Key::Frames, last.total_frames, PRODUCERS_FRAMES)?))
+}
+
+/// Passes the records of whole blocks to the sequencer. Damaged and removed records are skipped.
+fn remember_producers(
+    reader: &Reader,
+    sequencer: &mut Sequencer,
+    offsets: Range<Offset>,
+) -> Result<()> {
+    let (
+        Range {
+            start: mut next,
+            end,
+        },
+        mut failure,
+    ) = (offsets, None);
     let read = iter::from_fn(|| {
         let mut found = Vec::new();
-        match (next < last.next).then(|| reader.blocks(next, READ_BYTES))? {
+        match (next < end).then(|| reader.blocks(next, READ_BYTES))? {
             Ok(blocks) => {
-                for block in blocks.iter() {
+                for block in blocks.iter().take_while(|it| it.head.first < end) {
                     found.extend(records(&block.frames));
                     next = block.head.next;
                 }
             }
             Err(error) if error.kind() == ErrorKind::Corrupt => next = next.next(),
-            Err(error) => (next, failure) = (last.next, Some(error)),
+            Err(_) if next < reader.bounds().first.first => next = reader.bounds().first.first,
+            Err(error) => (next, failure) = (end, Some(error)),
         }
         Some(found)
     });
-    let mut sequencer = Sequencer::new(options.clone());
     sequencer.remember(read.flatten());
-    failure.map_or(Ok(sequencer), Err)
+    failure.map_or(Ok(()), Err)
 }
 
 /// Fails if NATS cannot store these frames together. Returns their size in bytes.

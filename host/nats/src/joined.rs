@@ -1,0 +1,375 @@
+//! The homes of joined servers: any number of them create, change and erase the same streams.
+//!
+//! Every write of a log's metadata is conditional on the *version* of all its files: the sequence of their last
+//! message. Whoever has written the placeholder [`DISCARDED`] in place of `stream.json` holds a *lease* on the name, and
+//! may create or delete its log. Another server can always take the lease by writing the placeholder again: the version
+//! changes, so the former holder can no longer finish. Waiting before that only spares a creation that is running.
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex, OnceLock},
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Durability, Frame, Options};
+use proglog_engine::{
+    home::{Wake, Watching},
+    joined::{Configured, JoinedHome, is_lost_race, lost_race},
+};
+use serde::Deserialize;
+
+use crate::{
+    CONFIG_FILE, DISCARDED, Engine, Error, ErrorKind, HomeBackend, Mode, NatsHome, OutageReporter,
+    Result, STREAMS,
+    claim::Claim,
+    files::{Files, OWNER},
+    jet_stream::JetStream,
+    lock, random,
+};
+
+/// How long a placeholder must stay unchanged before another server takes its lease.
+const LEASE: Duration = Duration::from_secs(5);
+const RENEW_AFTER: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// Begins the [`OWNER`] file of joined servers. The era follows.
+const JOINED: &str = "joined ";
+
+pub(super) struct Joined {
+    home: NatsHome,
+    server: Arc<Membership>,
+    role: Role,
+}
+
+#[derive(Default)]
+struct Membership {
+    era: OnceLock<u64>,
+    /// Keeps single writers from the log at `/`.
+    claim: OnceLock<Claim>,
+}
+
+enum Role {
+    /// The server's own home.
+    Server,
+    /// The home of whichever stream has the name.
+    Named,
+    /// The home of the stream with this id.
+    Pinned(u64),
+    /// The home in which the stream with this id is built.
+    Leased(u64, Mutex<Lease>),
+}
+
+struct Lease {
+    version: u64,
+    renewed: Instant,
+    has_log: bool,
+    /// Whether `stream.json` may have been written.
+    may_be_finished: bool,
+}
+
+impl Joined {
+    pub(super) fn server(home: &NatsHome) -> Self {
+        let mut cluster = home.files.cluster.clone();
+        cluster.member = Some(random().max(1));
+        let (name, files) = (home.name.clone(), Files::new(cluster, &home.name).into());
+        Self {
+            home: NatsHome { name, files },
+            server: Arc::default(),
+            role: Role::Server,
+        }
+    }
+
+    fn with(&self, name: String, role: Role) -> Arc<dyn HomeBackend> {
+        let (files, server) = (Arc::clone(&self.home.files), Arc::clone(&self.server));
+        let home = NatsHome { name, files };
+        Arc::new(Self { home, server, role })
+    }
+
+    fn files(&self) -> &Files {
+        &self.home.files
+    }
+
+    fn gone(&self) -> Error {
+        Error::new(ErrorKind::NotFound, format!("{self} was deleted"))
+    }
+
+    /// Returns the era of the joined servers, or `None` if a single server was the last to start.
+    fn stored_era(&self) -> Result<Option<u64>> {
+        let owner = self.files().read(OWNER.0, OWNER.1)?.unwrap_or_default();
+        let era = String::from_utf8_lossy(&owner);
+        Ok(era.strip_prefix(JOINED).and_then(|it| it.parse().ok()))
+    }
+
+    /// Writes the placeholder if the files have this version. Returns the new version.
+    fn take_lease(&self, version: u64) -> Result<u64> {
+        (self.files()).write_if(&self.home.name, CONFIG_FILE, DISCARDED, version)
+    }
+
+    /// Deletes the log, for the holder of the lease with this version.
+    fn clear(&self, lease: u64) -> Result<()> {
+        if let Some(stream) = self.home.find()? {
+            // A later holder of the lease may have created this stream.
+            if self.files().version(&self.home.name)? != lease {
+                return Err(lost_race());
+            }
+            stream.delete()?;
+        }
+        Ok(())
+    }
+
+    /// Takes the lease on a name that has no stream, and leaves nothing else under that name.
+    fn lease_name(&self) -> Result<u64> {
+        let name = &self.home.name;
+        let found = self.home.find()?;
+        if found.is_none() {
+            match self.take_lease(0) {
+                Err(error) if is_lost_race(&error) => {}
+                leased => return leased,
+            }
+        }
+        let (version, began) = (self.files().version(name)?, Instant::now());
+        match (self.files().read(name, CONFIG_FILE)?, found) {
+            (Some(content), _) if content != DISCARDED => return Err(lost_race()),
+            (Some(_), _) => {}
+            (None, Some(found)) if self.home.find()?.is_some_and(|it| it.name == found.name) => {
+                let message = format!("a log already exists at {self}; choose another name");
+                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            }
+            (None, found) if found.is_some() || version == 0 => return Err(lost_race()),
+            (None, _) => {}
+        }
+        while began.elapsed() < LEASE {
+            thread::sleep(RETRY_AFTER);
+            if self.files().version(name)? != version {
+                return Err(lost_race());
+            }
+        }
+        let lease = self.take_lease(version)?;
+        self.clear(lease)?;
+        self.files().remove_below(name, lease)?;
+        Ok(lease)
+    }
+
+    /// Returns the stream of the log that is being built, and creates it the first time.
+    fn leased_stream(&self, id: u64, lease: &mut Lease, options: &Options) -> Result<JetStream> {
+        let cluster = &self.files().cluster;
+        if options.durability != Durability::Written {
+            self.home.check_syncs(cluster.options.in_memory, &[])?;
+        }
+        let is_new = !std::mem::replace(&mut lease.has_log, true);
+        let stream = match is_new {
+            true => Some(self.home.create(id)?),
+            false => self.home.find()?,
+        };
+        // Another number is that of a stream that another holder of the lease has created.
+        let mut stream = (stream.filter(|it| it.number() == id)).ok_or_else(lost_race)?;
+        (stream.is_new, stream.is_served) = (is_new, !is_new);
+        Ok(stream)
+    }
+}
+
+impl HomeBackend for Joined {
+    fn open(
+        &self,
+        mode: Mode,
+        options: Options,
+        report: OutageReporter,
+    ) -> Result<Box<dyn Engine>> {
+        options.validate()?;
+        let stream = match (&self.role, mode) {
+            (Role::Server, Mode::Write) => {
+                let stream = self.home.find_or_create(mode, &options)?;
+                if self.server.claim.get().is_none() {
+                    let claim = stream.cluster.retry(|| Claim::share(&stream))?;
+                    self.server.claim.get_or_init(|| claim);
+                }
+                stream
+            }
+            (Role::Leased(id, lease), _) => self.leased_stream(*id, &mut lock(lease), &options)?,
+            _ => {
+                let mut stream = self.home.find()?.ok_or_else(|| self.gone())?;
+                stream.is_served = true;
+                stream
+            }
+        };
+        self.home.open_stream(stream, mode, options, report)
+    }
+
+    fn take_over(&self) -> Result<()> {
+        self.home.check_files()
+    }
+
+    fn check_in_charge(&self) -> Result<()> {
+        match self.server.era.get() {
+            Some(&era) if self.stored_era()? != Some(era) => {
+                let message = "a server without --join has taken over these logs; start all servers with --join";
+                Err(Error::new(ErrorKind::Locked, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn check_fit(&self, frames: &[Frame]) -> Result<()> {
+        self.home.check_fit(frames)
+    }
+
+    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
+        self.home.read(file)
+    }
+
+    fn write(&self, file: &str, content: &[u8]) -> Result<()> {
+        if let Role::Leased(_, lease) = &self.role {
+            let (lease, name) = (&mut *lock(lease), &self.home.name);
+            let written = self.files().write_if(name, file, content, lease.version);
+            lease.may_be_finished =
+                file == CONFIG_FILE && !written.as_ref().is_err_and(is_lost_race);
+            lease.version = written?;
+            return Ok(());
+        }
+        let (began, timeout) = (Instant::now(), self.files().cluster.options.timeout);
+        loop {
+            match self.write_if(file, content, self.version()?) {
+                Err(error) if is_lost_race(&error) && began.elapsed() < timeout => {}
+                written => return written,
+            }
+        }
+    }
+
+    fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
+        self.with(format!("{}/{STREAMS}/{name}", self.home.name), Role::Named)
+    }
+
+    fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
+        let names = self.files().logs_with(CONFIG_FILE)?.into_iter();
+        Ok(names.map(|name| self.with(name, Role::Named)).collect())
+    }
+
+    fn is_discarded(&self) -> Result<bool> {
+        self.home.is_discarded()
+    }
+
+    fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>> {
+        let lease = Lease {
+            version: self.lease_name()?,
+            renewed: Instant::now(),
+            has_log: false,
+            may_be_finished: false,
+        };
+        Ok(self.with(self.home.name.clone(), Role::Leased(id, lease.into())))
+    }
+
+    fn finish(&self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {
+        self.erase_if(self.version()?).map(|()| None)
+    }
+
+    /// Undoes a creation. Does nothing in any other home.
+    fn delete(&self) -> Result<()> {
+        let Role::Leased(id, lease) = &self.role else {
+            return Ok(());
+        };
+        let lease = lock(lease);
+        if !lease.may_be_finished {
+            let own = self.home.find()?.filter(|it| it.number() == *id);
+            own.map_or(Ok(()), |it| it.delete())?;
+        }
+        match self.erase_if(lease.version) {
+            Err(error) if is_lost_race(&error) => Ok(()),
+            erased => erased,
+        }
+    }
+
+    fn watch(&self, with_streams: bool, wake: Wake) -> Option<Watching> {
+        self.home.watch(with_streams, wake)
+    }
+
+    fn joined(&self) -> Option<&dyn JoinedHome> {
+        Some(self)
+    }
+}
+
+impl JoinedHome for Joined {
+    fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()> {
+        while self.server.era.get().is_none() {
+            let version = self.files().version(OWNER.0)?;
+            if let Some(era) = self.stored_era()? {
+                self.server.era.get_or_init(|| era);
+                break;
+            }
+            prepare()?;
+            let owner = format!("{JOINED}{}", random());
+            match (self.files()).write_if(OWNER.0, OWNER.1, owner.as_bytes(), version) {
+                Err(error) if !is_lost_race(&error) => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn era(&self) -> u64 {
+        self.server.era.get().copied().unwrap_or(0)
+    }
+
+    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend> {
+        self.with(self.home.name.clone(), Role::Pinned(id))
+    }
+
+    fn version(&self) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Identified {
+            id: u64,
+        }
+        let version = self.files().version(&self.home.name)?;
+        if let Role::Pinned(id) = self.role {
+            let config = self.read(CONFIG_FILE)?.unwrap_or_default();
+            if !serde_json::from_slice(&config).is_ok_and(|it: Identified| it.id == id) {
+                return Err(self.gone());
+            }
+        }
+        Ok(version)
+    }
+
+    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+        (self
+            .files()
+            .write_if(&self.home.name, file, content, version))
+        .map(drop)
+    }
+
+    fn erase_if(&self, version: u64) -> Result<()> {
+        let lease = self.take_lease(version)?;
+        match self.clear(lease) {
+            // The next holder of the lease erases the rest.
+            Err(error) if is_lost_race(&error) => Ok(()),
+            cleared => cleared.and_then(|()| self.files().remove_below(&self.home.name, lease + 1)),
+        }
+    }
+
+    fn renew(&self) -> Result<()> {
+        if let Role::Leased(_, lease) = &self.role
+            && let lease = &mut *lock(lease)
+            && lease.renewed.elapsed() > RENEW_AFTER
+        {
+            (lease.version, lease.renewed) = (self.take_lease(lease.version)?, Instant::now());
+        }
+        Ok(())
+    }
+
+    fn configured_after(&self, version: u64) -> Result<Option<Configured>> {
+        let found = self.files().next_after(version, CONFIG_FILE)?;
+        Ok(found.map(|(version, name, content)| Configured {
+            version,
+            home: self.with(name, Role::Named),
+            content: Some(content).filter(|it| it != DISCARDED),
+        }))
+    }
+}
+
+impl fmt::Display for Joined {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.home.fmt(f)
+    }
+}

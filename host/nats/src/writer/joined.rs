@@ -1,0 +1,180 @@
+//! The writer of a joined server. It has no claim, and expects to lose races.
+
+use proglog::{NewRecord, Offset, Sequencer};
+use proglog_engine::joined::{Mark, is_lost_race, lost_race};
+
+use super::{PRODUCERS_FRAMES, Writer, producers_start, remember_producers, remove_torn_tail};
+use crate::{
+    Error, ErrorKind, Result,
+    block::{Block, Head, records},
+    cluster::Fault,
+};
+
+#[derive(Default)]
+pub(super) struct Race {
+    /// Whether buffered blocks were dropped because another server has published first.
+    is_lost: bool,
+    /// Whether the leader has confirmed the log's end in this turn.
+    is_confirmed: bool,
+    /// Whether an attempt to publish the buffered blocks has had no answer.
+    pub(super) is_in_doubt: bool,
+    /// Whether the stream may end with a part of a batch.
+    is_torn: bool,
+    /// The sequencer knows the producers below this offset, and no buffered ones: it could not forget those again.
+    remembered: Option<Offset>,
+}
+
+impl Writer {
+    /// Finds the log's end. Begins the log if it is empty, unless it is a stream that is not being created.
+    pub(super) fn join(&mut self) -> Result<()> {
+        let (is_new, is_pinned) = (self.reader.stream.is_new, self.reader.stream.is_served);
+        self.catch_up(!is_new)?;
+        if self.published.sequence > 0 && self.reader.bounds().last.sequence > 0 || is_pinned {
+            return Ok(());
+        }
+        self.published.next = self.options.initial_offset;
+        match self.publish_empty_block() {
+            Err(error) if !is_lost_race(&error) => Err(error),
+            Ok(()) if is_new => Ok(()),
+            _ => self.catch_up(true).map(drop),
+        }
+    }
+
+    fn race(&mut self) -> &mut Race {
+        self.race.get_or_insert_default()
+    }
+
+    pub(crate) fn has_lost(&self) -> bool {
+        self.race.as_ref().is_some_and(|it| it.is_lost)
+    }
+
+    pub(crate) fn begin_turn(&mut self) {
+        self.race().is_confirmed = false;
+    }
+
+    /// Advances to the end that the reader knows, unless records are buffered. Returns whether the log has ended.
+    pub(crate) fn catch_up(&mut self, must_look: bool) -> Result<bool> {
+        if must_look || self.has_lost() {
+            self.retry(|writer| writer.reader.refresh())?;
+            self.race().is_confirmed = true;
+        }
+        let bounds = self.reader.bounds();
+        if self.buffered.is_empty() && bounds.sequence > self.published.sequence {
+            self.race().is_torn = bounds.sequence > bounds.last.sequence;
+            self.published = Head {
+                sequence: bounds.sequence,
+                ..bounds.last
+            };
+        }
+        self.race().is_lost = false;
+        self.count_end();
+        Ok(self.published.is_end)
+    }
+
+    pub(crate) fn confirm(&mut self) -> Result<()> {
+        self.settle()?;
+        self.flush()?;
+        if !self.race().is_confirmed
+            && self.retry(|writer| writer.reader.refresh())?.last.sequence > self.published.sequence
+        {
+            self.race().is_lost = true;
+            return Err(lost_race());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn mark(&mut self, mark: Mark, sequence: Option<u64>) -> Result<()> {
+        self.settle()?;
+        self.flush()?;
+        if sequence.is_some_and(|it| it != self.published.sequence) {
+            return Err(lost_race());
+        }
+        let mut block = Block::after(self.published);
+        block.head.is_end = mark == Mark::End;
+        self.buffered.push(block);
+        self.flush()
+    }
+
+    /// Publishes the messages in `sent`. After an error the caller must drop them. An attempt that arrives late then
+    /// counts as another server's.
+    pub(super) fn race_to_publish(&mut self) -> Result<()> {
+        if self.published.is_end {
+            return Err(Error::new(ErrorKind::NotFound, "the log was deleted"));
+        }
+        self.race().is_in_doubt = false;
+        let published = self.retry(Self::attempt_to_publish);
+        let (first, next) = (self.published.next, self.end().next);
+        match published {
+            Ok(()) => {
+                if self.race().remembered == Some(first) {
+                    let blocks = self.buffered.iter();
+                    (self.sequencer).remember(blocks.flat_map(|it| records(&it.frames)));
+                    self.race().remembered = Some(next);
+                }
+                self.race().is_confirmed = true;
+                Ok(())
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound && self.race().is_in_doubt => {
+                let message = "the log was deleted during this append; send it again";
+                Err(Error::new(ErrorKind::Poisoned, message))
+            }
+            Err(error) => {
+                self.race().is_lost = is_lost_race(&error);
+                Err(error)
+            }
+        }
+    }
+
+    fn attempt_to_publish(&mut self) -> Result<(), Fault> {
+        if self.race().is_torn {
+            let bounds = self.reader.refresh()?;
+            if bounds.sequence > self.published.sequence {
+                return Err(lost_race().into());
+            }
+            remove_torn_tail(&self.reader.stream, bounds)?;
+            self.race().is_torn = false;
+        }
+        if self.race().is_in_doubt {
+            // Nobody answers a publish to a stream that was erased, so ask whether it exists.
+            self.reader.stream.status()?;
+        }
+        let published = self.publish();
+        self.race().is_in_doubt |= matches!(published, Err(Fault::Transient(_)));
+        published
+    }
+
+    /// Publishes the buffered records if `batch` may repeat some of them, so that the sequencer learns of those.
+    pub(super) fn flush_if_repeated(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
+        let Some(new) = batch.iter().find_map(|it| it.producer) else {
+            return Ok(());
+        };
+        let frames = self.buffered.iter().rev();
+        let mut frames = frames.flat_map(|it| it.frames.iter().rev());
+        let last = frames.find_map(|frame| match frame {
+            proglog::Frame::Record(record) => record.producer().filter(|it| it.id == new.id),
+            proglog::Frame::Gap(_) => None,
+        });
+        match last.is_some_and(|it| it.sequence >= new.sequence) {
+            true => self.flush(),
+            false => Ok(()),
+        }
+    }
+
+    /// Lets the sequencer read the published records that it has not seen.
+    pub(crate) fn remember_published(&mut self) -> Result<&Sequencer> {
+        let (known, end) = (self.race().remembered, self.published.next);
+        if known != Some(end) {
+            self.race().remembered = None;
+            let from = match known.filter(|it| it.plus(PRODUCERS_FRAMES) >= end) {
+                Some(known) => known,
+                None => {
+                    self.sequencer = Sequencer::new(self.options.clone());
+                    producers_start(&self.reader)?
+                }
+            };
+            remember_producers(&self.reader, &mut self.sequencer, from..end)?;
+            self.race().remembered = Some(end);
+        }
+        Ok(&self.sequencer)
+    }
+}
