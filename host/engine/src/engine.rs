@@ -1,6 +1,10 @@
 //! The interface that all engines implement.
 
-use std::{num::NonZero, ops::Range, time::Duration};
+use std::{
+    num::NonZero,
+    ops::{Not, Range},
+    time::Duration,
+};
 
 use proglog::{
     AppendOptions, Compacted, Compaction, Durability, Frames, Gap, GapCause, Limitation, Location,
@@ -78,8 +82,7 @@ pub trait Engine: Send + Sync {
     ///
     /// Returns the errors of [`Engine::redact`].
     fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
-        let (are_left, streams) = (self.redact(offset)?, Vec::new());
-        Ok(Copies { are_left, streams })
+        Ok(Copies::new(self.redact(offset)?, Vec::new()))
     }
     /// Returns a server stream's removed effects as JSON. These are state changes (to the stream's producers, or to
     /// whether it is closed) made by records that have since been removed. A copy of the stream needs these effects as
@@ -217,12 +220,26 @@ pub struct Copies {
     /// The names of the streams on the same server that still contain the record.
     #[serde(rename = "copies_in", default, skip_serializing_if = "Vec::is_empty")]
     pub streams: Vec<String>,
+    /// Whether the summary of the stream, or of a fork, was withdrawn because it may contain the record.
+    #[serde(
+        rename = "summary_withdrawn",
+        default,
+        skip_serializing_if = "Not::not"
+    )]
+    pub is_summary_withdrawn: bool,
+    /// Whether that summary had replaced records. Their state is then lost, until an application stores it again.
+    #[serde(rename = "history_gone", default, skip_serializing_if = "Not::not")]
+    pub is_history_gone: bool,
 }
 
 impl Copies {
     #[doc(hidden)]
     pub fn new(are_left: bool, streams: Vec<String>) -> Self {
-        Self { are_left, streams }
+        Self {
+            are_left,
+            streams,
+            ..Self::default()
+        }
     }
 }
 

@@ -35,6 +35,12 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     }
     /// Reads a metadata file beside the log, if it exists.
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
+    /// Like [`HomeBackend::read`], but may stop after this many bytes.
+    fn read_start(&self, file: &str, _bytes: usize) -> Result<Option<Vec<u8>>> {
+        self.read(file)
+    }
+    /// Removes a metadata file durably, if it exists.
+    fn remove(&self, file: &str) -> Result<()>;
     /// Replaces a metadata file durably. After a crash the file has either its old or its new content.
     fn write(&self, file: &str, content: &[u8]) -> Result<()>;
     /// Like [`HomeBackend::write`]. In a directory, only the file's owner can read it.

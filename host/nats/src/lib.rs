@@ -262,6 +262,10 @@ impl HomeBackend for NatsHome {
         self.files.write(&self.name, file, content)
     }
 
+    fn remove(&self, file: &str) -> Result<()> {
+        self.write(file, DISCARDED)
+    }
+
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
         self.beside(format!("{}/{STREAMS}/{name}", self.name))
     }

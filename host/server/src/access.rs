@@ -100,7 +100,7 @@ impl Tokens {
     ///
     /// Returns a message if the file has only invalid lines or a token of the same name, or cannot be read or written.
     pub fn add(file: &Path, token: &Token) -> Result<(), String> {
-        file::add(file, token, &[], false)
+        Self::add_with_create(file, token, &[])
     }
 
     /// Like [`Tokens::add`]. The token may also create the streams that match one of `create`.
@@ -109,7 +109,7 @@ impl Tokens {
     ///
     /// Returns the errors of [`Tokens::add`].
     pub fn add_with_create(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
-        file::add(file, token, create, false)
+        file::add(file, token, &Rights::to_create(create), false)
     }
 
     /// Like [`Tokens::add_with_create`], but the file may have tokens of the same name. They share limits and users.
@@ -118,7 +118,21 @@ impl Tokens {
     ///
     /// Returns a message if the file has only invalid lines, or cannot be read or written.
     pub fn add_another(file: &Path, token: &Token, create: &[String]) -> Result<(), String> {
-        file::add(file, token, create, true)
+        file::add(file, token, &Rights::to_create(create), true)
+    }
+
+    /// Like [`Tokens::add`], or with `is_another` like [`Tokens::add_another`]. The token also gets the `further` rights.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of these functions.
+    pub fn add_with_rights(
+        file: &Path,
+        token: &Token,
+        further: &Rights,
+        is_another: bool,
+    ) -> Result<(), String> {
+        file::add(file, token, further, is_another)
     }
 }
 

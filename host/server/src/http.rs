@@ -30,6 +30,7 @@ mod records;
 mod routes;
 mod serve;
 mod socket;
+mod summaries;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;

@@ -1,5 +1,5 @@
 //! Checks and repairs the metadata files that a server keeps beside its logs: `stream.json`, `state.json`,
-//! `readers.json`, `positions.json` and `clock.json`. `proglog verify` and `proglog repair` use this.
+//! `readers.json`, `positions.json`, `clock.json` and `summary`. `proglog verify` and `proglog repair` use this.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +18,7 @@ use crate::{
     journal::{Backlog, created_streams, wait_for_files, wait_for_stream},
     positions,
     served::{Position, READERS_FILE, sound_records},
-    streams::{Config, checkpoint, clock, directory_name},
+    streams::{Config, checkpoint, clock, directory_name, summary},
 };
 
 /// A metadata file that cannot be used.
@@ -35,7 +35,7 @@ pub struct DamagedFile {
 
 type Check = fn(&Home, &str) -> Result<()>;
 
-const FILES: [(&str, Check, &str); 5] = [
+const FILES: [(&str, Check, &str); 6] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
@@ -46,6 +46,11 @@ const FILES: [(&str, Check, &str); 5] = [
         checkpoint::FILE,
         parses::<checkpoint::Checkpoint>,
         "the state of producers whose last records were removed; their retries will be appended as duplicates",
+    ),
+    (
+        summary::FILE,
+        |home, _| summary::read(home).map(drop),
+        "the stream's summary, and with it the state of the records that it has replaced",
     ),
     (
         READERS_FILE,
@@ -153,6 +158,12 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
     FILES
         .iter()
         .try_for_each(|(file, ..)| home_at(from).copy_file(file, &home_at(to)))
+}
+
+/// Returns whether the stream in this directory has a summary.
+#[must_use]
+pub fn has_summary(directory: &Path) -> bool {
+    directory.join(summary::FILE).is_file()
 }
 
 fn home_at(directory: &Path) -> Home {

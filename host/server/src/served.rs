@@ -39,7 +39,7 @@ pub(crate) use self::{
     journal::{Journal, JournalLimits, Member, Observer, Replayed},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
-    policy::{Change, Policy},
+    policy::{Change, Policy, Summary},
     read::{Read, Scope, Start, sound_records, sound_records_while},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
     resting::Resting,
@@ -113,8 +113,10 @@ pub(crate) struct Bounds {
     /// The records below this offset came from the source of a fork.
     pub(crate) inherited_below: Offset,
     pub(crate) lives: Arc<Lives>,
-    /// Changes whenever records may have been removed, which invalidates cached responses.
+    /// Changes with the summary, and with every removal but a rise of `lowest`. A stream's survives a restart.
     pub(crate) revision: u64,
+    pub(crate) summary: Option<Arc<Summary>>,
+    pub(crate) may_have_gaps: bool,
     /// Incremented before offsets are reused for new records.
     cuts: u64,
     is_deleted: bool,

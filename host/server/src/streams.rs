@@ -3,17 +3,21 @@
 mod accounts;
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
+mod compact;
 mod config;
 mod create;
 mod forks;
+mod gaps;
 pub(crate) mod offline;
 mod policy;
 mod redact;
 mod replay;
+mod revision;
 mod settings;
 pub(crate) mod snapshot;
 mod state;
 mod stream;
+pub(crate) mod summary;
 mod tidy;
 
 use std::{
@@ -34,9 +38,11 @@ pub(crate) use self::{
     accounts::OwnerKey,
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
+    gaps::Gap,
     settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,
+    summary::Summarize,
 };
 use self::{accounts::Usage, clock::ServerClock, settings::Settings, stream::Origin};
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
@@ -320,11 +326,16 @@ impl Streams {
         self.settings.clock.wall_ms()
     }
 
-    /// Returns the streams that clients can use and whose names `visible` accepts, sorted by name.
-    pub(crate) fn list(&self, visible: impl Fn(&str) -> bool) -> Vec<Arc<Stream>> {
+    /// Returns the first `count` streams, by name, that clients can use and whose names `visible` accepts.
+    pub(crate) fn list(&self, visible: impl Fn(&str) -> bool, count: usize) -> Vec<Arc<Stream>> {
+        let by_name = |a: &Arc<Stream>, b: &Arc<Stream>| a.config.name.cmp(&b.config.name);
         let mut streams = self.all();
         streams.retain(|it| visible(&it.config.name) && !it.is_leaving() && !it.is_expired());
-        streams.sort_unstable_by(|a, b| a.config.name.cmp(&b.config.name));
+        if count < streams.len() {
+            streams.select_nth_unstable_by(count, by_name);
+            streams.truncate(count);
+        }
+        streams.sort_unstable_by(by_name);
         streams
     }
 

@@ -32,7 +32,7 @@ fn status(server: &Guarded, token: &str) -> u16 {
 fn a_jwt_has_the_rights_that_its_claims_give_on_each_route() {
     let key = Key::new("one");
     let provider = Provider::start(&key);
-    for right in RIGHTS.into_iter().chain(["create"]) {
+    for right in RIGHTS.into_iter().chain(["create", "summarize"]) {
         let server = guarded_by(&provider, right);
         let creator = key.token(json!({"creates": "mine"}));
         assert_eq!(

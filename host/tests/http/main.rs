@@ -16,4 +16,5 @@ mod log;
 mod page;
 mod scan_end;
 mod streams;
+mod summaries;
 mod unsynced;

@@ -30,16 +30,16 @@ on_both_engines!(
 );
 
 /// A server with streams, which can be started again.
-struct Logs {
+pub(crate) struct Logs {
     kind: EngineKind,
-    server: Server,
-    streams: Arc<Streams>,
-    directory: tempfile::TempDir,
+    pub(crate) server: Server,
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) directory: tempfile::TempDir,
     limits: StreamLimits,
 }
 
 impl Logs {
-    fn new(engine: &str, limits: StreamLimits) -> Self {
+    pub(crate) fn new(engine: &str, limits: StreamLimits) -> Self {
         let kind = match engine {
             "wasm" => EngineKind::Wasm,
             _ => EngineKind::Native,
@@ -57,19 +57,25 @@ impl Logs {
         }
     }
 
-    fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.streams.close().unwrap();
         self.streams = streams(self.directory.path(), self.kind, self.limits);
         self.server.app = app(&self.server, &self.streams);
     }
 
     /// Returns the status and the body of an answer.
-    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
+    pub(crate) fn ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> (u16, String) {
         let (status, _, body) = self.server.call(request(method, path, headers, body));
         (status.as_u16(), String::from_utf8_lossy(&body).into_owned())
     }
 
-    fn json(&self, method: &str, path: &str, body: &str) -> Value {
+    pub(crate) fn json(&self, method: &str, path: &str, body: &str) -> Value {
         let (status, answer) = self.ask(method, path, &[], body);
         assert!((200..300).contains(&status), "{method} {path}: {answer}");
         serde_json::from_str(&answer).unwrap_or(Value::Null)

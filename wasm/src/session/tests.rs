@@ -246,7 +246,7 @@ fn a_handle_is_refused_unless_its_log_is_open() {
             status(session.verify(handle)),
             status(session.segments(handle)),
         ];
-        assert_eq!(refused, [Status::InvalidArgument; 24], "{handle}");
+        assert_eq!(refused, [Status::InvalidArgument; 25], "{handle}");
     }
     // The number of a closed handle is not given to another log.
     assert_ne!(open(&mut session, b"log", 0).unwrap(), log);

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
-    Caller, Rights,
+    Caller, Right, Rights,
     caller::Anchor,
     sha256,
     source::{Parsed, Place, Source, read_file},
@@ -51,7 +51,7 @@ impl Token {
     }
 }
 
-/// A [`Token`] with the right to create. That type cannot gain a field, because programs build it.
+/// A [`Token`] with all rights. That type cannot gain a field, because programs build it.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
@@ -126,7 +126,7 @@ impl Lines {
 pub(super) fn add(
     file: &Path,
     token: &Token,
-    create: &[String],
+    further: &Rights,
     may_share_name: bool,
 ) -> Result<(), String> {
     let name = file.display();
@@ -146,15 +146,13 @@ pub(super) fn add(
              delete the old line later, which also ends its short-lived tokens"
         ));
     }
-    let token = token.clone();
+    let (token, mut rights) = (token.clone(), further.clone());
+    rights.add(Right::Read, token.read);
+    rights.add(Right::Append, token.append);
+    rights.add(Right::Admin, token.admin);
     let line = Line {
         name: token.name,
-        rights: Rights {
-            read: token.read,
-            append: token.append,
-            create: create.to_vec(),
-            admin: token.admin,
-        },
+        rights,
         sha256: token.sha256,
     };
     // An editor may have left the last line without a newline.

@@ -8,6 +8,8 @@ pub(crate) enum Right {
     Read,
     Append,
     Create,
+    /// Allows storing and withdrawing summaries, which lets history go.
+    Summarize,
     /// Includes the other rights, and allows deletion.
     Admin,
 }
@@ -36,13 +38,22 @@ pub struct Rights {
     /// The streams that may be created.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub create: Vec<String>,
+    /// The streams whose summaries may be stored and withdrawn.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub summarize: Vec<String>,
     /// The logs that may be read, appended to, created, changed and deleted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub admin: Vec<String>,
 }
 
 impl Right {
-    pub(super) const ALL: [Self; 4] = [Self::Read, Self::Append, Self::Create, Self::Admin];
+    pub(super) const ALL: [Self; 5] = [
+        Self::Read,
+        Self::Append,
+        Self::Create,
+        Self::Summarize,
+        Self::Admin,
+    ];
 
     /// Returns what the right allows, as it stands before a log's name in a message.
     pub(crate) fn action(self) -> &'static str {
@@ -50,6 +61,7 @@ impl Right {
             Self::Read => "read",
             Self::Append => "append to",
             Self::Create => "create",
+            Self::Summarize => "summarize",
             Self::Admin => "delete, change or import into",
         }
     }
@@ -60,17 +72,26 @@ impl Right {
             Self::Read => "`read`",
             Self::Append => "`append`",
             Self::Create => "`create`",
+            Self::Summarize => "`summarize`",
             Self::Admin => "`admin`",
         }
     }
 }
 
 impl Rights {
+    pub(super) fn to_create(streams: &[String]) -> Self {
+        Self {
+            create: streams.to_vec(),
+            ..Self::default()
+        }
+    }
+
     fn given(&self, right: Right) -> &[String] {
         match right {
             Right::Read => &self.read,
             Right::Append => &self.append,
             Right::Create => &self.create,
+            Right::Summarize => &self.summarize,
             Right::Admin => &self.admin,
         }
     }
@@ -80,6 +101,7 @@ impl Rights {
             Right::Read => &mut self.read,
             Right::Append => &mut self.append,
             Right::Create => &mut self.create,
+            Right::Summarize => &mut self.summarize,
             Right::Admin => &mut self.admin,
         }
         .extend(patterns);

@@ -67,6 +67,36 @@ impl Directory {
         self.disk.identity(path).is_some()
     }
 
+    fn read_with(
+        &self,
+        file: &str,
+        read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    ) -> Result<Option<Vec<u8>>> {
+        let file = self.path.join(file);
+        match read(&file) {
+            // Report the file as missing only if the server's directory is still in place.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.check_in_charge().map(|()| None)
+            }
+            read => read
+                .map(Some)
+                .map_err(|error| failed("read", &file, &error)),
+        }
+    }
+
+    /// Removes a file, and what an interrupted replacement has left of it. Syncs nothing.
+    fn unlink(&self, file: &str) -> Result<()> {
+        self.check_in_charge()?;
+        for file in [&format!("{file}.new"), file].map(|name| self.path.join(name)) {
+            let removed = match self.disk.exists(&file) {
+                Ok(true) => self.disk.remove_file(&file),
+                missing => missing.map(drop),
+            };
+            removed.map_err(|error| failed("remove", &file, &error))?;
+        }
+        Ok(())
+    }
+
     /// Replaces a file durably with the one that `write` creates at the given path.
     fn replace(&self, file: &str, write: impl FnOnce(&Path) -> io::Result<()>) -> Result<()> {
         self.check_in_charge()?;
@@ -142,16 +172,18 @@ impl HomeBackend for Directory {
     }
 
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        let file = self.path.join(file);
-        match self.disk.read(&file) {
-            // Report the file as missing only if the server's directory is still in place.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.check_in_charge().map(|()| None)
-            }
-            read => read
-                .map(Some)
-                .map_err(|error| failed("read", &file, &error)),
-        }
+        self.read_with(file, |path| self.disk.read(path))
+    }
+
+    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
+        self.read_with(file, |path| self.disk.read_start(path, bytes))
+    }
+
+    fn remove(&self, file: &str) -> Result<()> {
+        self.unlink(file)?;
+        // Sync even if the file was missing: an earlier call may have failed here.
+        let synced = self.disk.sync_directory(&self.path);
+        synced.map_err(|error| failed("sync", &self.path, &error))
     }
 
     fn write(&self, file: &str, content: &[u8]) -> Result<()> {
@@ -175,13 +207,7 @@ impl HomeBackend for Directory {
         if let Ok(bytes @ 1..) = usize::try_from(bytes) {
             return self.write(SPARE_FILE, &vec![0; bytes]);
         }
-        self.check_in_charge()?;
-        let files = [SPARE_FILE, &format!("{SPARE_FILE}.new")].map(|name| self.path.join(name));
-        for file in files.iter().filter(|file| self.exists(file)) {
-            let removed = self.disk.remove_file(file);
-            removed.map_err(|error| failed("remove", file, &error))?;
-        }
-        Ok(())
+        self.unlink(SPARE_FILE)
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {

@@ -2,7 +2,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io::{self, Read, Write},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -37,6 +37,10 @@ pub(crate) trait Disk: Send + Sync {
     /// Copies a log, which may be in use, durably to a new directory.
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()>;
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
+    /// Like [`Disk::read`], but may stop after this many bytes.
+    fn read_start(&self, file: &Path, _bytes: usize) -> io::Result<Vec<u8>> {
+        self.read(file)
+    }
     /// Creates or overwrites a file, and syncs its content.
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()>;
     /// Like [`Disk::write`], for a file that only its owner may read.
@@ -104,6 +108,11 @@ impl Disk for FileSystem {
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
         fs::read(file)
+    }
+
+    fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {
+        let (mut file, mut start) = (File::open(file)?.take(bytes as u64), Vec::new());
+        file.read_to_end(&mut start).map(|_| start)
     }
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {

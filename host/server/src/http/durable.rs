@@ -20,15 +20,16 @@ use axum::{
 use proglog::Offset;
 use serde::Serialize;
 
-use self::request::{create_request, cursor_bytes, cursor_text};
+use self::request::{create_request, cursor_bytes};
 pub(super) use self::{
     append::append,
     broadcast::Groups,
+    cache::expected_end,
     follow::{follow, follow_listed},
     read::read,
-    request::parse_cursor,
+    request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, json, records};
+use super::{call::Call, conditions, forwarded, json, query::Query, records};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
@@ -50,6 +51,8 @@ const TTL: HeaderName = HeaderName::from_static("stream-ttl");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("stream-expires-at");
 const RETAIN_BYTES: HeaderName = HeaderName::from_static("stream-retain-bytes");
 const RETAIN_SECONDS: HeaderName = HeaderName::from_static("stream-retain-seconds");
+const COMPACT: HeaderName = HeaderName::from_static("stream-compact");
+const TOMBSTONE_SECONDS: HeaderName = HeaderName::from_static("stream-tombstone-seconds");
 const FORKED_FROM: HeaderName = HeaderName::from_static("stream-forked-from");
 const FORK_OFFSET: HeaderName = HeaderName::from_static("stream-fork-offset");
 const FORK_SUB_OFFSET: HeaderName = HeaderName::from_static("stream-fork-sub-offset");
@@ -70,6 +73,13 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
     call.check_stored_headers()?;
     let mut create = create_request(&call.head.headers)?;
+    if create.retention.compact_tombstone_seconds.is_some()
+        && call.server.streams()?.home().backend.path().is_none()
+    {
+        let message =
+            "NATS cannot compact a stream; leave out Stream-Compact, and store summaries instead";
+        return Err(ServerError::protocol(501, "unsupported", message));
+    }
     let source = create.fork.as_ref().map(|fork| &fork.name);
     source
         .map(|name| call.require(Right::Read, LogName::Stream(name)))
@@ -146,7 +156,7 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
     let stream = stream_of(&call)?;
     let bounds = stream.log().bounds().await?;
     let mut headers = describe(&stream, &bounds);
-    let etag = cache::etag(&stream, &bounds, bounds.lowest, bounds.end(), "");
+    let etag = cache::etag(&bounds, bounds.lowest, bounds.end(), "");
     let status = match conditions::is_unmodified(&call.head.headers, &etag)? {
         true => StatusCode::NOT_MODIFIED,
         false => StatusCode::OK,
@@ -157,9 +167,12 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
         (TTL, expiry.ttl_seconds),
         (RETAIN_BYTES, retention.retain_bytes),
         (RETAIN_SECONDS, retention.retain_seconds),
+        (TOMBSTONE_SECONDS, retention.compact_tombstone_seconds),
     ] {
         headers.extend(number.map(|number| (name, number.into())));
     }
+    let by_key = (COMPACT, HeaderValue::from_static("key"));
+    headers.extend(retention.compact_tombstone_seconds.map(|_| by_key));
     headers.extend(
         expiry
             .expires_at
@@ -171,11 +184,25 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
     let (streams, visible) = (Arc::clone(call.server.streams()?), call.visibility());
-    let list = move |_: &_| list_visible(&streams, visible);
+    let names = ["prefix", "after", "limit"];
+    let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
+    let [prefix, after] = ["prefix", "after"].map(|it| query.take(it).unwrap_or_default());
+    let limit = match query.number("limit")? {
+        Some(0) => return Err(ServerError::invalid("limit=0 is invalid; give at least 1")),
+        limit => limit
+            .and_then(|it| it.try_into().ok())
+            .unwrap_or(usize::MAX),
+    };
+    let is_wanted = move |name: &str| name.starts_with(&prefix) && *name > *after && visible(name);
+    let list = move |_: &_| list_visible(&streams, is_wanted, limit);
     blocking::run_long(Work::Search, &call.server.searches, list).await
 }
 
-fn list_visible(streams: &Streams, visible: impl Fn(&str) -> bool) -> Outcome<Response> {
+fn list_visible(
+    streams: &Streams,
+    visible: impl Fn(&str) -> bool,
+    limit: usize,
+) -> Outcome<Response> {
     #[derive(Serialize)]
     struct Listed<'a> {
         name: &'a str,
@@ -194,9 +221,16 @@ fn list_visible(streams: &Streams, visible: impl Fn(&str) -> bool) -> Outcome<Re
         /// The number of streams that are not listed because they cannot be read.
         #[serde(skip_serializing_if = "Option::is_none")]
         damaged: Option<NonZero<usize>>,
+        /// The `after` of the next page, if there is one.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        next: Option<&'a str>,
     }
-    let (all, damaged) = (streams.list(visible), streams.damaged_count());
-    let streams = all.iter().map(|stream| {
+    let (all, damaged) = (
+        streams.list(visible, limit.saturating_add(1)),
+        streams.damaged_count(),
+    );
+    let next = (all.len() > limit).then(|| &*all[limit - 1].config.name);
+    let streams = all.iter().take(limit).map(|stream| {
         let bounds = stream.known_bounds();
         Listed {
             name: &stream.config.name,
@@ -209,6 +243,7 @@ fn list_visible(streams: &Streams, visible: impl Fn(&str) -> bool) -> Outcome<Re
     json(&List {
         streams: streams.collect(),
         damaged: NonZero::new(damaged),
+        next,
     })
 }
 
@@ -230,7 +265,7 @@ fn describe(stream: &Stream, bounds: &Bounds) -> HeaderMap {
     headers
 }
 
-fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
+pub(super) fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
     if let Ok(next) = HeaderValue::from_bytes(&cursor_bytes(next)) {
         headers.insert(NEXT_OFFSET, next);
     }
@@ -288,6 +323,8 @@ pub(super) fn allowed_headers() -> Vec<HeaderName> {
         EXPIRES_AT,
         RETAIN_BYTES,
         RETAIN_SECONDS,
+        COMPACT,
+        TOMBSTONE_SECONDS,
         CLOSED,
         FORKED_FROM,
         FORK_OFFSET,
@@ -317,6 +354,8 @@ pub(super) fn exposed_headers() -> Vec<HeaderName> {
         EXPIRES_AT,
         RETAIN_BYTES,
         RETAIN_SECONDS,
+        COMPACT,
+        TOMBSTONE_SECONDS,
         SSE_DATA_ENCODING,
         PRODUCER_EPOCH,
         PRODUCER_SEQ,

@@ -202,7 +202,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
                 Append {
                     records,
                     options,
-                    expected_end: None,
+                    ..Append::default()
                 },
                 memory,
             )
@@ -317,17 +317,18 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
-    let (log, _) = call.log()?;
+    let (log, stream) = call.log()?;
     let compaction = match without_bom(&call.small_body().await?.0) {
         [] => Compaction::new(),
         bytes => serde_json::from_slice(bytes).map_err(|error| {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
         })?,
     };
-    json(
-        &log.call(move |log| log.mutate(Change::Compact, |engine| engine.compact(&compaction)))
-            .await?,
-    )
+    let compacted = log.call(move |log| match stream {
+        Some(stream) => stream.compact(compaction),
+        None => log.mutate(Change::Compact, |engine| engine.compact(&compaction)),
+    });
+    json(&compacted.await?)
 }
 
 pub(super) async fn effects(call: Call) -> Outcome<Response> {

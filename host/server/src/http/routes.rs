@@ -15,7 +15,7 @@ use super::grpc;
 use super::{
     Server, access, admission, book,
     call::{Call, Params},
-    durable, health, openapi, positions, readers, records, tokens,
+    durable, health, openapi, positions, readers, records, summaries, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -39,6 +39,7 @@ const APPEND: Option<&[Right]> = Some(&[Right::Append]);
 /// For routes that append-only clients also use, to find out where to resume.
 const APPEND_OR_READ: Option<&[Right]> = Some(&[Right::Append, Right::Read]);
 const CREATE: Option<&[Right]> = Some(&[Right::Create]);
+const SUMMARIZE: Option<&[Right]> = Some(&[Right::Summarize]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
 macro_rules! routes {
@@ -78,6 +79,10 @@ pub(super) const REST: &[Route] = routes! {
     DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
     POST   "/v1/producers/{id}/{*name}"      APPEND         book::ship,        "Append the records of another log to a stream";
+    GET    "/v1/removals/{*name}"            READ           summaries::removals, "Get a stream's revision, gaps and summary";
+    GET    "/v1/summary/{*name}"             READ           summaries::read,   "Get a stream's summary";
+    PUT    "/v1/summary/{*name}"             SUMMARIZE      summaries::store,  "Replace a stream's first records by a summary";
+    DELETE "/v1/summary/{*name}"             SUMMARIZE      summaries::withdraw, "Withdraw a stream's summary";
     GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
     POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state";
     POST   "/v1/positions[/{*name}]"         APPEND         positions::exchange, "Store and get the positions of followed files";
@@ -187,7 +192,10 @@ impl Route {
     }
 
     fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {
-        if self.path.starts_with("/v1/stream") || self.path == "/v1/follow" {
+        if self.path.starts_with("/v1/stream")
+            || self.path.starts_with("/v1/summary")
+            || self.path == "/v1/follow"
+        {
             durable::add_security_headers(headers);
         }
         // Shared caches must not store answers that needed a token.

@@ -151,10 +151,11 @@ impl ServedLog {
         };
         self.view.send_if_modified(|view| {
             let has_changed = journaling.next != view.bounds.next || !view.is_current;
+            let revision = view.bounds.revision;
             (view.bounds.next, view.is_current, view.opening) =
                 (journaling.next, true, journaling.opening);
             writer.policy.describe(&mut view.bounds);
-            has_changed && self.is_watched()
+            (has_changed || revision != view.bounds.revision) && self.is_watched()
         });
     }
 }

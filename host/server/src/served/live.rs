@@ -169,7 +169,7 @@ impl ServedLog {
     }
 
     /// Waits for the records after a chunk at the log's end, together with all other readers that do. Returns `None` if
-    /// the revision changes first, or the reader must read by itself. The future holds no place in any queue, so its
+    /// records are removed first, or the reader must read by itself. The future holds no place in any queue, so its
     /// caller may stop polling it.
     pub(crate) async fn read_after(
         self: &Arc<Self>,
@@ -180,7 +180,8 @@ impl ServedLog {
     ) -> Option<(Chunk, Bytes)> {
         let mut view = self.view.subscribe();
         let revised = pin!(async {
-            drop((view.wait_for(|it| it.bounds.revision != seen.bounds.revision)).await);
+            let mark = |it: &Bounds| (it.lowest, it.cuts, it.revision);
+            drop((view.wait_for(|it| mark(&it.bounds) != mark(&seen.bounds))).await);
         });
         self.read_shared(
             read,
@@ -193,9 +194,9 @@ impl ServedLog {
         .await
     }
 
-    /// Waits until a stream's end or revision differs from `seen`, or it is deleted.
+    /// Waits until a stream's offsets or revision differ from `seen`, or it is deleted.
     pub(crate) async fn changed(&self, seen: &Bounds) {
-        let mark = |it: &Bounds| (it.next, it.cuts, it.revision, it.is_deleted);
+        let mark = |it: &Bounds| (it.lowest, it.next, it.cuts, it.revision, it.is_deleted);
         let mut view = self.view.subscribe();
         drop(view.wait_for(|it| mark(&it.bounds) != mark(seen)).await);
     }

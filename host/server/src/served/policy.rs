@@ -20,6 +20,25 @@ pub(crate) enum Change {
     Skip,
     /// Replaces the policy's stored state. The policy then reloads that state.
     ReplaceState,
+    StoreSummary,
+    WithdrawSummary,
+}
+
+/// Describes an application's state, made of the records below an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Summary {
+    /// A random number.
+    pub(crate) id: u64,
+    /// `None` if it is unknown, because of damage.
+    pub(crate) offset: Option<Offset>,
+    pub(crate) bytes: u64,
+}
+
+impl Summary {
+    /// Returns whether the summary may have been made of the record at this offset.
+    pub(crate) fn covers(&self, offset: Offset) -> bool {
+        self.offset.is_none_or(|end| offset < end)
+    }
 }
 
 /// Decides which appends a log accepts, and derives state from the log's records. All methods are called under the
@@ -73,9 +92,14 @@ pub(crate) trait Policy: Send {
         Ok(true)
     }
 
-    /// Updates the policy's state after a change.
-    fn changed(&mut self, _engine: &dyn Engine) -> Outcome<()> {
+    /// Updates the policy's state after a change, also after one that has failed.
+    fn finish(&mut self, _engine: &dyn Engine, _change: Change) -> Outcome<()> {
         Ok(())
+    }
+
+    /// Returns whether the log has grown enough to compact itself.
+    fn needs_compaction(&self) -> bool {
+        false
     }
 
     /// Returns whether enough was appended to call [`Policy::maintain`].

@@ -2,7 +2,7 @@
 
 use std::{
     ops::Range,
-    sync::{Arc, TryLockError, atomic::Ordering::SeqCst},
+    sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst},
     time::Instant,
 };
 
@@ -32,6 +32,8 @@ pub(crate) struct Append {
     pub(crate) options: AppendOptions,
     /// If set, the append fails unless the stream currently ends at this cursor.
     pub(crate) expected_end: Option<Cursor>,
+    /// If set, the append fails with `ProducerGap` unless the last sequence of the records' source is in this range.
+    pub(crate) expected_sequence: Option<Range<Option<u64>>>,
 }
 
 impl Append {
@@ -368,7 +370,16 @@ impl ServedLog {
         change: Change,
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
-        let _alone = self.pause_maintenance();
+        self.mutate_alone(&self.pause_maintenance(), change, apply)
+    }
+
+    /// Like [`ServedLog::mutate`], for a caller that has [paused](ServedLog::pause_maintenance) other changes.
+    pub(crate) fn mutate_alone<T>(
+        &self,
+        _alone: &MutexGuard<'_, ()>,
+        change: Change,
+        apply: impl FnOnce(&dyn Engine) -> Result<T>,
+    ) -> Outcome<Option<T>> {
         let mut writer = lock(&self.writer);
         let open = self.ready(&mut writer)?;
         let engine = open.engine();
@@ -407,18 +418,23 @@ impl ServedLog {
         };
         let applied = applied.map_err(|error| self.with_bounds(error, engine));
         writer.note(&applied);
-        self.view
-            .send_modify(|view| view.bounds.revision = view.bounds.revision.wrapping_add(1));
         // The following steps do not affect the result. If one of them fails, the next request repeats it.
         let followed = self.ready(&mut writer).and_then(|_| {
+            let finished = writer.policy.finish(engine, change);
             self.publish(&writer)?;
-            writer.policy.changed(engine)?;
+            finished?;
             if is_cut {
                 self.settle(&mut writer, engine)
             } else {
                 Ok(())
             }
         });
+        // Only a policy has a durable revision, and after a failure the view may lack it.
+        if self.is_shared {
+            (self.view).send_modify(|view| view.bounds.revision = crate::random());
+        } else if followed.is_err() {
+            self.unpublish(&mut writer);
+        }
         self.report(&mut writer, &followed);
         applied.map(Some)
     }
@@ -450,6 +466,10 @@ impl ServedLog {
             });
             self.report(writer, &done);
         }
+    }
+
+    pub(crate) fn needs_compaction(&self) -> bool {
+        lock(&self.writer).policy.needs_compaction()
     }
 
     /// Returns the error of the last append, if the log itself failed.
@@ -495,9 +515,6 @@ impl ServedLog {
                     Err(ServerError::NoSuchStream) => return Err(self.gone()),
                     opened => opened?,
                 };
-                // Another program may have redacted a record while the log was closed.
-                self.view
-                    .send_modify(|view| view.bounds.revision = crate::random());
                 self.hidden_from.store(u64::MAX, SeqCst);
                 Arc::clone(writer.open.insert(open))
             }
@@ -548,13 +565,14 @@ impl ServedLog {
         };
         let (lowest, next) = self.visible(open.engine())?;
         self.view.send_if_modified(|view| {
-            let has_changed = next != view.bounds.next || !view.is_current;
+            let (before, revision) = ((view.bounds.lowest, view.bounds.next), view.bounds.revision);
+            let has_changed = (lowest, next) != before || !view.is_current;
             view.bounds.cuts += u64::from(next < view.bounds.next);
             (view.bounds.lowest, view.bounds.next) = (lowest, next);
             writer.policy.describe(&mut view.bounds);
             view.is_current = true;
             view.open.get_or_insert_with(|| Arc::clone(open));
-            has_changed && self.is_watched()
+            (has_changed || revision != view.bounds.revision) && self.is_watched()
         });
         Ok(())
     }

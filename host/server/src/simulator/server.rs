@@ -98,7 +98,7 @@ impl Server {
 
     pub(super) fn close_logs(&self) {
         let _entered = self.runtime.enter();
-        let streams = self.streams.list(|_| true);
+        let streams = self.streams.list(|_| true, usize::MAX);
         (streams.iter().filter_map(|it| it.awake_log())).for_each(|log| log.close_if_unused());
     }
 

@@ -16,7 +16,7 @@ use proglog::Options;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Config, Stream, Streams};
+use super::{Config, Stream, Streams, summary};
 use crate::{
     Engine, Mode, Outcome, Quota, Quotas, Result, blocking, lock,
     quota::{exceeded, noun, raise},
@@ -363,7 +363,11 @@ impl Streams {
             _ => home.open(Mode::Read, Options::new()),
         };
         let bytes = log.and_then(|it| store_bytes(&*it));
-        usage.set_if(bytes.unwrap_or(0), |old| old == UNMEASURED);
+        let summary = summary::describe(home)
+            .ok()
+            .flatten()
+            .map_or(0, |it| it.bytes);
+        usage.set_if(bytes.unwrap_or(0) + summary, |old| old == UNMEASURED);
     }
 }
 
@@ -408,6 +412,8 @@ impl Streams {
                 let bytes = usage.bytes.load(SeqCst);
                 let effects = stream.removed_effects().unwrap_or_default();
                 let removed: u64 = effects.iter().map(|it| it.bytes()).sum();
+                let summary = summary::describe(&stream.file.home).ok().flatten();
+                let removed = removed + summary.map_or(0, |it| it.bytes);
                 // Appends count an estimate of their frames.
                 if let Ok(stored) = stream.log().inspect(|log, _| Ok(store_bytes(log)?))
                     && !(stored / 2..=(stored + removed) * 2).contains(&bytes)

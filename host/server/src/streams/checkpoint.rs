@@ -5,13 +5,15 @@
 
 use std::ops::Range;
 
-use proglog::{Offset, Record};
+use proglog::Offset;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Stream,
     accounts::store_bytes,
+    revision::Revision,
     state::{Effect, State, drop_overridden},
+    summary::is_redacted,
 };
 use crate::{
     Engine, ErrorKind, Home, Outcome, Result, ServerError,
@@ -32,10 +34,15 @@ pub(crate) struct Checkpoint {
     last: Option<String>,
     /// The effects of removed records, in offset order. Missing in files written by the first release.
     removed: Option<Vec<Effect>>,
+    #[serde(default)]
+    pub(super) revision: Revision,
+    /// The size of the stores after the last compaction.
+    #[serde(default)]
+    pub(super) compacted_bytes: u64,
     #[serde(rename = "memory")]
     pub(super) state: State,
-    /// Whether the file describes records that the log no longer has. If so, the file must be rewritten before their
-    /// offsets are reused.
+    /// Whether the file describes records that the log no longer has, or has an old revision. If so, the file must be
+    /// rewritten before offsets are reused.
     #[serde(skip)]
     pub(super) is_stale: bool,
     /// The size of the file when it was last written.
@@ -78,7 +85,13 @@ impl Checkpoint {
             && fingerprint_before(engine, this.end)?
                 .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
         this.missing = was_cut.then_some(next..this.end);
-        let mut earlier = Vec::new();
+        // NATS rewrites nothing, and has no segments to compare.
+        let is_rewritten =
+            home.backend.path().is_some() && !this.revision.matches(engine, this.end.max(own))?;
+        let (mut earlier, is_revised) = (
+            Vec::new(),
+            this.is_stale || was_cut || was_replaced || is_rewritten,
+        );
         if was_cut || was_replaced || !adopted.is_empty() {
             // If records were replaced, replay the log. Keep only the effects of removed records, which it lacks.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
@@ -90,7 +103,10 @@ impl Checkpoint {
             (this.end, this.is_stale) = (Offset(0), true);
         }
         let mut earlier = earlier.into_iter().peekable();
-        let damage = sound_records(engine, this.end.max(own)..next, |record| {
+        let start = this.end.max(own).max(engine.lowest_offset()?);
+        let mut absent = next.0.saturating_sub(start.0);
+        let damage = sound_records(engine, start..next, |record| {
+            absent = absent.saturating_sub(1);
             while let Some(effect) = earlier.next_if(|it| it.offset < record.offset()) {
                 this.state.apply(effect);
             }
@@ -98,7 +114,16 @@ impl Checkpoint {
         })?;
         earlier.for_each(|effect| this.state.apply(effect));
         damage.inspect(|error| METRICS.report_damage(&home.to_string(), error));
+        if is_revised || absent > 0 {
+            this.revise();
+        }
         Ok(this)
+    }
+
+    /// Begins a new revision. It is durable once the file is stored.
+    pub(super) fn revise(&mut self) {
+        self.revision.renew();
+        self.is_stale = true;
     }
 
     /// Returns the size of the removed records' effects. It counts toward the limits like the stores.
@@ -116,40 +141,59 @@ impl Checkpoint {
         match change {
             Change::RemoveBefore(offset) => {
                 let mut has_effects = false;
+                if offset <= engine.lowest_offset()? {
+                    return Ok(false);
+                }
+                // NATS has one segment, and removes blocks of it.
+                let kept = engine
+                    .locate(offset)
+                    .map_or(offset, |it| it.segment.min(offset));
                 // A crash may interrupt the removal, so note each segment's effects separately.
-                for segment in engine.segments()?.iter().filter(|it| it.next <= offset) {
+                for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
                     has_effects |= self.note_removal(
                         engine,
-                        segment.base.max(own)..segment.next,
+                        segment.base.max(own)..segment.next.min(kept),
                         true,
-                        |_| true,
                     )?;
                 }
                 Ok(has_effects)
             }
             Change::Redact(offset) => {
-                self.note_removal(engine, offset.max(own)..offset.next(), false, |_| true)
+                self.note_removal(engine, offset.max(own)..offset.next(), false)
             }
-            Change::Compact => self.note_removal(engine, own..Offset(u64::MAX), false, |it| {
-                it.key().is_some()
-            }),
-            Change::CutAfter(_) | Change::Skip | Change::ReplaceState => Ok(false),
+            Change::Compact => self.note_compaction(engine),
+            Change::CutAfter(_)
+            | Change::Skip
+            | Change::ReplaceState
+            | Change::StoreSummary
+            | Change::WithdrawSummary => Ok(false),
         }
     }
 
-    /// Saves the effects of the records in `offsets` that `goes` selects for removal. Set `whole` if the records are
+    /// Saves the last effect of each source, in place of its earlier ones: only shipped records have both a key and an
+    /// effect. After a cut, a source may therefore send compacted records again, but no redacted one.
+    fn note_compaction(&mut self, engine: &dyn Engine) -> Result<bool> {
+        let (lowest, mut last) = (engine.lowest_offset()?, self.state.effects(self.end));
+        last.retain(Effect::is_shipped);
+        let removed = self.removed.get_or_insert_default();
+        removed
+            .retain(|it| !it.is_shipped() || it.offset < lowest || is_redacted(engine, it.offset));
+        removed.append(&mut last);
+        Ok(!self.state.is_empty())
+    }
+
+    /// Saves the effects of the records in `offsets`, before their removal. Set `whole` if the records are
     /// removed atomically; only each producer's last effect is then saved. Returns whether the file must be written.
     fn note_removal(
         &mut self,
         engine: &dyn Engine,
         offsets: Range<Offset>,
         whole: bool,
-        goes: impl Fn(&Record) -> bool,
     ) -> Result<bool> {
         let mut effects = Vec::new();
         if !self.state.is_empty() {
             sound_records(engine, offsets, |record| {
-                effects.extend(Some(Effect::of(record)).filter(|it| !it.is_none() && goes(record)));
+                effects.extend(Some(Effect::of(record)).filter(|it| !it.is_none()));
             })?;
         }
         if whole {
@@ -183,6 +227,7 @@ impl Checkpoint {
         });
         removed.append(&mut above);
         (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
+        self.revision.measure(engine)?;
         self.file_bytes = home.write_json(FILE, self)?;
         self.is_stale = false;
         Ok(())

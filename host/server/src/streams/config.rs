@@ -202,13 +202,16 @@ pub(crate) struct Expiry {
     pub(crate) expires_at: Option<String>,
 }
 
-/// The limits beyond which a stream's oldest segments are removed.
+/// Which of its records a stream removes by itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamRetention {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retain_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retain_seconds: Option<u64>,
+    /// Set if the stream compacts itself by key: how long it keeps tombstones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) compact_tombstone_seconds: Option<u64>,
 }
 
 impl StreamRetention {

@@ -297,9 +297,10 @@ impl Streams {
         requests: &[Append],
     ) -> Outcome<()> {
         if let Some(source) = source {
-            source
-                .log()
-                .inspect(|engine, _| self.copy(source, engine, home, config))?;
+            source.log().inspect(|engine, bounds| {
+                self.copy(source, engine, home, config)?;
+                source.bequeath_summary(&bounds, config.own_start(), home)
+            })?;
         }
         let engine = self.settings.open(home, config, Offset(0))?;
         for Append { records, .. } in requests.iter().filter(|it| !it.records.is_empty()) {
@@ -344,14 +345,18 @@ impl Streams {
     }
 }
 
-/// Estimates the size of a stream's records below an offset.
+/// Estimates the size of a stream's records and summary below an offset.
 fn bytes_below(stream: &Stream, end: Offset) -> Outcome<u64> {
-    let segments = stream.log().inspect(|engine, _| Ok(engine.segments()?))?;
+    let (segments, summary) =
+        (stream.log()).inspect(|engine, it| Ok((engine.segments()?, it.summary)))?;
+    let summary = summary
+        .filter(|it| !it.covers(end))
+        .map_or(0, |it| it.bytes);
     let bytes = segments.iter().filter(|it| it.base < end).map(|it| {
         let (below, all) = (end.min(it.next).0 - it.base.0, it.next.0 - it.base.0);
         u128::from(it.store_bytes) * u128::from(below) / u128::from(all.max(1))
     });
-    Ok(u64::try_from(bytes.sum::<u128>()).unwrap_or(u64::MAX))
+    Ok(u64::try_from(bytes.sum::<u128>() + u128::from(summary)).unwrap_or(u64::MAX))
 }
 
 /// Returns the request that appends a new stream's messages.

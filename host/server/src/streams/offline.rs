@@ -4,7 +4,7 @@ use std::path::Path;
 
 use proglog::{Clock, Offset};
 
-use super::{Config, checkpoint::Checkpoint, clock::ServerClock};
+use super::{Config, checkpoint::Checkpoint, clock::ServerClock, redact::check_segment, summary};
 use crate::{
     Engine, EngineKind, Home, Result,
     served::{Change, Readers},
@@ -26,7 +26,7 @@ pub enum Removal {
 
 /// Calls `remove` to remove records from `log`, which is the open log in `directory`. If the directory belongs to a
 /// stream, the result is the same as if the server had removed the records: the stream keeps its producers and its
-/// closed state, and its readers detect a truncation.
+/// closed state, its readers detect a truncation, and a summary that may contain the records is withdrawn.
 ///
 /// # Errors
 ///
@@ -53,12 +53,32 @@ pub fn remove_records<T>(
             Removal::Outdated => Change::Compact,
         };
         let mut checkpoint = Checkpoint::load(log, &home, own, Vec::new())?;
-        if checkpoint.note_change(log, own, change)? {
+        let summary = summary::describe(&home)?.filter(|it| match removal {
+            Removal::At(offset) => offset < end && summary::may_contain(it, log, offset),
+            _ => false,
+        });
+        let is_revised = matches!(removal, Removal::At(_) | Removal::Outdated);
+        if is_revised {
+            checkpoint.revise();
+        }
+        if checkpoint.note_change(log, own, change)? || is_revised {
             checkpoint.store(log, &home)?;
+        }
+        if let Removal::At(offset) = removal {
+            if summary.is_some() {
+                check_segment(log, offset)?;
+                home.backend.remove(summary::FILE)?;
+            }
+            summary::remove_leftover(&home)?;
         }
     }
     let removed = remove()?;
-    let next = log.next_offset()?;
+    let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
+    if let Some(offset) = summary::describe(&home)?.and_then(|it| it.offset)
+        && !(lowest..=next).contains(&offset)
+    {
+        home.backend.remove(summary::FILE)?;
+    }
     if next < end {
         Readers::new(Some(home.clone())).move_back_to(next)?;
         if let Some(mut config) = config {

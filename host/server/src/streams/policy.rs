@@ -10,15 +10,16 @@ use proglog::{Durability, GapCause, Offset, Options, ProducerLast, Retention};
 
 use super::{
     Settings,
-    accounts::store_bytes,
     checkpoint::{Checkpoint, fingerprint},
-    config::{Config, ConfigFile, Intent, StreamRetention},
+    compact::{begin_segment, step_bytes},
+    config::{Config, ConfigFile, Intent},
     state::Effect,
+    summary,
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
-    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, Tail, flush},
+    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, Summary, Tail, flush},
 };
 
 /// A checkpoint is written after this many appended bytes, so that opening a stream after a crash is fast.
@@ -38,8 +39,13 @@ pub(super) struct StreamPolicy {
     checkpoint: Checkpoint,
     /// The offset after the last record that the state includes.
     next: Offset,
-    /// The approximate size of the stores.
+    /// The summary in the stream's home. It is void if a cut or retention has separated it from the records.
+    summary: Option<Arc<Summary>>,
+    /// The approximate size of the stores and the summary.
     store_bytes: u64,
+    /// `store_bytes` after the last compaction, and by how much it must grow until the next.
+    compacted_bytes: u64,
+    compaction_step_bytes: u64,
     /// [`Checkpoint::removed_bytes`] as of the last removal.
     removed_bytes: u64,
     bytes_since_checkpoint: u64,
@@ -57,7 +63,10 @@ impl StreamPolicy {
             lives: Arc::default(),
             checkpoint: Checkpoint::default(),
             next: Offset(0),
+            summary: None,
             store_bytes: 0,
+            compacted_bytes: 0,
+            compaction_step_bytes: step_bytes(0, 0),
             removed_bytes: 0,
             bytes_since_checkpoint: 0,
             bytes_since_retention: 0,
@@ -114,7 +123,7 @@ impl StreamPolicy {
 
     /// Returns whether the stream's owner has no room for `bytes` more, but retention may make some.
     fn must_retain_for_owner(&self, bytes: u64) -> bool {
-        self.config.retention != StreamRetention::default()
+        self.config.retention.of_log() != Retention::new()
             && self.bytes_since_retention > 0
             && self.check_owner(bytes).is_err()
     }
@@ -139,6 +148,37 @@ impl StreamPolicy {
             engine.enforce_retention_with(&retention, Some(now_ms))?;
         }
         self.changed(engine)
+    }
+
+    /// Updates the sizes after a removal, and drops a summary whose next records were removed.
+    fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        let (segments, lowest) = (engine.segments()?, engine.lowest_offset()?);
+        if self.summary_offset().is_some_and(|it| it < lowest) {
+            self.summary = None;
+            // Ignore errors: the lowest offset never falls, so the summary stays void.
+            let _ = self.file.home.backend.remove(summary::FILE);
+        }
+        self.next = engine.next_offset()?;
+        self.removed_bytes = self.checkpoint.removed_bytes();
+        let sizes = segments.iter().map(|it| it.store_bytes);
+        self.set_store_bytes(sizes.chain(self.summary.as_ref().map(|it| it.bytes)).sum());
+        self.compacted_bytes = self.checkpoint.compacted_bytes.min(self.store_bytes);
+        self.checkpoint.compacted_bytes = self.compacted_bytes;
+        self.compaction_step_bytes = step_bytes(self.compacted_bytes, segments.len());
+        Ok(())
+    }
+
+    fn summary_offset(&self) -> Option<Offset> {
+        self.summary.as_ref()?.offset
+    }
+
+    fn read_summary(&mut self) -> Result<()> {
+        self.summary = summary::describe(&self.file.home)?.map(Arc::new);
+        Ok(())
+    }
+
+    fn compacts_itself(&self) -> bool {
+        self.config.retention.compact_tombstone_seconds.is_some()
     }
 
     fn refresh_config(&mut self) {
@@ -239,6 +279,7 @@ impl Policy for StreamPolicy {
                 &Error::new(ErrorKind::Corrupt, message),
             );
         }
+        self.read_summary()?;
         self.changed(engine)?;
         self.note_state_size();
         // Count all stored bytes toward the next retention run. Otherwise a stream that gets only a few appends each
@@ -248,6 +289,11 @@ impl Policy for StreamPolicy {
     }
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        if self.summary_offset() > Some(end) {
+            self.file.home.backend.remove(summary::FILE)?;
+            self.summary = None;
+            self.changed(engine)?;
+        }
         if self.checkpoint.is_stale {
             self.store_checkpoint(engine)?;
         }
@@ -271,6 +317,9 @@ impl Policy for StreamPolicy {
             return Ok(false);
         }
         self.recover(engine)?;
+        if self.summary_offset() > Some(self.next) {
+            return Ok(false);
+        }
         for record in tail.records() {
             self.checkpoint.state.apply(Effect::of(&record));
             self.count(record.offset().next(), record.frame().len() as u64);
@@ -321,6 +370,16 @@ impl Policy for StreamPolicy {
         let effect = last
             .map(|it| Effect::of_posted(self.next, it))
             .unwrap_or_default();
+        if let Some((expected, source)) = request
+            .expected_sequence
+            .as_ref()
+            .zip(effect.producer.as_ref())
+            && let last = self.checkpoint.state.last_seq(&source.id)
+            && !expected.contains(&last)
+        {
+            let (expected, received) = (last.map_or(0, |it| it.saturating_add(1)), source.seq);
+            return Err(ServerError::ProducerGap { expected, received });
+        }
         if self
             .checkpoint
             .state
@@ -388,6 +447,9 @@ impl Policy for StreamPolicy {
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
+        if matches!(change, Change::Compact) && self.compacts_itself() {
+            begin_segment(engine)?;
+        }
         match change {
             // Skip a truncation that would remove no messages. A close marker does not count as a message.
             Change::CutAfter(offset) if offset.next() >= self.end().offset => return Ok(false),
@@ -395,6 +457,11 @@ impl Policy for StreamPolicy {
                 self.begin_cut(engine, offset.next())?
             }
             Change::ReplaceState => self.store_checkpoint(engine)?,
+            // No crash may bring back a revision from before the summary, in which a device could store it again.
+            Change::WithdrawSummary => {
+                self.checkpoint.revise();
+                self.store_checkpoint(engine)?;
+            }
             _ if self
                 .checkpoint
                 .note_change(engine, self.config.own_start(), change)? =>
@@ -406,11 +473,37 @@ impl Policy for StreamPolicy {
         Ok(true)
     }
 
-    fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        self.next = engine.next_offset()?;
-        self.removed_bytes = self.checkpoint.removed_bytes();
-        self.set_store_bytes(store_bytes(engine)?);
+    fn finish(&mut self, engine: &dyn Engine, change: Change) -> Outcome<()> {
+        match change {
+            Change::Redact(_) | Change::Skip => self.checkpoint.revise(),
+            Change::Compact => {
+                self.checkpoint.revise();
+                // `changed` lowers this to the present size.
+                self.checkpoint.compacted_bytes = u64::MAX;
+            }
+            Change::StoreSummary | Change::WithdrawSummary => self.read_summary()?,
+            // The recovery after a cut has begun a revision.
+            Change::CutAfter(_) | Change::RemoveBefore(_) | Change::ReplaceState => {}
+        }
+        self.changed(engine)?;
+        if let Change::Redact(_) | Change::Compact = change {
+            self.store_checkpoint(engine)?;
+        }
         Ok(())
+    }
+
+    fn needs_compaction(&self) -> bool {
+        let (grown, step) = (
+            self.store_bytes.saturating_sub(self.compacted_bytes),
+            self.compaction_step_bytes,
+        );
+        // A stream that would reach a limit first must not wait so long.
+        let is_short = || {
+            let wanted = self.store_bytes.saturating_add(step);
+            self.settings.limits.bytes_max.is_some_and(|it| wanted > it)
+                || self.check_owner(step).is_err()
+        };
+        self.compacts_itself() && (grown >= step || grown >= step / 16 && is_short())
     }
 
     fn needs_maintenance(&self) -> bool {
@@ -441,6 +534,10 @@ impl Policy for StreamPolicy {
             .closed_at()
             .filter(|_| bounds.next >= self.next);
         bounds.inherited_below = self.config.own_start();
+        bounds.summary = (self.summary.clone()).filter(|it| it.offset <= Some(self.next));
+        let (number, summary) = (self.checkpoint.revision.number, bounds.summary.as_ref());
+        bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
+        bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
         if !Arc::ptr_eq(&bounds.lives, &self.lives) {
             bounds.lives = Arc::clone(&self.lives);
         }

@@ -4,7 +4,7 @@ use std::{collections::HashSet, fs, iter, path::PathBuf, sync::Arc};
 
 use proglog::{Offset, Record};
 
-use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent};
+use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
     access::sha256,
@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl Streams {
-    /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. The
-    /// stream's source and the source's other forks keep their copies. The result names only streams that `visible`
+    /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
+    /// their summaries that may contain it. The stream's source and the source's other forks keep their copies. The result names only streams that `visible`
     /// accepts.
     pub(crate) fn redact(
         &self,
@@ -37,9 +37,10 @@ impl Streams {
         // Sync first: a failed log may still show a buffered record that it will lose when it is reopened.
         stream.log().flush()?;
         let family = self.family(stream);
-        let Some(record) = record_at(stream, offset)? else {
+        let record = record_at(stream, offset)?;
+        if record.is_none() && !is_summarized(stream, offset)? {
             return Err(self.missing(&family, offset, visible));
-        };
+        }
         // Empty the journal first, so that no crash can leave the record there. It cannot return: `record_at` has
         // stored the stream's tail.
         if let Some(journal) = &self.settings.journal {
@@ -51,16 +52,14 @@ impl Streams {
         for member in &family[1..] {
             let is_dependent =
                 member.is_deleted() || self.sources(member).any(|it| Arc::ptr_eq(&it, stream));
-            match record_at(member, offset)
-                .map(|it| it.filter(|other| self.is_copy((stream, &record), (member, other))))
-            {
+            match self.copy_in(member, stream, offset, record.as_ref()) {
                 Ok(None) => {}
                 Ok(Some(copy)) if is_dependent => dependents.push((member, copy)),
                 Ok(Some(_)) | Err(_) => holders.push(member),
             }
         }
-        if !dependents.is_empty() {
-            check_segment(stream, offset)?;
+        if let Some(record) = record.as_ref().filter(|_| !dependents.is_empty()) {
+            (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
             let intent = Intent {
                 offset,
                 record: Some(sha256(record.frame())),
@@ -69,8 +68,9 @@ impl Streams {
                 .file
                 .update(|config| config.redacting = Some(Box::new(intent)))?;
         }
+        let mut copies = Copies::default();
         for (member, copy) in dependents {
-            match redact_in(member, &copy) {
+            match redact_in(member, offset, copy.as_ref(), &mut copies) {
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => holders.push(member),
                 Err(error) if !visible(&member.config.name) => {
                     return Err(of_another_stream(error));
@@ -79,9 +79,9 @@ impl Streams {
             }
         }
         are_left |= !self.delete_remains(&family) || !holders.is_empty();
-        are_left |= family.iter().any(|it| has_set_aside(it, &record));
+        are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));
         // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
-        are_left |= redact_in(stream, &record)?;
+        are_left |= redact_in(stream, offset, record.as_ref(), &mut copies)?;
         if stream.file.get().redacting.is_some() {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
@@ -92,7 +92,47 @@ impl Streams {
             .filter(|it| visible(it))
             .collect();
         names.sort();
-        Ok(Copies::new(are_left, names))
+        (copies.are_left, copies.streams) = (are_left, names);
+        Ok(copies)
+    }
+
+    /// Returns the copy that `member` has of a stream's record, or `Some(None)` if only its summary may have one.
+    /// `record` is `None` if that is so in the stream itself.
+    fn copy_in(
+        &self,
+        member: &Arc<Stream>,
+        stream: &Arc<Stream>,
+        offset: Offset,
+        record: Option<&Record>,
+    ) -> Outcome<Option<Option<Record>>> {
+        let other = record_at(member, offset)?;
+        let is_copy = match record.zip(other.as_ref()) {
+            Some((record, other)) => self.is_copy((stream, record), (member, other)),
+            None => {
+                self.life_of(stream, offset) == self.life_of(member, offset)
+                    && (other.is_some() || is_summarized(member, offset)?)
+            }
+        };
+        Ok(is_copy.then_some(other))
+    }
+
+    /// Returns the life in which a message was first appended. All its copies have the same.
+    fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> u64 {
+        let life = stream.file.get().lives.cursor(offset.next()).life;
+        let source = self
+            .with_sub_offset(stream, offset)
+            .and_then(|it| self.source_of(&it));
+        // A later life of the source has another message.
+        source.map_or(life, |it| self.life_of(&it, offset).min(life))
+    }
+
+    /// Returns the fork that appended a stream's record as a part of its source's, if it is such a record.
+    fn with_sub_offset(&self, stream: &Arc<Stream>, offset: Offset) -> Option<Arc<Stream>> {
+        // Find the stream that appended the record: the first one that did not inherit this offset.
+        let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+        let origin = line.find(|it| it.config.sub_offsets().start <= offset)?;
+        let is_uncut = stream.file.get().own_start.is_none_or(|cut| offset < cut);
+        (origin.config.sub_offsets().contains(&offset) && is_uncut).then_some(origin)
     }
 
     /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
@@ -119,12 +159,7 @@ impl Streams {
     fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
         // A fork with a sub-offset has appended the inherited part as new records, so compare values, not frames.
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
-            let offset = part.offset();
-            // Find the stream that appended the record: the first one that did not inherit this offset.
-            let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
-            let origin = line.find(|it| it.config.sub_offsets().start <= offset);
-            origin.is_some_and(|it| it.config.sub_offsets().contains(&offset))
-                && stream.file.get().own_start.is_none_or(|cut| offset < cut)
+            self.with_sub_offset(stream, part.offset()).is_some()
                 && !part.value().is_empty()
                 && whole.value().starts_with(part.value())
         };
@@ -177,7 +212,8 @@ impl Streams {
                 && !fork.is_leaving()
                 && visible(&fork.config.name)
                 && self.sources(fork).any(|it| Arc::ptr_eq(&it, stream))
-                && matches!(record_at(fork, offset), Ok(Some(_)))
+                && (matches!(record_at(fork, offset), Ok(Some(_)))
+                    || matches!(is_summarized(fork, offset), Ok(true)))
         };
         let forks: Vec<_> = family
             .iter()
@@ -250,6 +286,14 @@ fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
         .inspect(|engine, _| Ok(read_if_present(engine, offset)?))
 }
 
+/// Returns whether a stream's summary may contain its record at this offset.
+fn is_summarized(stream: &Stream, offset: Offset) -> Outcome<bool> {
+    stream.log().inspect(|engine, bounds| {
+        let summary = bounds.summary.filter(|_| offset < bounds.next);
+        Ok(summary.is_some_and(|it| summary::may_contain(&it, engine, offset)))
+    })
+}
+
 fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
     match engine.read(offset) {
         Err(error) if matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange) => {
@@ -259,11 +303,11 @@ fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>
     }
 }
 
-/// Returns whether this record may remain in a damaged store file that a repair has kept (`*.store.damaged-*`).
-fn has_set_aside(stream: &Stream, record: &Record) -> bool {
-    let is_set_aside = |path: &PathBuf| {
+/// Returns whether a record may remain in a damaged store or summary that a repair has kept.
+fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
+    let is_named = |path: &PathBuf, part| {
         path.file_name()
-            .is_some_and(|it| it.to_string_lossy().contains(".store.damaged-"))
+            .is_some_and(|it| it.to_string_lossy().contains(part))
     };
     let files = stream
         .file
@@ -271,35 +315,52 @@ fn has_set_aside(stream: &Stream, record: &Record) -> bool {
         .backend
         .path()
         .and_then(|it| fs::read_dir(it).ok());
-    let mut stores = files
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|it| it.path())
-        .filter(is_set_aside);
-    stores.any(|path| {
-        fs::read(path).map_or(true, |bytes| {
-            memchr::memmem::find(&bytes, record.value()).is_some()
-        })
+    let has_it = |store: &PathBuf| {
+        let both = record.and_then(|it| Some((it, fs::read(store).ok()?)));
+        both.is_none_or(|(record, bytes)| memchr::memmem::find(&bytes, record.value()).is_some())
+    };
+    let mut paths = files.into_iter().flatten().flatten().map(|it| it.path());
+    paths.any(|it| {
+        is_named(&it, "summary.damaged-") || is_named(&it, ".store.damaged-") && has_it(&it)
     })
 }
 
 /// Fails if the segment that holds `offset` is damaged, because a redaction could not rewrite that segment.
-fn check_segment(stream: &Stream, offset: Offset) -> Outcome<()> {
-    stream.log().inspect(|engine, _| {
-        let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
-        let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
-        sound_records(engine, offsets, |_| ())?.map_or(Ok(()), |damage| Err(damage.into()))
-    })
+pub(super) fn check_segment(engine: &dyn Engine, offset: Offset) -> Result<()> {
+    let segment = engine.segments()?.into_iter().rfind(|it| it.base <= offset);
+    let offsets = segment.map_or(offset..offset, |it| it.base..it.next);
+    sound_records(engine, offsets, |_| ())?.map_or(Ok(()), Err)
 }
 
-/// Redacts a record in one stream. Returns whether another log shares the file that held the record.
-fn redact_in(stream: &Stream, record: &Record) -> Outcome<bool> {
-    let offset = record.offset();
+/// Redacts a record in one stream, or only in its summary if the record is gone. Notes a withdrawn summary in `copies`.
+/// Returns whether another log shares the file that held the record.
+fn redact_in(
+    stream: &Stream,
+    offset: Offset,
+    record: Option<&Record>,
+    copies: &mut Copies,
+) -> Outcome<bool> {
+    // No summary may be stored between the withdrawal and the redaction.
+    let (log, home) = (stream.log(), &stream.file.home);
+    let alone = log.pause_maintenance();
+    // Keep the summary if the record cannot be redacted: on NATS, or in a damaged segment.
+    if is_summarized(stream, offset)? && (record.is_none() || home.backend.path().is_some()) {
+        let is_history_gone = log.inspect(|engine, bounds| {
+            record.map_or(Ok(()), |_| check_segment(engine, offset))?;
+            Ok(bounds.lowest > Offset(0))
+        })?;
+        stream.withdraw_summary(&log, &alone)?;
+        copies.is_summary_withdrawn = true;
+        copies.is_history_gone |= is_history_gone;
+    }
+    summary::remove_leftover(home)?;
+    let Some(record) = record else {
+        return Ok(false);
+    };
     // Since the record was read, a truncation may have removed it and its offset may have been reused.
     let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
         Some(now) if now.frame() == record.frame() => engine.redact(offset),
         _ => Ok(false),
     };
-    Ok(stream.log().mutate(Change::Redact(offset), redact)? == Some(true))
+    Ok(log.mutate_alone(&alone, Change::Redact(offset), redact)? == Some(true))
 }

@@ -17,7 +17,7 @@ use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, served::Journal};
 /// removes only whole segments.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
 /// The size of a record's entry in an index.
-const ENTRY_BYTES: u64 = 12;
+pub(super) const ENTRY_BYTES: u64 = 12;
 
 /// Limits on the space that the streams of a server take, so that no stream can fill the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use super::{Config, checkpoint, clock, home_of};
+use super::{Config, checkpoint, clock, home_of, summary};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Result,
     journal::{Backlog, created_streams},
@@ -10,7 +10,7 @@ use crate::{
     served::READERS_FILE,
 };
 
-/// The maximum number of attempts to copy a stream. The copy is retried if the stream is truncated during an attempt.
+/// The maximum number of attempts to copy a stream. The copy is retried if the stream is truncated or summarized during an attempt.
 const ATTEMPTS: usize = 5;
 
 /// Copies all streams from a server's directory to `copy`, which must have no streams. Each stream is copied as of one
@@ -83,9 +83,11 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
         // covers every record removed meanwhile.
         let readers = from.backend.read(READERS_FILE)?;
         let positions = from.backend.read(positions::FILE)?;
+        let summary = summary::describe(from)?;
         let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
         let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
-        if Config::read(from)?.as_ref() == Some(&config) {
+        let copied = copied.and_then(|()| from.copy_file(summary::FILE, &unfinished));
+        if Config::read(from)?.as_ref() == Some(&config) && summary::describe(from)? == summary {
             copied?;
             for (file, content) in [(READERS_FILE, readers), (positions::FILE, positions)] {
                 content.map_or(Ok(()), |it| unfinished.backend.write(file, &it))?;
@@ -98,6 +100,6 @@ fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
     }
     Err(Error::new(
         ErrorKind::Conflict,
-        format!("{from} was truncated during every attempt to copy it; try again"),
+        format!("{from} was truncated or summarized during every attempt to copy it; try again"),
     ))
 }

@@ -164,6 +164,13 @@ impl Effect {
         effect
     }
 
+    /// Returns whether this is only the effect of a record that was shipped from another log.
+    pub(super) fn is_shipped(&self) -> bool {
+        (self.producer.as_ref()).is_some_and(|it| it.id.starts_with(SOURCE_PREFIX))
+            && self.stream_seq.is_none()
+            && !self.closes
+    }
+
     /// Returns the records of a request with these messages and this effect.
     pub(crate) fn into_records(self, messages: Vec<Vec<u8>>) -> Vec<PostedRecord> {
         let mut records: Vec<_> = messages.into_iter().map(PostedRecord::from).collect();

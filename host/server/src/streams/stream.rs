@@ -12,7 +12,9 @@ use super::{
     Settings,
     accounts::Usage,
     config::{Config, ConfigFile, directory_name},
+    gaps::Gaps,
     policy::StreamPolicy,
+    settings::ENTRY_BYTES,
 };
 use crate::{
     Home, lock,
@@ -28,6 +30,8 @@ pub(crate) struct Stream {
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
     pub(super) settings: Arc<Settings>,
+    /// The content of `gaps.json`, while requests use the stream.
+    pub(super) gaps: Mutex<Option<Arc<Gaps>>>,
 }
 
 enum Served {
@@ -78,6 +82,7 @@ impl Stream {
             file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
             settings: Arc::clone(settings),
+            gaps: Mutex::default(),
             config,
         });
         stream.file.usage.iter().for_each(|it| it.link(&stream));
@@ -118,6 +123,11 @@ impl Stream {
         log
     }
 
+    /// Returns how many records fit into an index, and so into a batch.
+    pub(crate) fn batch_records_max(&self) -> usize {
+        usize::try_from(self.settings.options.index_bytes_max / ENTRY_BYTES).unwrap_or(usize::MAX)
+    }
+
     /// Returns the stream's served log, unless it rests.
     pub(crate) fn awake_log(&self) -> Option<Arc<ServedLog>> {
         match &*lock(&self.log) {
@@ -139,6 +149,7 @@ impl Stream {
         let Some(log) = self.awake_log().filter(|it| it.idle() > idle) else {
             return;
         };
+        *lock(&self.gaps) = None;
         log.close_if_unused();
         drop(log);
         let served = &mut *lock(&self.log);

@@ -24,8 +24,8 @@ const CLOSED_AT_ONCE: usize = 32;
 const SPARE_BYTES_MIN: u64 = 1 << 20;
 
 impl Streams {
-    /// Closes idle streams, enforces retention by age, and removes expired streams. Deletes the files of removed
-    /// streams after a day, or sooner if disk space is low. Call this every few seconds.
+    /// Closes idle streams, enforces retention by age, compacts streams, and removes expired ones. Deletes the files
+    /// of removed streams after a day, or sooner if disk space is low. Call this every few seconds.
     pub fn tidy(&self) {
         self.settings.journal.iter().for_each(|it| it.tidy());
         self.finish_operations();
@@ -44,6 +44,11 @@ impl Streams {
                     stream.log().maintain(true);
                     Ok(())
                 });
+            }
+            if !*self.stopping.borrow()
+                && let Err(ServerError::Log(error)) = stream.compact_if_due()
+            {
+                tracing::warn!("stream {:?}: {error}", stream.config.name);
             }
             stream.rest_after(IDLE);
         }

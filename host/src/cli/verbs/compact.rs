@@ -4,7 +4,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::Args;
 use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
-use proglog_host::metadata::{Removal, remove_records};
+use proglog_host::metadata::{Removal, has_summary, remove_records};
 
 use crate::cli::{
     failure::{Done, Failure, exit},
@@ -66,8 +66,13 @@ impl Compact {
             true => open_to_remove(&self.engine, &self.dir)?,
             false => open_to_remove(&EngineArgs::native(), &self.dir)?,
         };
+        // A stream's summary may have the key that a tombstone deletes.
+        let tombstones_kept = match has_summary(&self.dir) {
+            true => Duration::MAX,
+            false => self.tombstones_kept,
+        };
         let compaction = Compaction::new()
-            .tombstones_kept(self.tombstones_kept)
+            .tombstones_kept(tombstones_kept)
             .memory_bytes_max(self.memory_bytes_max);
         let segments = log.segments()?.len();
         let compacted = Progress::of_work(|| {

@@ -4,7 +4,10 @@ use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog::Offset;
-use proglog_host::metadata::{Removal, remove_records};
+use proglog_host::{
+    Copies, ErrorKind,
+    metadata::{Removal, has_summary, remove_records},
+};
 use serde_json::json;
 
 use crate::cli::{
@@ -37,7 +40,8 @@ pub(crate) struct Redact {
     /// Print the summary as JSON
     ///
     /// The format is {"redacted":41,"copies_left":false}. If other streams have the record, `copies_in` lists those
-    /// streams.
+    /// streams. `summary_withdrawn` and `history_gone` are true if a stream has lost its summary, and the records that
+    /// this had replaced.
     #[arg(long)]
     pub(crate) json: bool,
     #[command(flatten)]
@@ -50,8 +54,18 @@ impl Redact {
         let log = open_to_remove(&self.engine, &self.dir)?;
         let record = log.read(self.offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
+        let had_summary = has_summary(&self.dir);
         let redacted = remove_records(&self.dir, &*log, Removal::At(self.offset), || {
-            log.redact_and_list(self.offset)
+            let is_withdrawn = had_summary && !has_summary(&self.dir);
+            let is_gone = |kind| matches!(kind, ErrorKind::Gap | ErrorKind::OffsetOutOfRange);
+            let mut copies = match log.redact_and_list(self.offset) {
+                // Only the summary had the record.
+                Err(error) if is_withdrawn && is_gone(error.kind()) => Copies::default(),
+                copies => copies?,
+            };
+            copies.is_summary_withdrawn |= is_withdrawn;
+            copies.is_history_gone |= is_withdrawn && log.lowest_offset()? > Offset(0);
+            Ok(copies)
         });
         let closed = log.close();
         let copies = redacted?;
@@ -61,6 +75,13 @@ impl Redact {
                 "this was the producer's last record, so the producer may append it again; also remove it at the \
                  source, such as the file that `append --follow` reads",
             );
+        }
+        if copies.is_history_gone {
+            note(
+                "the stream's summary was withdrawn, and the records that it replaced are gone; store a new summary, made without the record",
+            );
+        } else if copies.is_summary_withdrawn {
+            note("the stream's summary was withdrawn, because it may contain the record");
         }
         if self.dir.join("stream.json").exists() {
             note(

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, process::ExitCode, time::Duratio
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use clap::{ArgGroup, Args};
 use proglog_engine::remote::short_lived_token;
-use proglog_host::{Token, Tokens};
+use proglog_host::{Rights, Token, Tokens};
 use serde_json::json;
 
 use crate::cli::{
@@ -26,7 +26,7 @@ use crate::cli::{
 /// LOG is the name of a stream, `orders/*` for all streams whose names begin with orders/, `/` for the server's main
 /// log, or `*` for all logs. A `*` works only at the end, and `orders/*` does not include `orders`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "create", "admin"]), after_help = "\
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "append", "create", "summarize", "admin"]), after_help = "\
 Examples:
   proglog token tokens till-7 --append 'orders/*'
   proglog token tokens grafana --read '*'
@@ -56,7 +56,10 @@ pub(crate) struct NewToken {
     /// Allow creating this stream; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     create: Vec<String>,
-    /// Allow reading, appending to, creating and deleting this log; may be repeated
+    /// Allow storing this stream's summary, which removes its history; may be repeated
+    #[arg(long, value_name = "LOG", value_parser = parse_name)]
+    summarize: Vec<String>,
+    /// Allow reading, appending to, creating, summarizing and deleting this log; may be repeated
     #[arg(long, value_name = "LOG", value_parser = parse_name)]
     admin: Vec<String>,
 }
@@ -79,7 +82,13 @@ impl NewToken {
                 ));
             }
         };
-        let rights = [&self.read, &self.append, &self.create, &self.admin];
+        let rights = [
+            &self.read,
+            &self.append,
+            &self.create,
+            &self.summarize,
+            &self.admin,
+        ];
         for log in BTreeSet::from_iter(rights.into_iter().flatten()) {
             if let Some(doubt) = doubt_about(log) {
                 note(&format!("{log} is taken literally: {doubt}"));
@@ -96,6 +105,7 @@ impl NewToken {
             "read": self.read,
             "append": self.append,
             "create": self.create,
+            "summarize": self.summarize,
             "admin": self.admin,
         });
         short_lived_token(url, &remote_access()?, &request).map_err(Failure::of_options)
@@ -114,11 +124,10 @@ impl NewToken {
             admin: self.admin.clone(),
             sha256: Token::hash(&secret),
         };
-        let add = match self.another {
-            true => Tokens::add_another,
-            false => Tokens::add_with_create,
-        };
-        add(&self.file, &token, &self.create)
+        let mut further = Rights::default();
+        further.create.clone_from(&self.create);
+        further.summarize.clone_from(&self.summarize);
+        Tokens::add_with_rights(&self.file, &token, &further, self.another)
             .map_err(|error| Failure::new("invalid_argument", error))?;
         Ok(secret)
     }

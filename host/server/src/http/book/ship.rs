@@ -7,7 +7,7 @@ mod batches;
 mod source;
 mod uploads;
 
-use std::str::FromStr;
+use std::{str::FromStr, sync::Arc};
 
 use axum::{
     body::Bytes,
@@ -25,20 +25,24 @@ use self::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::Charged,
+    budget::{Charged, Share},
     http::{
         call::{Call, append_memory},
+        durable::expected_end,
         json,
         records::check_record,
     },
     posted::PostedRecord,
-    served::{Append, ServedLog},
+    served::{Append, Appended, Cursor, ServedLog},
 };
 
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
-/// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients read this header
-/// because older servers gave a late record the preceding record's timestamp.
+/// A stream joins small batches up to these sizes, because each append costs as much as many records.
+const GROUP_BYTES_MAX: usize = 32 << 10;
+const GROUP_RECORDS_MAX: usize = 256;
+/// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients of the log at `/` read
+/// it, because older servers gave a late record the preceding record's timestamp.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
 /// A record gets the header `source-timestamp-ms` only if it arrives more than this long after its timestamp. The
 /// margin allows for clock skew between machines.
@@ -54,6 +58,9 @@ pub(super) struct Shipped {
     appended: u64,
     /// Number of records in the request that this log had already.
     known: u64,
+    /// The value of the header `:source` in a stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<String>,
 }
 
 /// The answer to a part that does not complete its frames.
@@ -85,12 +92,30 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     if let Some(stream) = stream.as_ref().filter(|_| bytes > 0) {
         call.review(stream, bytes).await?;
     }
-    let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
-    let (in_use, is_json) = (log.in_use(), stream.map(|it| it.is_json));
+    let mut memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
+    let expected_end = stream
+        .as_ref()
+        .map(|it| expected_end(&call.head.headers, it));
+    let push = Push {
+        source,
+        after,
+        expected_end: expected_end.transpose()?.flatten(),
+        is_json: stream.as_ref().map(|it| it.is_json),
+        group_records_max: stream.map_or(0, |it| it.batch_records_max().min(GROUP_RECORDS_MAX)),
+    };
+    let (in_use, mut parts) = (log.in_use(), parts);
+    if bytes <= GROUP_BYTES_MAX && push.is_json.is_some() {
+        let frames = join(parts);
+        if let Some(shipped) = push.try_in_queue(&log, &frames, memory).await? {
+            return json(&shipped);
+        }
+        parts = vec![Charged(frames.into(), None)];
+        memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
+    }
     let shipped = log.call(move |log| {
         let (_held, frames) = ((memory, in_use), join(parts));
-        check(&frames, is_json)?;
-        let shipped = append_new(log, &source, after.as_ref(), frames);
+        push.check(&frames)?;
+        let shipped = push.append_new(log, frames);
         log.maintain(false);
         shipped
     });
@@ -107,79 +132,151 @@ fn join(parts: Vec<Charged>) -> Bytes {
     }
 }
 
-/// Checks all frames, so that an invalid request changes nothing. `is_json` is `None` for the log at `/`.
-fn check(frames: &Bytes, is_json: Option<bool>) -> Outcome<()> {
-    let (mut batches, mut has_whole) = (Batches::of(frames.clone()), false);
-    while let Some(batch) = batches.next()? {
-        has_whole |= batch.is_whole;
-        if let Some(is_json) = is_json {
-            for record in &batch.records {
-                check_record(record.headers().map(|it| it.0), record.value(), is_json)?;
-            }
-        }
-    }
-    match has_whole || frames.is_empty() {
-        true => Ok(()),
-        false => Err(ServerError::invalid(
-            "the body contains no complete batch; send at least one batch with all its records",
-        )),
-    }
+/// A request that sends records, apart from its frames.
+struct Push {
+    source: Source,
+    after: Option<Receipt>,
+    /// Where the stream must end, if the request has new records.
+    expected_end: Option<Cursor>,
+    /// `None` for the log at `/`.
+    is_json: Option<bool>,
+    /// How many records of consecutive batches may be appended as one batch.
+    group_records_max: usize,
 }
 
-/// Appends the records of `frames` that this log does not have yet, unless it has lost the record of `after`. All
-/// records counted in the result are durable.
-///
-/// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
-fn append_new(
-    log: &ServedLog,
-    source: &Source,
-    after: Option<&Receipt>,
-    frames: Bytes,
-) -> Outcome<Shipped> {
-    let (mut batches, now_ms) = (
-        Batches::of(frames),
-        Clock::default().now_ms().unwrap_or_default(),
-    );
-    log.commit(0, |commit| {
-        // Sync even if nothing is appended: records from an earlier request may not be durable yet.
-        let last = commit.confirm(|engine, policy| source.last_after(after, engine, policy))?;
-        let mut shipped = Shipped {
-            last,
-            ..Shipped::default()
+impl Push {
+    /// Checks all frames, so that an invalid request changes nothing.
+    fn check(&self, frames: &Bytes) -> Outcome<()> {
+        let (mut batches, mut has_whole) = (Batches::of(frames.clone()), false);
+        while let Some(batch) = batches.next()? {
+            has_whole |= batch.is_whole;
+            self.check_records(&batch.records)?;
+        }
+        match has_whole || frames.is_empty() {
+            true => Ok(()),
+            false => Err(ServerError::invalid(
+                "the body contains no complete batch; send at least one batch with all its records",
+            )),
+        }
+    }
+
+    fn check_records(&self, records: &[Record]) -> Outcome<()> {
+        let Some(is_json) = self.is_json else {
+            return Ok(());
         };
-        while let Some(batch) = batches.next()?.filter(|batch| batch.is_whole) {
-            // A cut may have left the first records of a batch here.
-            let is_known = |it: &Record| shipped.last.is_some_and(|l| it.offset().0 <= l.sequence);
-            let known = batch.records.partition_point(is_known);
-            let new = &batch.records[known..];
-            shipped.known += known as u64;
-            if new.is_empty() {
-                continue;
+        (records.iter())
+            .try_for_each(|it| check_record(it.headers().map(|it| it.0), it.value(), is_json))
+    }
+
+    /// Appends a few records like any other append, so that they share its syncs. Returns `None`, and appends nothing,
+    /// unless all are new and the stream has the record of `after`.
+    async fn try_in_queue(
+        &self,
+        log: &Arc<ServedLog>,
+        frames: &Bytes,
+        memory: Share,
+    ) -> Outcome<Option<Shipped>> {
+        let (mut batches, mut records) = (Batches::of(frames.clone()), Vec::new());
+        while let Some(mut batch) = batches.next()? {
+            if !batch.is_whole || records.len() + batch.records.len() > self.group_records_max {
+                return Ok(None);
             }
-            let appended = commit.append(&Append {
-                records: new.iter().map(|it| posted(it, source, now_ms)).collect(),
-                options: Durability::Synced.into(),
-                expected_end: None,
-            })?;
-            let sequence = new.last().map_or(0, |it| it.offset().0);
-            let offset = Offset(appended.next.offset.0 - 1);
-            shipped.last = Some(ProducerLast::new(sequence, offset));
-            shipped.appended += new.len() as u64;
+            records.append(&mut batch.records);
         }
-        Ok(shipped)
-    })?
+        let after = self.after.as_ref().map(|it| it.sequence_of(&self.source));
+        let Some(first) = records.first().filter(|_| after != Some(None)) else {
+            return Ok(None);
+        };
+        self.check_records(&records)?;
+        let mut request = self.request(&records, self.expected_end);
+        request.expected_sequence = Some(after.flatten()..Some(first.offset().0));
+        let mut shipped = self.shipped(None);
+        match log.append(request, memory).await {
+            Err(ServerError::ProducerGap { .. }) => return Ok(None),
+            appended => shipped.count(&records, &appended?),
+        }
+        Ok(Some(shipped))
+    }
+
+    /// Appends the records of `frames` that this log does not have yet, unless it has lost the record of `after`. All
+    /// records counted in the result are durable.
+    ///
+    /// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
+    fn append_new(&self, log: &ServedLog, frames: Bytes) -> Outcome<Shipped> {
+        let (mut batches, mut expected_end) = (Batches::of(frames), self.expected_end);
+        log.commit(0, |commit| {
+            // Sync even if nothing is appended: records from an earlier request may not be durable yet.
+            let after = self.after.as_ref();
+            let last =
+                commit.confirm(|engine, policy| self.source.last_after(after, engine, policy))?;
+            let (mut shipped, mut group, mut group_bytes) = (self.shipped(last), Vec::new(), 0);
+            loop {
+                let batch = batches.next()?.filter(|batch| batch.is_whole);
+                let mut records = batch.map(|it| it.records).unwrap_or_default();
+                let is_last = records.is_empty();
+                // A cut may have left the first records of a batch here.
+                let is_known =
+                    |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
+                shipped.known += records.drain(..records.partition_point(is_known)).len() as u64;
+                let bytes: usize = records.iter().map(|it| it.frame().len()).sum();
+                let is_full = group.len() + records.len() > self.group_records_max
+                    || group_bytes + bytes > GROUP_BYTES_MAX;
+                if !group.is_empty() && (is_full || is_last) {
+                    let appended = commit.append(&self.request(&group, expected_end.take()))?;
+                    shipped.count(&group, &appended);
+                    group.clear();
+                    group_bytes = 0;
+                }
+                if is_last {
+                    return Ok(shipped);
+                }
+                group.append(&mut records);
+                group_bytes += bytes;
+            }
+        })?
+    }
+
+    fn request(&self, records: &[Record], expected_end: Option<Cursor>) -> Append {
+        let now_ms =
+            (self.is_json.is_none()).then(|| Clock::default().now_ms().unwrap_or_default());
+        let posted = |record: &Record| {
+            let mut posted = PostedRecord {
+                value: record.value().to_vec(),
+                key: record.key().unwrap_or_default().to_vec(),
+                headers: record.headers().map(Header::from).collect(),
+                timestamp_ms: Some(record.timestamp_ms().unwrap_or_default()),
+                ..PostedRecord::default()
+            };
+            (posted.headers).extend(now_ms.and_then(|now_ms| late_header(record, now_ms)));
+            self.source.sign(&mut posted, record.offset().0);
+            posted
+        };
+        Append {
+            records: records.iter().map(posted).collect(),
+            options: Durability::Synced.into(),
+            expected_end,
+            expected_sequence: None,
+        }
+    }
+
+    fn shipped(&self, last: Option<ProducerLast>) -> Shipped {
+        Shipped {
+            last,
+            source: self.source.name().map(str::to_owned),
+            ..Shipped::default()
+        }
+    }
 }
 
-fn posted(record: &Record, source: &Source, now_ms: u64) -> PostedRecord {
-    let mut posted = PostedRecord {
-        value: record.value().to_vec(),
-        key: record.key().unwrap_or_default().to_vec(),
-        headers: headers(record, now_ms),
-        timestamp_ms: Some(record.timestamp_ms().unwrap_or_default()),
-        ..PostedRecord::default()
-    };
-    source.sign(&mut posted, record.offset().0);
-    posted
+impl Shipped {
+    fn count(&mut self, records: &[Record], appended: &Appended) {
+        let sequence = records.last().map_or(0, |it| it.offset().0);
+        self.last = Some(ProducerLast::new(
+            sequence,
+            Offset(appended.next.offset.0 - 1),
+        ));
+        self.appended += records.len() as u64;
+    }
 }
 
 /// Returns a parameter of the request's `Content-Type`. In the query, it would cost a browser a CORS preflight for each
@@ -205,16 +302,9 @@ fn fields<A: FromStr, B: FromStr>(text: &str, form: &str) -> Outcome<(A, B, B)> 
     parse().ok_or_else(|| ServerError::invalid(format!("{text:?} is invalid; give {form}")))
 }
 
-fn headers(record: &Record, now_ms: u64) -> Vec<Header> {
-    let headers = record.headers().map(Header::from);
-    let late = record
-        .timestamp_ms()
-        .filter(|then_ms| then_ms.saturating_add(ARRIVES_WITHIN_MS) < now_ms);
-    let has = record
-        .headers()
-        .any(|(name, _)| name == SOURCE_TIMESTAMP_HEADER);
-    let source = late
-        .filter(|_| !has)
-        .map(|ms| Header::new(SOURCE_TIMESTAMP_HEADER, ms.to_string()));
-    headers.chain(source).collect()
+fn late_header(record: &Record, now_ms: u64) -> Option<Header> {
+    let then_ms = record.timestamp_ms()?;
+    let has_it = || record.headers().any(|it| it.0 == SOURCE_TIMESTAMP_HEADER);
+    (then_ms.saturating_add(ARRIVES_WITHIN_MS) < now_ms && !has_it())
+        .then(|| Header::new(SOURCE_TIMESTAMP_HEADER, then_ms.to_string()))
 }

@@ -22,25 +22,22 @@ const NO_END: Cursor = Cursor {
 /// Returns the ETag of the messages in a range. It changes when messages are removed, when the stream is created again,
 /// and with the headers that say whether more follow: a cache keeps those after a 304. `form` tells apart the forms of
 /// the same messages.
-pub(super) fn etag(
-    stream: &Stream,
-    bounds: &Bounds,
-    from: Offset,
-    to: Offset,
-    form: &str,
-) -> String {
+pub(super) fn etag(bounds: &Bounds, from: Offset, to: Offset, form: &str) -> String {
     let place = match bounds.closed_at {
         _ if to < bounds.end() => "part",
         Some(_) => "closed",
         None => "end",
     };
-    let (content, to) = (stream.config.id ^ bounds.revision, bounds.lives.cursor(to));
+    let (content, to) = (bounds.revision, bounds.lives.cursor(to));
     format!("\"{content:x}-{from}-{}-{place}{form}\"", cursor_text(to))
 }
 
 /// Returns where `If-Match` expects the stream to end. The header has offsets, or the ETags of answers that
 /// ended there.
-pub(super) fn expected_end(request: &HeaderMap, stream: &Stream) -> Outcome<Option<Cursor>> {
+pub(in crate::http) fn expected_end(
+    request: &HeaderMap,
+    stream: &Stream,
+) -> Outcome<Option<Cursor>> {
     if !request.contains_key(header::IF_MATCH) {
         return Ok(None);
     }

@@ -119,7 +119,7 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         if !(is_fixed && !chunk.is_empty && allow_reuse(&call, u32::MAX, &mut headers)) {
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
-        let mut etag = etag(&stream, &chunk.bounds, chunk.from, chunk.next.offset, form);
+        let mut etag = etag(&chunk.bounds, chunk.from, chunk.next.offset, form);
         // A strong tag would promise the same bytes, whether or not they are compressed.
         if coding.is_some() {
             etag.insert_str(0, "W/");

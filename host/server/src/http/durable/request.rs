@@ -6,8 +6,8 @@ use proglog::Offset;
 use proglog_engine::wire::time_of;
 
 use super::{
-    CLOSED, EXPIRES_AT, FORK_OFFSET, FORK_SUB_OFFSET, FORKED_FROM, RETAIN_BYTES, RETAIN_SECONDS,
-    TTL,
+    CLOSED, COMPACT, EXPIRES_AT, FORK_OFFSET, FORK_SUB_OFFSET, FORKED_FROM, RETAIN_BYTES,
+    RETAIN_SECONDS, TOMBSTONE_SECONDS, TTL,
 };
 use crate::{
     Outcome, ServerError,
@@ -21,10 +21,11 @@ const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
 /// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
+const TOMBSTONE_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
 /// Follows the offset in the id of the event that reports a stream's closure.
 pub(super) const CLOSED_MARK: &str = ".closed";
 
-pub(super) fn cursor_text(cursor: Cursor) -> String {
+pub(in crate::http) fn cursor_text(cursor: Cursor) -> String {
     cursor_bytes(cursor).map(char::from).iter().collect()
 }
 
@@ -119,6 +120,18 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
             "Stream-Expires-At is invalid; give a time such as 2026-12-31T23:59:59Z",
         ));
     }
+    let compact_tombstone_seconds = match (
+        text(headers, &COMPACT)?,
+        number(headers, &TOMBSTONE_SECONDS)?,
+    ) {
+        (None, None) => None,
+        (Some("key"), seconds) => Some(seconds.unwrap_or(TOMBSTONE_SECONDS_DEFAULT)),
+        _ => {
+            return Err(ServerError::invalid(
+                "Stream-Compact is invalid, or missing beside Stream-Tombstone-Seconds; give `Stream-Compact: key`",
+            ));
+        }
+    };
     Ok(Create {
         messages: Vec::new(),
         content_type,
@@ -126,6 +139,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         retention: StreamRetention {
             retain_bytes: limit(headers, &RETAIN_BYTES)?,
             retain_seconds: limit(headers, &RETAIN_SECONDS)?,
+            compact_tombstone_seconds,
         },
         fork,
         is_closed: is_true(headers, &CLOSED),

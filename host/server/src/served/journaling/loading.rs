@@ -132,8 +132,6 @@ impl ServedLog {
         writer.journaling = Some(journaling);
         self.view.send_modify(|view| {
             (view.tail, view.bounds.lowest) = (tail, lowest);
-            // Another program may have redacted a record while there was no journal.
-            view.bounds.revision = crate::random();
             view.bounds.cuts += u64::from(next < view.bounds.next);
         });
         self.publish_tail(writer);

@@ -10,7 +10,7 @@ use crate::cli::{failure::Failure, output::note};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Tokens")]
 #[command(group = ArgGroup::new("jwt_keys").args(["jwks", "jwt_secret_file"]).requires_all(["jwt_issuer", "jwt_audience", "jwt_rules"]))]
-#[command(group = ArgGroup::new("jwt_rules").multiple(true).args(["jwt_read", "jwt_append", "jwt_create", "jwt_admin"]).requires("jwt_keys"))]
+#[command(group = ArgGroup::new("jwt_rules").multiple(true).args(["jwt_read", "jwt_append", "jwt_create", "jwt_summarize", "jwt_admin"]).requires("jwt_keys"))]
 pub(super) struct TokenArgs {
     /// Require a token listed in this file
     ///
@@ -46,7 +46,10 @@ pub(super) struct TokenArgs {
     /// Let a JWT create these streams; may be repeated
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     jwt_create: Vec<String>,
-    /// Let a JWT read, append to, create and delete these logs; may be repeated
+    /// Let a JWT store the summaries of these streams, which removes their history; may be repeated
+    #[arg(long, value_name = "RULE", value_delimiter = ',')]
+    jwt_summarize: Vec<String>,
+    /// Let a JWT read, append to, create, summarize and delete these logs; may be repeated
     #[arg(long, value_name = "RULE", value_delimiter = ',')]
     jwt_admin: Vec<String>,
 }
@@ -89,6 +92,7 @@ impl TokenArgs {
         rules.read.clone_from(&self.jwt_read);
         rules.append.clone_from(&self.jwt_append);
         rules.create.clone_from(&self.jwt_create);
+        rules.summarize.clone_from(&self.jwt_summarize);
         rules.admin.clone_from(&self.jwt_admin);
         IdentityProvider::new(keys, issuer, audience, &rules).map(Some)
     }

@@ -49,6 +49,14 @@ impl Source {
         })
     }
 
+    /// Returns the value of the header `:source` in a stream.
+    pub(super) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Producer(_) => None,
+            Self::Named(name) => Some(name),
+        }
+    }
+
     /// Marks a record as that of this source.
     pub(super) fn sign(&self, record: &mut PostedRecord, sequence: u64) {
         match self {
@@ -97,6 +105,11 @@ impl Receipt {
             source: Source::new(call, &id)?,
             last: ProducerLast::new(sequence, Offset(offset)),
         })
+    }
+
+    /// Returns the sequence, if the receipt is of this source.
+    pub(super) fn sequence_of(&self, source: &Source) -> Option<u64> {
+        (self.source == *source).then_some(self.last.sequence)
     }
 
     fn is_within(&self, last: Option<ProducerLast>) -> bool {

@@ -1,0 +1,198 @@
+//! The routes that a replica needs besides records: a stream's summary, and what was removed from it.
+
+use std::sync::Arc;
+
+use axum::{
+    body::Bytes,
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use proglog::Offset;
+use serde::Serialize;
+
+use super::{
+    call::{Call, append_memory},
+    compress::Coding,
+    conditions,
+    durable::{add_next, cursor_text, parse_cursor},
+    json,
+};
+use crate::{
+    Outcome, ServerError,
+    budget::{BUDGET, Charged},
+    served::{Bounds, Cursor, Summary},
+    streams::{Gap, Stream, Summarize},
+};
+
+/// The most gaps in one answer.
+const GAPS_MAX: usize = 10_000;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SummaryJson {
+    id: String,
+    offset: Offset,
+    stream_next_offset: String,
+    bytes: u64,
+}
+
+impl SummaryJson {
+    fn new(summary: &Summary, next: Cursor) -> Self {
+        Self {
+            id: format!("{:x}", summary.id),
+            offset: next.offset,
+            stream_next_offset: cursor_text(next),
+            bytes: summary.bytes,
+        }
+    }
+}
+
+/// Returns the summary in `bounds`, and the cursor from which its readers continue.
+fn summary_in(bounds: &Bounds, stream: &Stream) -> Outcome<Option<(Summary, Cursor)>> {
+    let Some(&summary) = bounds.summary.as_deref() else {
+        return Ok(None);
+    };
+    let offset = stream.summary_offset(&summary)?;
+    Ok(Some((summary, bounds.lives.cursor(offset))))
+}
+
+pub(super) async fn removals(call: Call) -> Outcome<Response> {
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    struct RemovalsJson {
+        revision: String,
+        lowest_offset: Offset,
+        next_offset: Offset,
+        summary: Option<SummaryJson>,
+        gaps: Vec<Gap>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        more: Option<u64>,
+    }
+    let (stream, mut query) = (call.stream()?, call.query()?);
+    let from = Offset(query.number("from")?.unwrap_or(0));
+    query.end()?;
+    let log = stream.log();
+    let (_in_use, bounds) = (log.in_use(), log.bounds().await?);
+    let (bounds, gaps) = match stream.known_gaps(&bounds) {
+        Some(gaps) => (bounds, gaps),
+        None => {
+            let stream = Arc::clone(&stream);
+            log.call(move |_| stream.gaps()).await?
+        }
+    };
+    let mut gaps = gaps.within(from.max(bounds.lowest)..bounds.next);
+    let summary = summary_in(&bounds, &stream)?;
+    let body = super::json_line(&RemovalsJson {
+        revision: format!("{:x}", bounds.revision),
+        lowest_offset: bounds.lowest,
+        next_offset: bounds.next,
+        summary: summary.map(|(summary, next)| SummaryJson::new(&summary, next)),
+        gaps: gaps.by_ref().take(GAPS_MAX).collect(),
+        more: gaps.next().map(|it| it.0),
+    })?;
+    let memory = BUDGET.responses(body.len()).take(body.len()).await?;
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    let body = Charged(body, Some(memory));
+    Ok(answer(&call.head.headers, headers, "application/json", body).await)
+}
+
+pub(super) async fn read(call: Call) -> Outcome<Response> {
+    let none = || {
+        let message = "the stream has no summary; read it from the beginning";
+        ServerError::protocol(404, "no_summary", message)
+    };
+    let describe = |summary: &Summary, next| -> Outcome<_> {
+        let (mut headers, etag) = (HeaderMap::new(), format!("\"{:x}\"", summary.id));
+        add_next(&mut headers, next, false);
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        headers.extend(HeaderValue::try_from(&etag).map(|it| (header::ETAG, it)));
+        Ok((
+            conditions::is_unmodified(&call.head.headers, &etag)?,
+            headers,
+        ))
+    };
+    let stream = call.stream()?;
+    call.query()?.end()?;
+    let log = stream.log();
+    let (_in_use, bounds) = (log.in_use(), log.bounds().await?);
+    let (summary, next) = summary_in(&bounds, &stream)?.ok_or_else(none)?;
+    if let (true, headers) = describe(&summary, next)? {
+        return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
+    }
+    let bytes = usize::try_from(summary.bytes).unwrap_or(usize::MAX);
+    let memory = BUDGET.responses(bytes).take(bytes).await?;
+    let reader = Arc::clone(&stream);
+    let (bounds, body) = (log.call(move |_| reader.read_summary()).await?).ok_or_else(none)?;
+    // The summary may have been replaced meanwhile.
+    let (summary, next) = summary_in(&bounds, &stream)?.ok_or_else(none)?;
+    let (headers, body) = (describe(&summary, next)?.1, Charged(body, Some(memory)));
+    Ok(answer(
+        &call.head.headers,
+        headers,
+        "application/octet-stream",
+        body,
+    )
+    .await)
+}
+
+/// Returns an answer, compressed if the client accepts that.
+async fn answer(
+    request: &HeaderMap,
+    mut headers: HeaderMap,
+    content_type: &'static str,
+    body: Charged,
+) -> Response {
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    let mut body = Bytes::from_owner(body);
+    if let Some(coding) = Coding::choose(request, &body, &mut headers) {
+        body = coding.apply(body, &mut headers).await;
+    }
+    (headers, body).into_response()
+}
+
+pub(super) async fn store(mut call: Call) -> Outcome<Response> {
+    // Read the body first: refusing a request with an unread body would close the connection.
+    let body = call.records_body().await?;
+    let mut query = call.query()?;
+    let [offset, revision, history] = ["offset", "revision", "history"].map(|it| query.take(it));
+    query.end()?;
+    let Some((offset, revision)) = offset.zip(revision) else {
+        return Err(ServerError::invalid(
+            "the query needs `offset` and `revision`; give the streamNextOffset and the revision of the last event that \
+             the summary includes",
+        ));
+    };
+    if history.as_ref().is_some_and(|it| it != "keep") {
+        return Err(ServerError::invalid(
+            "`history` is invalid; give `keep`, or leave it out to remove the summary's records",
+        ));
+    }
+    let request = Summarize {
+        end: parse_cursor(&offset)?,
+        revision: u64::from_str_radix(&revision, 16).ok(),
+        keeps_history: history.is_some(),
+    };
+    let stream = call.stream()?;
+    call.review(&stream, body.0.len()).await?;
+    let (log, memory) = (stream.log(), append_memory(body.0.len(), 1).await?);
+    let (in_use, streams) = (log.in_use(), Arc::clone(call.server.streams()?));
+    let stored = log.call(move |_| {
+        let _held = (memory, in_use);
+        streams.with_space(|| stream.store_summary(&request, body.as_ref()))
+    });
+    let (summary, next) = stored.await?;
+    json(&SummaryJson::new(&summary, next))
+}
+
+pub(super) async fn withdraw(call: Call) -> Outcome<Response> {
+    let (stream, streams) = (call.stream()?, Arc::clone(call.server.streams()?));
+    call.query()?.end()?;
+    let log = stream.log();
+    let _in_use = log.in_use();
+    log.call(move |log| {
+        streams.with_space(|| stream.withdraw_summary(log, &log.pause_maintenance()))
+    })
+    .await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

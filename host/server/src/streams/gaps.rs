@@ -1,0 +1,131 @@
+//! `gaps.json`: a cache of a stream's gaps, for replicas. It is made when first needed in a revision, by reading the
+//! segments that have changed since an earlier one.
+
+use std::{collections::HashMap, ops::Range, sync::Arc};
+
+use proglog::{Offset, SegmentSummary};
+use serde::{Deserialize, Serialize};
+
+use super::Stream;
+use crate::{
+    Engine, ErrorKind, Outcome, Result, lock,
+    served::{Bounds, sound_records},
+};
+
+pub(crate) const FILE: &str = "gaps.json";
+
+/// The first offset, the last offset, and the code of the cause.
+pub(crate) type Gap = (u64, u64, u32);
+
+/// All gaps of a stream in one revision. Appends add none.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Gaps {
+    segments: Vec<(Key, Vec<Gap>)>,
+    revision: u64,
+}
+
+/// Identifies the content of a segment: its offsets, the life of the last one, and the size, which a removal lowers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Key {
+    start: Offset,
+    next: Offset,
+    life: u64,
+    store_bytes: u64,
+}
+
+impl Gaps {
+    /// Returns the gaps within `offsets`, lowest first. Joins neighbours that have the same cause.
+    pub(crate) fn within(&self, offsets: Range<Offset>) -> impl Iterator<Item = Gap> {
+        let (start, end) = (offsets.start.0, offsets.end.0);
+        let all = (self.segments.iter())
+            .flat_map(move |(_, gaps)| &gaps[gaps.partition_point(|it| it.1 < start)..]);
+        let mut all = all.take_while(move |it| it.0.max(start) < end).peekable();
+        std::iter::from_fn(move || {
+            let (first, mut last, cause) = *all.next()?;
+            while let Some(next) =
+                all.next_if(|it| it.0.checked_sub(1) == Some(last) && it.2 == cause)
+            {
+                last = next.1;
+            }
+            Some((first.max(start), last.min(end - 1), cause))
+        })
+    }
+
+    /// Lists the gaps of a log. Reads only the segments that `self` does not have.
+    fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
+        let known: HashMap<_, _> = self.segments.iter().map(|it| (it.0, &it.1)).collect();
+        let (mut segments, mut start) = (Vec::new(), engine.lowest_offset()?);
+        for SegmentSummary {
+            next, store_bytes, ..
+        } in engine.segments()?
+        {
+            let key = Key {
+                start,
+                next,
+                life: bounds.lives.cursor(next).life,
+                store_bytes,
+            };
+            let gaps = known.get(&key).map(|it| Ok(Vec::clone(it)));
+            segments.push((key, gaps.unwrap_or_else(|| find(engine, start..next))?));
+            start = next;
+        }
+        let revision = bounds.revision;
+        Ok(Self { segments, revision })
+    }
+}
+
+/// Reads the gaps within a range of offsets. Damage is no gap.
+fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
+    let (mut absent, mut next) = (Vec::new(), offsets.start);
+    sound_records(engine, offsets.clone(), |record| {
+        absent.extend(Some(next..record.offset()).filter(|it| !it.is_empty()));
+        next = record.offset().next();
+    })?;
+    let mut gaps = Vec::new();
+    for Range { mut start, end } in absent.into_iter().chain([next..offsets.end]) {
+        while start < end {
+            let gap = match engine.locate(start) {
+                Err(error) if error.kind() == ErrorKind::Corrupt => None,
+                located => located?.gap,
+            };
+            let after = gap.map_or(start.next(), |it| it.next().clamp(start.next(), end));
+            gaps.extend(gap.map(|it| (start.0, after.0 - 1, it.cause.code())));
+            start = after;
+        }
+    }
+    Ok(gaps)
+}
+
+impl Stream {
+    /// Returns the gaps of the revision in `bounds`, if that needs no file.
+    pub(crate) fn known_gaps(&self, bounds: &Bounds) -> Option<Arc<Gaps>> {
+        match bounds.may_have_gaps {
+            true => (lock(&self.gaps).clone()).filter(|it| it.revision == bounds.revision),
+            false => Some(Arc::default()),
+        }
+    }
+
+    /// Returns the stream's bounds, and its gaps in that revision.
+    pub(crate) fn gaps(&self) -> Outcome<(Bounds, Arc<Gaps>)> {
+        let (log, home) = (self.log(), &self.file.home);
+        // This also makes other requests wait for the result, instead of reading the log too.
+        let _unchanged = log.pause_maintenance();
+        let mut bounds = log.current_bounds()?;
+        if let Some(gaps) = self.known_gaps(&bounds) {
+            return Ok((bounds, gaps));
+        }
+        let in_memory = lock(&self.gaps).take();
+        // Ignore errors of the file: the log has all that is in it.
+        let stored = || home.read_json(FILE).ok().flatten().map(Arc::new);
+        let mut gaps = in_memory.or_else(stored).unwrap_or_default();
+        if gaps.revision != bounds.revision {
+            (gaps, bounds) =
+                log.inspect(|engine, now| Ok((Arc::new(gaps.renewed(engine, &now)?), now)))?;
+            if !self.is_leaving() {
+                let _ = home.write_json(FILE, &*gaps);
+            }
+        }
+        *lock(&self.gaps) = Some(Arc::clone(&gaps));
+        Ok((bounds, gaps))
+    }
+}

@@ -1,0 +1,44 @@
+//! A stream's *revision*: a random number that is drawn again whenever records are removed other than from the start.
+//!
+//! It is stored with the sizes of the segments. A removal shrinks a segment, so the sizes reveal one that the stored
+//! number does not include: that of another program, or one just before a crash.
+
+use proglog::Offset;
+use serde::{Deserialize, Serialize};
+
+use crate::{Engine, Result, random};
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Revision {
+    /// 0 while the log has had no gap.
+    pub(super) number: u64,
+    /// The base offset of each segment, and the bytes of its frames below the checkpoint's end.
+    sizes: Vec<(Offset, u64)>,
+}
+
+impl Revision {
+    pub(super) fn renew(&mut self) {
+        self.number = random().max(1);
+    }
+
+    /// Notes the sizes of a log for a checkpoint at its end.
+    pub(super) fn measure(&mut self, engine: &dyn Engine) -> Result<()> {
+        let segments = engine.segments()?.into_iter();
+        self.sizes = segments.map(|it| (it.base, it.store_bytes)).collect();
+        Ok(())
+    }
+
+    /// Returns whether the frames that are left below `end`, the end of the checkpoint, have the sizes that they had then.
+    pub(super) fn matches(&self, engine: &dyn Engine, end: Offset) -> Result<bool> {
+        let segments = engine.segments()?;
+        Ok(segments.iter().filter(|it| it.base < end).all(|segment| {
+            let bytes = match segment.next > end {
+                true => {
+                    (engine.locate(end).ok()).and_then(|it| it.gap.is_none().then_some(it.position))
+                }
+                false => Some(segment.store_bytes),
+            };
+            bytes.is_some_and(|it| self.sizes.binary_search(&(segment.base, it)).is_ok())
+        }))
+    }
+}
