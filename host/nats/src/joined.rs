@@ -235,6 +235,10 @@ impl HomeBackend for Joined {
         }
     }
 
+    fn remove(&self, file: &str) -> Result<()> {
+        self.write(file, DISCARDED)
+    }
+
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
         self.with(format!("{}/{STREAMS}/{name}", self.home.name), Role::Named)
     }

@@ -1,5 +1,6 @@
 //! Implements [`Engine`] for a log on NATS.
 
+mod following;
 mod joined;
 
 use std::{
@@ -9,15 +10,16 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
-    time::{Duration, Instant, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use proglog::{
     AppendOptions, Compacted, Compaction, Durability, Frame, Frames, Gap, GapCause, Location,
-    NewRecord, Next, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
+    NewRecord, Offset, Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
 use proglog_engine::joined::JoinedLog;
 
+use self::following::Following;
 use crate::{
     Engine, Error, ErrorKind, Mode, Result, Subscription,
     block::records,
@@ -26,14 +28,10 @@ use crate::{
     lock,
     outage::OutageReporter,
     reader::{Blocks, Bounds, Key, Reader},
-    scan::READ_BYTES,
     turns::Turns,
     wire::time_of,
     writer::{Counters, Writer, find_producers},
 };
-
-/// How often a subscription polls for new records.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) struct NatsLog {
     reader: Arc<Reader>,
@@ -221,11 +219,7 @@ impl Engine for NatsLog {
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
-        Box::new(Polling {
-            log: self,
-            next: from,
-            frames: Some(Frames::default()),
-        })
+        Box::new(Following::new(self, from))
     }
 
     fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
@@ -433,55 +427,4 @@ fn unsupported(what: &str) -> Error {
         "NATS cannot {what}; copy the log to a directory with `proglog mirror --from`, and do it there"
     );
     Error::new(ErrorKind::Unsupported, message)
-}
-
-/// A subscription that polls the log's end. It waits while NATS is unavailable.
-struct Polling<'a> {
-    log: &'a NatsLog,
-    next: Offset,
-    /// `None` after an error.
-    frames: Option<Frames>,
-}
-
-impl Polling<'_> {
-    fn read(&self) -> Result<Frames> {
-        let (log, reader) = (self.log, &self.log.reader);
-        if log.mode == Mode::Read {
-            let cluster = &reader.stream.cluster;
-            cluster.retry_for(Duration::ZERO, || reader.refresh())?;
-        }
-        log.read_batch(self.next, READ_BYTES)
-    }
-}
-
-impl Subscription for Polling<'_> {
-    fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        let began = Instant::now();
-        while let Some(frames) = &mut self.frames {
-            if let Some(Ok(record)) = frames.next() {
-                self.next = record.offset().next();
-                return Ok(Next::Record(record));
-            }
-            match self.read() {
-                Ok(frames) if !frames.is_empty() => self.frames = Some(frames),
-                Err(error) if error.kind() != ErrorKind::Unavailable => {
-                    self.frames = None;
-                    return Err(error);
-                }
-                _ => match timeout.checked_sub(began.elapsed()) {
-                    Some(left) => thread::sleep(left.min(POLL_INTERVAL)),
-                    None => return Ok(Next::NotYet),
-                },
-            }
-        }
-        Ok(Next::Ended)
-    }
-
-    fn offset(&self) -> Offset {
-        self.next
-    }
-
-    fn seek(&mut self, to: Offset) {
-        (self.next, self.frames) = (to, Some(Frames::default()));
-    }
 }

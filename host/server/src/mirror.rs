@@ -1,5 +1,7 @@
 //! Maintains an exact copy of a log, including a server's streams and readers, in another home (storage location).
 
+mod changes;
+
 use std::{
     collections::BTreeMap,
     ops::ControlFlow,
@@ -9,6 +11,7 @@ use std::{
 use proglog::{Frames, Offset, Options};
 use serde::Serialize;
 
+use self::changes::{Changes, Due};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     copy::{copy_portion, joined, read_portion},
@@ -48,6 +51,8 @@ pub struct Mirror {
     /// these names, its copy replaces the old copy.
     removed: BTreeMap<String, u64>,
     progress: Mirrored,
+    /// Set while [`Mirror::follow`] gets announcements from the original.
+    changes: Option<Changes>,
 }
 
 /// The progress of a [`Mirror`].
@@ -67,6 +72,8 @@ type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// A log and its copy.
 struct Pair {
+    /// The display name of `from`, by which its changes are announced.
+    name: String,
     from: Home,
     to: Home,
     source: Box<dyn Engine>,
@@ -87,6 +94,7 @@ impl Mirror {
             pairs: BTreeMap::new(),
             removed: BTreeMap::new(),
             progress: Mirrored::default(),
+            changes: None,
         }
     }
 
@@ -131,6 +139,43 @@ impl Mirror {
         written.and(self.copy_all(go_on).map(drop))
     }
 
+    /// Like [`Mirror::catch_up`], for calls in a loop. Of an original on NATS it examines only the logs that have announced
+    /// a change, and one more each second, so it may return before the copies have all acknowledged records.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Mirror::catch_up`].
+    pub fn follow(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        let Some(mut changes) = self.changes.take().or_else(|| Changes::watch(&self.from)) else {
+            return self.catch_up(go_on);
+        };
+        let (records, due) = (
+            self.progress.records,
+            changes.begin(self.pairs.values().map(|it| &it.from)),
+        );
+        let copied = match due.filter(|due| self.has_same_streams(due)) {
+            Some(due) => self.copy(Some(&due), go_on),
+            None => self.copy_all(go_on),
+        };
+        if copied == Ok(ControlFlow::Continue(())) {
+            changes.end(self.progress.records > records);
+        }
+        self.changes = Some(changes);
+        copied.map(drop)
+    }
+
+    /// Returns whether these changes have neither created nor removed a stream.
+    fn has_same_streams(&self, due: &Due) -> bool {
+        let mut changed = due.iter().filter(|(_, is_metadata)| **is_metadata);
+        changed.all(|(home, _)| {
+            let known = self.pairs.iter().find(|(_, it)| it.name == *home);
+            known.is_some_and(|(stream, pair)| {
+                let is_same = |config: Option<Config>| config.map(|it| it.id) == id_of(stream);
+                stream.is_none() || Config::read(&pair.from).is_ok_and(is_same)
+            })
+        })
+    }
+
     /// Returns what a server's journal has of the originals now.
     fn backlog(&self) -> Result<Option<Backlog>> {
         let Some(path) = self.from.backend.path() else {
@@ -145,15 +190,27 @@ impl Mirror {
         go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
         self.find_logs()?;
-        let (mut files, mut lag) = (Vec::new(), 0_u64);
-        for (stream, pair) in &self.pairs {
-            let polled = unless_removed(pair.poll(), &pair.from, id_of(stream))?;
-            let (changed, behind) = polled.unwrap_or_default();
-            files.push(changed);
-            lag = lag.saturating_add(behind);
+        self.progress.logs = self.pairs.len() as u64;
+        self.copy(None, go_on)
+    }
+
+    /// Copies the logs that are due, or else all that are open.
+    fn copy(
+        &mut self,
+        due: Option<&Due>,
+        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
+        let (mut polled, mut lag) = (Vec::new(), 0_u64);
+        for (stream, pair) in &mut self.pairs {
+            if let Some(&with_files) = due.map_or(Some(&true), |due| due.get(&pair.name)) {
+                let found = unless_removed(pair.poll(with_files), &pair.from, id_of(stream))?;
+                let (files, behind) = found.unwrap_or_default();
+                polled.push((stream, pair, files));
+                lag = lag.saturating_add(behind);
+            }
         }
-        (self.progress.logs, self.progress.lag) = (self.pairs.len() as u64, lag);
-        for ((stream, pair), files) in self.pairs.iter_mut().zip(files) {
+        self.progress.lag = lag;
+        for (stream, pair, files) in polled {
             let id = id_of(stream);
             let copied = pair.catch_up(id, &self.options, files, &mut self.progress, go_on);
             if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
@@ -221,6 +278,7 @@ impl Pair {
     fn open(from: Home, to: Home, id: Option<u64>, options: &Options) -> Result<Self> {
         let source = from.open(Mode::Read, Options::new())?;
         let mut pair = Self {
+            name: from.to_string(),
             from,
             to,
             source,
@@ -255,9 +313,12 @@ impl Pair {
     }
 
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
-    fn poll(&self) -> Result<(ChangedFiles, u64)> {
+    fn poll(&self, with_files: bool) -> Result<(ChangedFiles, u64)> {
         // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
-        let files = self.changed_files()?;
+        let files = match with_files {
+            true => self.changed_files()?,
+            false => Vec::new(),
+        };
         self.source.refresh()?;
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }

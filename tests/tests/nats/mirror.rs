@@ -1,9 +1,11 @@
 //! `proglog mirror`, there and back. PROGLOG_MIRROR_RECORDS is the number of records in the largest log.
 
-use std::{path::Path, process::Command};
+use std::{fs, io::Read, path::Path, process::Command, thread, time::Duration};
 
 use fastrand::Rng;
-use proglog::{Compaction, Durability, Header, Log, NewRecord, Offset, Options};
+use proglog::{
+    Compaction, Durability, Header, Log, MemoryBackend, NewRecord, Next, Offset, Options,
+};
 use proglog_host::{EngineKind, Home, Mode};
 use proglog_tests::{
     program::{Running, run},
@@ -14,6 +16,7 @@ use tempfile::tempdir;
 
 use crate::{
     nodes::{Nodes, SYNCED, signal, wait_until},
+    observer::Observer,
     refusals::refused,
     served::Served,
 };
@@ -161,4 +164,69 @@ fn a_log_that_does_not_fit_or_differs_is_refused_before_anything_is_copied() {
     log.append_batch(["other", "more"]).unwrap();
     refused(&mut there(), "conflict", "record 1 differs");
     assert_eq!(next_offset(&nodes.home("log")), Offset(2));
+}
+
+#[test]
+fn idle_followers_are_quiet_and_miss_no_change() {
+    let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
+    let server = Served::start(&nodes, "--dir shop");
+    for stream in 0..30 {
+        server.ok(&format!("PUT /v1/stream/s{stream}"), "0");
+    }
+    let _mirror = Running::start(mirror(&nodes, root.path(), "--from", "shop").arg("--follow"));
+    let mut tail =
+        Running::start(&mut nodes.proglog("tail shop/streams/s9 --engine nats --follow"));
+    let (_input, mut printed, _errors) = tail.pipes();
+    let mut arrives = |value: u8, offset| {
+        let copy = Home::directory(EngineKind::Native, root.path().join("streams/s9"));
+        wait_until("the record is copied", || {
+            next_offset(&copy) > Offset(offset)
+        });
+        let mut line = [0; 2];
+        printed.read_exact(&mut line).unwrap();
+        assert_eq!(line, [value, b'\n']);
+    };
+    arrives(b'0', 0);
+    server.ok("POST /v1/stream/s9", "1");
+    arrives(b'1', 1);
+    server.ok("PUT /v1/readers/billing/s9", r#"{"offset":1}"#);
+    wait_until("the reader is copied", || {
+        fs::exists(root.path().join("streams/s9/readers.json")).unwrap()
+    });
+    drop(server);
+    // Polling would take 20 requests a second for the tail, and 300 for one round of the mirror.
+    let mut observer = Observer::of(&nodes, "$JS.API.>");
+    wait_until("a second passes with few requests", || {
+        thread::sleep(Duration::from_secs(1));
+        let requests = observer.subjects().len();
+        println!("{requests} requests in a second");
+        requests < 10
+    });
+}
+
+#[test]
+fn followers_get_the_records_of_a_writer_that_announces_none() {
+    let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
+    let open = |name, mode| nodes.home(name).open(mode, Options::new()).unwrap();
+    open("log", Mode::Write)
+        .append_batch(&["zero".into()])
+        .unwrap();
+    let _mirror = Running::start(mirror(&nodes, root.path(), "--from", "log").arg("--follow"));
+    let copy = Home::directory(EngineKind::Native, root.path());
+    wait_until("the log is copied", || next_offset(&copy) == Offset(1));
+    let reader = open("log", Mode::Read);
+    let mut subscription = reader.subscribe(Offset(1));
+    assert!(matches!(
+        subscription.next_timeout(Duration::ZERO),
+        Ok(Next::NotYet)
+    ));
+    // The block is published as version 0.1.0 did it.
+    let other = Log::open_on(MemoryBackend::new(), Options::new().initial_offset(1)).unwrap();
+    let record = other.read(other.append("one").unwrap()).unwrap();
+    let header = "Proglog: 1 1 2 200 2 0 0 0 0\r\n";
+    let stored = nodes.request("proglog.log.log.frames", header, record.frame());
+    assert_eq!(stored["seq"], 3);
+    wait_until("the record is copied", || next_offset(&copy) == Offset(2));
+    let next = subscription.next_timeout(Duration::from_secs(120));
+    assert!(matches!(next, Ok(Next::Record(record)) if record.value() == b"one"));
 }

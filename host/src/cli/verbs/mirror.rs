@@ -86,7 +86,11 @@ impl Mirror {
         let mut is_failing = false;
         loop {
             let is_last = !self.follow || stopped.exit().is_some();
-            match mirror.catch_up(&mut report) {
+            let copied = match is_last {
+                true => mirror.catch_up(&mut report),
+                false => mirror.follow(&mut report),
+            };
+            match copied {
                 Ok(()) if is_last => break,
                 Ok(()) => {
                     is_failing = false;
