@@ -6,6 +6,7 @@
 import { readFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
 import { dirname, extname, join, normalize } from "node:path";
+import { pipeline } from "node:stream";
 import { fileURLToPath } from "node:url";
 
 /** @type {Record<string, string>} */
@@ -51,8 +52,8 @@ const server = createServer(async (message, response) => {
   // Make the request look as if it came from the server's own page.
   const sent = { ...headers, host: target.host, ...(headers.origin && { origin: target.origin }) };
   const passed = request(new URL(url ?? "/", target), { method, headers: sent }, (answer) => {
-    response.writeHead(answer.statusCode ?? 502, answer.headers);
-    answer.pipe(response);
+    response.writeHead(answer.statusCode ?? 502, answer.rawHeaders);
+    pipeline(answer, response, () => {});
   });
   passed.on("error", () => {
     if (response.headersSent) return response.destroy();

@@ -1,4 +1,4 @@
-// Functions that create and find elements of the page.
+// Functions that create and find elements of the page, and wait for it.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -38,15 +38,70 @@ export function find(root, selector) {
 }
 
 /**
+ * Returns the control with this name.
+ *
+ * @param {ParentNode} root
+ * @param {string} name
+ */
+export function control(root, name) {
+  return /** @type {HTMLInputElement} */ (find(root, `[name=${name}]`));
+}
+
+/** Returns a copy of the element in a template of index.html. @param {string} template */
+export function copyOf(template) {
+  const { content } = /** @type {HTMLTemplateElement} */ (find(document, `template#${template}`));
+  return document.importNode(find(content, "*"), true);
+}
+
+/**
+ * Calls a function instead of sending a form.
+ *
+ * @param {HTMLElement} form
+ * @param {() => unknown} submit
+ */
+export function onSubmit(form, submit) {
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    submit();
+  });
+}
+
+/** Sets an element's text unless it has it, so that a selection stays. @param {Element} of @param {string} text */
+export function setText(of, text) {
+  if (of.textContent !== text) of.textContent = text;
+}
+
+/** Waits until the page is visible. */
+export async function visible() {
+  while (document.hidden) {
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+  }
+}
+
+/** @param {number} ms */
+export function pause(ms) {
+  return new Promise((resolve) => setTimeout(resolve, ms));
+}
+
+/**
  * Fills a description list with pairs of a name and its value.
  *
  * @param {Element} list
  * @param {[string, Node | string][]} facts
  */
 export function describeIn(list, facts) {
-  list.replaceChildren(
-    ...facts.map(([name, fact]) => element("div", {}, element("dt", {}, name), element("dd", {}, fact))),
-  );
+  replaceIfChanged(list, facts.map(([name, fact]) => element("div", {}, element("dt", {}, name), element("dd", {}, fact))));
+}
+
+/**
+ * Replaces an element's children unless they are equal, so that a selection and a screen reader's place stay.
+ *
+ * @param {Element} parent
+ * @param {Element[]} children
+ */
+export function replaceIfChanged(parent, children) {
+  const isSame = children.length === parent.children.length && children.every((it, at) => it.isEqualNode(parent.children[at] ?? null));
+  if (!isSame) parent.replaceChildren(...children);
 }
 
 /**

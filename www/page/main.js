@@ -1,178 +1,64 @@
-// The page. Shows this browser's log and the server's log side by side, the server's streams, and the bytes of records
-// on disk.
+// The page. Logs in, and shows the view that its address names.
 
-import { decodeFrame } from "../frame.js";
-import { BrowserLog } from "./browser.js";
-import { find } from "./dom.js";
-import { Dump, ENTRY_BYTES } from "./dump.js";
-import { Latency } from "./latency.js";
-import { Panel } from "./panel.js";
-import { Picture } from "./picture.js";
-import { PowerCutDemo } from "./power_cut_demo.js";
-import { Server, appendBody } from "./server.js";
-import { Shipping } from "./shipping.js";
-import { Storage } from "./storage.js";
-import { Streams } from "./streams.js";
-import { reason } from "./text.js";
+import { currentAddress } from "./address.js";
+import { element, find } from "./dom.js";
+import { Login } from "./login.js";
+import { session } from "./session.js";
+import { nameText, reason } from "./text.js";
 
-/** @typedef {import("../frame.js").LogRecord} LogRecord */
-/** @typedef {import("../src/index.js").Durability} Durability */
-
-const OPEN_AGAIN_MS = 1000;
-const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in another tab" };
-
-const section = (/** @type {string} */ name) => find(document, `section.${name}`);
-const browserLog = new BrowserLog();
-// Behind a proxy, the server may be below a path.
-const serverUrl = new URL(".", location.href).href;
-const server = new Server(serverUrl);
-
-const browser = new Panel({
-  title: "This browser",
-  about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs of this page share the log.",
-  append: (record) => browserLog.append(record),
-  appendEach: (records) => browserLog.appendEach(records),
-  readBatch: (from, bytesMax, options) => browserLog.readBatch(from, bytesMax, options),
-  offsets: () => browserLog.offsets(),
-  whereOpen: () => browserLog.role && WHERE_OPEN[browserLog.role],
-  onChoose: (record) => void choose(record.offset),
-  onDurability: (durability) => (browserLog.durability = /** @type {Durability} */ (durability)),
-});
-
-const remote = new Panel({
-  title: "The server",
-  about: "The core runs in the server of this page and keeps its files on disk. The page uses its REST API, and shows what other clients append, too.",
-  append: ({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key)),
-  async appendEach(records) {
-    const offsets = await Promise.all(
-      records.map(({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key))),
-    );
-    return offsets.reduce((min, offset) => (offset < min ? offset : min));
-  },
-  readBatch: (from, bytesMax, options) => server.readBatch(from, bytesMax, options),
-  offsets: () => server.offsets(),
-  onChoose(record) {
-    chooseOfServer("The server", record);
-    streams.unmark();
-    remote.mark(record.offset);
-  },
-  appendCommand: (value, key) => `curl ${serverUrl === `${location.origin}/` ? location.origin : serverUrl} -d '${appendBody(value, key)}'`,
-  readCommand: (offset) => `curl '${serverUrl}?offset=${offset}'`,
-});
-
-const streams = new Streams(section("streams"), (stream, record) => {
-  chooseOfServer(stream, record);
-  remote.mark(undefined);
-});
-const dump = new Dump(section("bytes"));
-const picture = new Picture(section("bytes"), browserLog);
-const latency = new Latency(section("latency"), (value) => browserLog.append({ value }));
-const shipping = new Shipping(section("shipping"), browserLog, serverUrl);
-const storage = new Storage(section("shipping"), browserLog, {
-  onDelete: () => shipping.stop(),
-  onReopened() {
-    forget();
-    browser.follow();
-  },
-});
-new PowerCutDemo(section("plug"), browserLog, (state) => {
-  browser.showState(state);
-  void storage.show();
-});
-
-browserLog.onAppended = (durability, ms) => latency.add(durability, ms);
-picture.onChoose = (offset) => void choose(offset, true);
-picture.onPoint = (offset) => {
-  const shown = offset ?? chosen;
-  if (shown !== undefined) void showBytes(shown);
-};
-
-/** The offset of the chosen record, if it is in this browser's log. @type {bigint | undefined} */
-let chosen;
-/** Counts the requests to show a record. A result that arrives after a newer request is ignored. */
-let shows = 0;
+/** @typedef {(address: import("./address.js").Address) => void} ShowAddress */
 
 /**
- * Selects a record of this browser's log, and shows it in the list, the picture and the dump.
+ * Adds a view to an element, and returns the function that shows an address in it. The view stops at the signal.
  *
- * @param {bigint} offset
- * @param {boolean} [isNear] whether to take the nearest record if the log does not have this offset
+ * @typedef {(parent: HTMLElement, signal: AbortSignal) => ShowAddress} OpenView
  */
-async function choose(offset, isNear = false) {
-  // The log has no offsets while it is being deleted.
-  const offsets = await browserLog.offsets().catch(() => undefined);
-  if (!offsets) return;
-  const { lowestOffset, nextOffset } = offsets;
-  if (isNear && offset >= nextOffset) offset = nextOffset - 1n;
-  if (isNear && offset < lowestOffset) offset = lowestOffset;
-  // The record was removed but is still in the list. Keep showing and marking the previous one.
-  if (offset < lowestOffset) browser.mark(chosen);
-  if (offset < lowestOffset || offset >= nextOffset) return;
-  chosen = offset;
-  browser.mark(offset);
-  remote.mark(undefined);
-  streams.unmark();
-  await Promise.all([showBytes(offset), picture.show(offset)]);
-}
 
-/**
- * Shows the bytes of a record that is on the server.
- *
- * @param {string} log the title of its log
- * @param {LogRecord} record
- */
-function chooseOfServer(log, record) {
-  shows++;
-  forget();
-  browser.mark(undefined);
-  dump.show(log, record);
-}
+/** @typedef {{ name: string, title: string, load: () => Promise<{ open: OpenView }> }} View */
 
-function forget() {
-  chosen = undefined;
-  void picture.show(undefined);
-  dump.clear();
-}
+/** The first one is shown for any other address. @type {[View, ...View[]]} */
+const VIEWS = [
+  { name: "streams", title: "Streams", load: () => import("./streams.js") },
+  { name: "disk", title: "On disk", load: () => import("./disk.js") },
+];
 
-/**
- * Shows a record's bytes as they are in the files.
- *
- * @param {bigint} offset
- */
-async function showBytes(offset) {
-  const show = ++shows;
-  try {
-    const [record] = await browserLog.readBatch(offset, 1);
-    if (!record) return;
-    const { segment, position } = await browserLog.locate(record.offset);
-    const at = Number(record.offset - segment) * ENTRY_BYTES;
-    const [frame, entry] = await Promise.all([
-      browserLog.readFile(`${segment}.store`, Number(position), record.frame.length),
-      browserLog.readFile(`${segment}.index`, at, ENTRY_BYTES),
-    ]);
-    // A record that is not synced may be missing from the store. The store then ends before it, or has zeros in its
-    // place.
-    const isThere = frame.length === record.frame.length && frame.some((byte) => byte !== 0);
-    const onDisk = isThere ? decodeFrame(frame) : record;
-    if (show === shows) dump.show("This browser", onDisk, { segment, position, entry });
-  } catch {
-    // The record was removed, or the log closed, during the read. Other parts of the page report that.
+const main = find(document, "main");
+/** @type {{ view: View, left: AbortController, show?: ShowAddress } | undefined} */
+let shown;
+
+function route() {
+  const address = currentAddress();
+  const view = VIEWS.find(({ name }) => name === address.view) ?? VIEWS[0];
+  document.title = `${nameText(address.name) || view.title} · proglog`;
+  for (const link of document.querySelectorAll("nav a")) {
+    if (link.getAttribute("data-view") === view.name) link.setAttribute("aria-current", "page");
+    else link.removeAttribute("aria-current");
   }
+  if (!session.grant) leave();
+  else if (shown?.view === view) shown.show?.(address);
+  else void open(view);
 }
 
-addEventListener("focus", () => browser.look());
-remote.follow();
-for (let isOpen = false; !isOpen; ) {
+function leave() {
+  shown?.left.abort();
+  shown = undefined;
+}
+
+/** @param {View} view */
+async function open(view) {
+  leave();
+  const opened = (shown = /** @type {NonNullable<typeof shown>} */ ({ view, left: new AbortController() }));
+  main.replaceChildren();
   try {
-    await browserLog.open();
-    browser.follow();
-    isOpen = true;
+    const loaded = await view.load();
+    if (shown !== opened) return;
+    opened.show = loaded.open(main, opened.left.signal);
+    opened.show(currentAddress());
   } catch (error) {
-    browser.showState("failed", reason(error));
-    // Another tab may have the files open but not answer. Try again, because it may be closed by then.
-    await new Promise((resolve) => setTimeout(resolve, OPEN_AGAIN_MS));
+    if (shown === opened) main.replaceChildren(element("p", { class: "problem", role: "alert" }, `${reason(error)}; reload the page`));
   }
 }
-// Show the last record at first: it is the nearest to this very high offset.
-if (shows === 0) await choose(2n ** 64n, true);
-await storage.show();
+
+addEventListener("hashchange", route);
+route();
+void new Login(main, route).enter();

@@ -1,9 +1,9 @@
 // Shows one log on the page: a form to append, a form to read, and a list of records that follows the log.
 
 import { toBytes } from "../frame.js";
-import { describeIn, element, find } from "./dom.js";
+import { copyOf, describeIn, element, find, pause } from "./dom.js";
 import { RecordList } from "./records.js";
-import { count, counted, duration, fromHex, reason, size } from "./text.js";
+import { OFFSET_MAX, count, counted, duration, fromHex, offsetOf, reason, size } from "./text.js";
 
 /**
  * A log as a panel uses it: texts to show, and functions to call.
@@ -29,8 +29,6 @@ import { count, counted, duration, fromHex, reason, size } from "./text.js";
 
 /** The initial value in the form, so that one click is enough to append something. */
 const FIRST_VALUE = "hello world";
-/** The largest number of 64 bits. */
-const OFFSET_MAX = 2n ** 64n - 1n;
 /** How many of the latest records are shown at first. */
 const SHOWN_AT_FIRST = 100n;
 const LISTED_BYTES = 64 << 10;
@@ -49,6 +47,7 @@ export class Panel {
   #section;
   #append;
   #read;
+  /** @type {RecordList<LogRecord>} */
   #list;
   /** Settles when the latest action is done. Actions run one after the other, so that their results appear in order. */
   #last = Promise.resolve();
@@ -57,12 +56,13 @@ export class Panel {
   /** Counts the calls of `follow`. A newer call ends the loop of the one before. */
   #following = 0;
 
-  /** @param {Subject} subject */
-  constructor(subject) {
+  /**
+   * @param {HTMLElement} parent
+   * @param {Subject} subject
+   */
+  constructor(parent, subject) {
     this.#subject = subject;
-    const template = /** @type {HTMLTemplateElement} */ (document.getElementById("log"));
-    const made = /** @type {DocumentFragment} */ (template.content.cloneNode(true));
-    this.#section = /** @type {HTMLElement} */ (made.firstElementChild);
+    this.#section = copyOf("log");
     const heading = find(this.#section, "h2");
     heading.textContent = subject.title;
     heading.id = subject.title.toLowerCase().replaceAll(" ", "-");
@@ -72,9 +72,9 @@ export class Panel {
     this.#read = /** @type {HTMLFormElement} */ (find(this.#section, "form.read"));
     if (!subject.onDurability) find(this.#append, ".durability").remove();
     this.#input("value").value = FIRST_VALUE;
-    this.#list = new RecordList(find(this.#section, ".records"), `Records: ${subject.title}`);
+    this.#list = new RecordList(find(this.#section, ".records"), `Records: ${subject.title}`, Number(SHOWN_AT_FIRST));
     this.#listen();
-    find(document, ".logs").append(made);
+    parent.append(this.#section);
     if (subject.whereOpen) setInterval(() => this.#showWhere(), WHERE_MS);
   }
 
@@ -83,6 +83,11 @@ export class Panel {
     this.#list.clear();
     this.#input("follow").checked = true;
     void this.#follow(++this.#following);
+  }
+
+  /** Stops following the log. */
+  stop() {
+    this.#following++;
   }
 
   /** Updates the offsets, which other tabs may have changed. */
@@ -262,9 +267,8 @@ export class Panel {
   }
 
   get #offset() {
-    const text = this.#input("offset").value.trim();
-    const offset = /^\d+$/.test(text) ? BigInt(text) : undefined;
-    if (offset === undefined || offset > OFFSET_MAX) throw new RangeError(`An offset is a whole number from 0 to ${OFFSET_MAX}`);
+    const offset = offsetOf(this.#input("offset").value);
+    if (offset === undefined) throw new RangeError(`An offset is a whole number from 0 to ${OFFSET_MAX}`);
     return offset;
   }
 
@@ -302,9 +306,4 @@ export class Panel {
     const input = this.#append.elements.namedItem(name) ?? this.#read.elements.namedItem(name);
     return /** @type {HTMLInputElement} */ (input);
   }
-}
-
-/** @param {number} ms */
-function pause(ms) {
-  return new Promise((resolve) => setTimeout(resolve, ms));
 }

@@ -1,27 +1,38 @@
 // A list of records. The user chooses one with the pointer or the arrow keys.
 
-import { element, find } from "./dom.js";
-import { count, describe, hex, size, textOf } from "./text.js";
+import { copyOf, element, find } from "./dom.js";
+import { count, hex, size, textOf } from "./text.js";
 
-/** @typedef {import("../frame.js").LogRecord} LogRecord */
+/**
+ * What the list needs of a record. Of its key and value, the first `EXCERPT_BYTES` and one more are enough.
+ *
+ * @typedef {object} Excerpt
+ * @property {bigint} offset
+ * @property {number | undefined} timestampMs
+ * @property {Uint8Array | undefined} key
+ * @property {Uint8Array | undefined} value undefined if the record is damaged
+ * @property {{ length: number }} frame
+ */
 
-/** Largest number of rows in the list. */
-const ROWS_MAX = 100;
+/** How many bytes are shown of a text. */
+export const EXCERPT_BYTES = 200;
 /** How many bytes are shown of a value that is not text. */
 const HEX_BYTES_MAX = 16;
 /** From this size on the number of bytes is rounded, because the column is narrow. */
 const COUNTED_BYTES_MAX = 100_000;
 
+/** @template {Excerpt} R */
 export class RecordList {
   #scrolled;
   #body;
   #none;
-  /** @type {LogRecord[]} */
+  #rowsMax;
+  /** @type {R[]} */
   #records = [];
   /** @type {bigint | undefined} */
   #chosen;
 
-  /** Called with the record that the user chose. @type {(record: LogRecord) => void} */
+  /** Called with the record that the user chose. @type {(record: R) => void} */
   onChoose = () => {};
   /**
    * Called with the next offset when the arrow keys lead past the first or the last row.
@@ -33,8 +44,11 @@ export class RecordList {
   /**
    * @param {HTMLElement} root
    * @param {string} caption
+   * @param {number} rowsMax
    */
-  constructor(root, caption) {
+  constructor(root, caption, rowsMax) {
+    root.prepend(copyOf("records"));
+    this.#rowsMax = rowsMax;
     this.#scrolled = root;
     this.#body = find(root, "tbody");
     this.#none = find(root, ".none");
@@ -42,7 +56,7 @@ export class RecordList {
     this.#body.addEventListener("click", ({ target }) => {
       const row = target instanceof Element ? target.closest("tr") : null;
       const record = row && this.#records[[...this.#body.children].indexOf(row)];
-      if (record) this.#choose(record, true);
+      if (record) this.#choose(record);
     });
     this.#body.addEventListener("keydown", (event) => this.#press(event));
   }
@@ -55,28 +69,67 @@ export class RecordList {
     return this.#records.at(-1);
   }
 
+  get length() {
+    return this.#records.length;
+  }
+
+  /** The first record that is not scrolled out of sight. */
+  get top() {
+    const rowHeight = this.#body.offsetHeight / this.#records.length;
+    return this.#records[Math.round(this.#scrolled.scrollTop / rowHeight)];
+  }
+
   clear() {
     this.show([]);
   }
 
-  /** Replaces all records in the list. @param {LogRecord[]} records */
+  /** Replaces all records in the list. @param {R[]} records */
   show(records) {
-    this.#records = [];
-    this.#body.replaceChildren();
-    this.add(records.slice(0, ROWS_MAX));
+    this.#change(() => {
+      this.#records = records.slice(0, this.#rowsMax);
+      this.#body.replaceChildren(...this.#records.map(rowOf));
+    });
     this.#scrolled.scrollTop = 0;
   }
 
-  /** Adds records at the end. Removes the first ones if there are too many. @param {LogRecord[]} records */
+  /** Adds records at the end. Removes the first ones if there are too many. @param {R[]} records */
   add(records) {
-    const added = records.slice(-ROWS_MAX);
-    this.#records.push(...added);
-    const dropped = this.#records.splice(0, Math.max(this.#records.length - ROWS_MAX, 0));
-    const hadFocus = this.#body.contains(document.activeElement);
-    for (const _ of dropped) this.#body.firstElementChild?.remove();
-    this.#body.append(...added.slice(-this.#records.length).map(rowOf));
+    const added = records.slice(-this.#rowsMax);
+    this.#keepInPlace(this.#body.lastElementChild, () => {
+      this.#records.push(...added);
+      this.#body.append(...added.map(rowOf));
+      for (; this.#records.length > this.#rowsMax; this.#records.shift()) this.#body.firstElementChild?.remove();
+    });
+  }
+
+  /** Adds records at the beginning. Removes the last ones if there are too many. @param {R[]} records */
+  addBefore(records) {
+    this.#keepInPlace(this.#body.firstElementChild, () => {
+      this.#records.unshift(...records);
+      this.#body.prepend(...records.map(rowOf));
+      for (; this.#records.length > this.#rowsMax; this.#records.pop()) this.#body.lastElementChild?.remove();
+    });
+  }
+
+  /**
+   * Changes the rows, and scrolls so that one of them does not move.
+   *
+   * @param {Element | null} row
+   * @param {() => void} change
+   */
+  #keepInPlace(row, change) {
+    const top = row?.getBoundingClientRect().top ?? 0;
+    this.#change(change);
+    if (row?.isConnected) this.#scrolled.scrollTop += row.getBoundingClientRect().top - top;
+  }
+
+  /** Changes the rows. The focus stays in the list, even if its row is removed. @param {() => void} change */
+  #change(change) {
+    const hadFocus = this.#scrolled.contains(document.activeElement);
+    change();
     this.#none.hidden = this.#records.length > 0;
-    this.#mark(hadFocus && !this.#body.contains(document.activeElement));
+    const stop = this.#mark() ?? this.#scrolled;
+    if (hadFocus && !this.#body.contains(document.activeElement)) stop.focus({ preventScroll: true });
   }
 
   toEnd() {
@@ -86,30 +139,28 @@ export class RecordList {
   /** Marks the record with this offset as the chosen one, if it is in the list. @param {bigint | undefined} offset */
   mark(offset) {
     this.#chosen = offset;
-    this.#mark(false);
+    this.#mark();
   }
 
-  /**
-   * @param {LogRecord} record
-   * @param {boolean} hasFocus
-   */
-  #choose(record, hasFocus) {
+  /** @param {R} record */
+  #choose(record) {
     this.#chosen = record.offset;
-    this.#mark(hasFocus);
+    this.#mark()?.focus();
     this.onChoose(record);
   }
 
-  /** @param {boolean} focuses whether to give the focus to the chosen row, or to the last row if none is chosen */
-  #mark(focuses) {
-    let at = this.#records.findIndex(({ offset }) => offset === this.#chosen);
-    [...this.#body.children].forEach((row, index) => row.classList.toggle("chosen", index === at));
-    if (at < 0) at = this.#records.length - 1;
+  /** Marks the chosen row. Returns the button of that row, or of the last row if none is chosen. */
+  #mark() {
+    const chosen = this.#records.findIndex(({ offset }) => offset === this.#chosen);
+    [...this.#body.children].forEach((row, index) => row.classList.toggle("chosen", index === chosen));
+    const buttons = [...this.#body.querySelectorAll("button")];
+    const stop = buttons.at(chosen);
     // Only one row is in the tab order, so that the Tab key does not stop at every row.
-    [...this.#body.querySelectorAll("button")].forEach((button, index) => {
-      button.tabIndex = index === at ? 0 : -1;
-      button.setAttribute("aria-pressed", `${this.#records[index]?.offset === this.#chosen}`);
-      if (index === at && focuses) button.focus();
+    buttons.forEach((button, index) => {
+      button.tabIndex = button === stop ? 0 : -1;
+      button.setAttribute("aria-pressed", `${index === chosen}`);
     });
+    return stop;
   }
 
   /** @param {KeyboardEvent} event */
@@ -129,30 +180,32 @@ export class RecordList {
     if (to === undefined) return;
     event.preventDefault();
     const record = this.#records[to];
-    if (record) this.#choose(record, true);
+    if (record) this.#choose(record);
     else if (to < 0 && this.first && this.first.offset > 0n) this.onBeyond(this.first.offset - 1n);
     else if (to > 0 && this.last) this.onBeyond(this.last.offset + 1n);
   }
 }
 
-/** @param {LogRecord} record */
+/** @param {Excerpt} record */
 function rowOf({ offset, timestampMs, key, value, frame }) {
-  const time = timestampMs === undefined ? "" : new Date(timestampMs);
+  // A timestamp can be any u64, and a `Date` ends before that.
+  const [date, time] = (new Date(timestampMs ?? NaN).toJSON() ?? "").split(/[TZ]/);
   return element(
     "tr",
     {},
     element("td", { class: "number" }, element("button", { type: "button" }, `${offset}`)),
-    element("td", { class: "time" }, time instanceof Date && !Number.isNaN(time.getTime()) ? time.toISOString().slice(11, 23) : ""),
-    element("td", { class: "text" }, key ? (textOf(key) ?? hex(key)) : ""),
-    element("td", { class: "text" }, shown(value)),
+    element("td", { class: "time" }, element("span", { class: "date" }, `${date} `), time ?? ""),
+    element("td", { class: "text" }, key ? excerptText(key) : ""),
+    element("td", { class: "text" }, value?.length ? excerptText(value) : element("i", {}, value ? "empty" : "damaged")),
     element("td", { class: "number" }, frame.length < COUNTED_BYTES_MAX ? count(frame.length) : size(frame.length)),
   );
 }
 
-/** @param {Uint8Array} value */
-function shown(value) {
-  if (value.length === 0) return element("i", {}, "empty");
-  if (textOf(value) !== undefined) return describe(value).content;
-  const digits = hex(value.subarray(0, HEX_BYTES_MAX)).replace(/..(?=.)/g, "$& ");
-  return value.length > HEX_BYTES_MAX ? `${digits} …` : digits;
+/** Returns the beginning of some bytes as text, or as hex digits if it is none. @param {Uint8Array} bytes */
+export function excerptText(bytes) {
+  const isCut = bytes.length > EXCERPT_BYTES;
+  const text = textOf(bytes.subarray(0, EXCERPT_BYTES), isCut);
+  if (text !== undefined) return isCut ? `${text}…` : text;
+  const digits = hex(bytes.subarray(0, HEX_BYTES_MAX)).replace(/..(?=.)/g, "$& ");
+  return bytes.length > HEX_BYTES_MAX ? `${digits} …` : digits;
 }

@@ -1,9 +1,13 @@
-// Reads and appends to the server's log over its REST API.
+// Sends requests to the server of this page, and reads and appends to its log at `/`.
 
 import { decodeFrames } from "../frame.js";
+import { escaped } from "./address.js";
+import { session } from "./session.js";
 
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 
+/** Behind a proxy, the server may be below a path. */
+export const SERVER_URL = new URL(".", location.href).href;
 /** How long the server may wait for a new record before it answers. This can delay its shutdown by as much. */
 const WAIT_MS = 2000;
 
@@ -12,23 +16,72 @@ export class ServerError extends Error {
   /**
    * @param {number} status
    * @param {string} message
+   * @param {Headers} [headers] those of the answer
    */
-  constructor(status, message) {
+  constructor(status, message, headers) {
     super(message);
     this.name = "ServerError";
     this.status = status;
+    this.headers = headers;
   }
 }
 
-/** The log behind a `proglog serve`. */
-export class Server {
-  #url;
+/**
+ * Sends a request with the session's token, and returns its answer if that is a success.
+ *
+ * @param {string} path
+ * @param {RequestInit & { headers?: Record<string, string> }} [options]
+ * @returns {Promise<Response>}
+ * @throws {ServerError}
+ */
+export async function request(path, options = {}) {
+  const { token } = session;
+  const made = new Request(SERVER_URL + path, { cache: "no-store", ...options, headers: { ...session.headers, ...options.headers } });
+  const response = await fetch(made).catch(() => {
+    throw new ServerError(0, "the server does not answer");
+  });
+  if (response.ok) return response;
+  // An answer that comes from a proxy may be something other than JSON.
+  const { error = "the server gives no reason" } = (await response.json().catch(() => undefined)) ?? {};
+  const isCurrent = token === session.token && !options.signal?.aborted;
+  if (response.status === 401 && isCurrent) session.onRefused(token === undefined ? "" : error);
+  throw new ServerError(response.status, error, response.headers);
+}
 
-  /** @param {string | URL} url the URL of its API */
-  constructor(url) {
-    this.#url = new URL(url);
+/**
+ * Sends a request, and returns the JSON of its answer. Offsets in it are bigints.
+ *
+ * @param {Parameters<typeof request>} what
+ * @returns {Promise<any>}
+ * @throws {ServerError}
+ */
+export async function requestJson(...what) {
+  const response = await request(...what);
+  const text = await response.text();
+  try {
+    return JSON.parse(text, toBigint);
+  } catch {
+    throw new ServerError(response.status, "the server's answer is not JSON; check that this is a `proglog serve`");
   }
+}
 
+/**
+ * Returns the path of a stream in the server's API.
+ *
+ * @param {"stream" | "records" | "info"} route
+ * @param {string} name
+ * @throws {RangeError} if a browser cannot request the path
+ */
+export function pathOf(route, name) {
+  // Browsers resolve these parts, and the request would be for another stream.
+  if (name.split("/").some((part) => part === "." || part === "..")) {
+    throw new RangeError("Between slashes, a name cannot be only “.” or “..” in a browser; choose another name");
+  }
+  return `v1/${route}/${escaped(name)}`;
+}
+
+/** The server's log at `/`. */
+export class Server {
   /**
    * Appends a record, and returns its offset once the server has made it durable. The server sets the timestamp.
    *
@@ -38,7 +91,7 @@ export class Server {
    * @throws {ServerError}
    */
   async append(value, key = new Uint8Array()) {
-    const { offset } = await this.#json("", { method: "POST", body: appendBody(value, key) });
+    const { offset } = await requestJson("", { method: "POST", body: appendBody(value, key) });
     return offset;
   }
 
@@ -54,8 +107,7 @@ export class Server {
    */
   async readBatch(from, bytesMax, { waits = false } = {}) {
     const wait = waits ? `&wait_ms=${WAIT_MS}` : "";
-    const response = await this.#fetch(`records?from=${from}&bytes_max=${bytesMax}${wait}`);
-    if (!response.ok) await refuse(response);
+    const response = await request(`records?from=${from}&bytes_max=${bytesMax}${wait}`);
     return decodeFrames(new Uint8Array(await response.arrayBuffer()));
   }
 
@@ -67,38 +119,12 @@ export class Server {
    * @throws {ServerError}
    */
   async offsets() {
-    const health = await this.#json("healthz");
+    const health = await requestJson("healthz");
     return {
       lowestOffset: health.lowest_offset,
       nextOffset: health.next_offset,
       durableOffset: health.durable_offset,
     };
-  }
-
-  /**
-   * @param {string} path
-   * @param {RequestInit} [request]
-   */
-  async #json(path, request) {
-    const response = await this.#fetch(path, request);
-    if (!response.ok) await refuse(response);
-    try {
-      return JSON.parse(await response.text(), toBigint);
-    } catch {
-      throw new ServerError(response.status, "the server's answer is not JSON; check that this is a `proglog serve`");
-    }
-  }
-
-  /**
-   * @param {string} path
-   * @param {RequestInit} [request]
-   */
-  async #fetch(path, request = {}) {
-    try {
-      return await fetch(new URL(path, this.#url), { cache: "no-store", ...request });
-    } catch {
-      throw new ServerError(0, "the server does not answer");
-    }
   }
 }
 
@@ -114,20 +140,6 @@ export function appendBody(value, key) {
 }
 
 /**
- * @param {Response} response
- * @returns {Promise<never>}
- */
-async function refuse(response) {
-  let error;
-  try {
-    ({ error } = await response.json());
-  } catch {
-    // An answer that comes from a proxy may be something other than JSON.
-  }
-  throw new ServerError(response.status, error ?? "the server gives no reason");
-}
-
-/**
  * Converts offsets in JSON to bigints. Uses their text if the browser provides it, because numbers above 2^53 are
  * rounded.
  *
@@ -136,11 +148,11 @@ async function refuse(response) {
  * @param {{ source?: string }} [text]
  */
 function toBigint(name, value, text) {
-  return /^(.+_)?offset$/.test(name) ? BigInt(text?.source ?? value) : value;
+  return /^((.+_)?offset|first_since)$/.test(name) ? BigInt(text?.source ?? value) : value;
 }
 
 /** @param {Uint8Array} bytes */
-function toBase64(bytes) {
+export function toBase64(bytes) {
   let characters = "";
   // Convert in parts, because the number of arguments of a call is limited.
   for (let at = 0; at < bytes.length; at += 0x8000) {

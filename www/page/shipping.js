@@ -1,6 +1,7 @@
 // Ships the log to the server as it grows, and downloads it as a file.
 
 import { describeIn, find } from "./dom.js";
+import { session } from "./session.js";
 import { counted, duration, reason, size } from "./text.js";
 
 /** @typedef {import("./browser.js").BrowserLog} BrowserLog */
@@ -57,7 +58,7 @@ export class Shipping {
       void this.#tell(progress, first);
     };
     try {
-      await this.#log.syncTo(url, { signal: shipping.signal, onProgress });
+      await this.#log.syncTo(url, { signal: shipping.signal, headers: () => session.headers, onProgress });
       this.#say("Stopped. The server keeps what it has, and shipping can continue from there.");
     } catch (error) {
       this.#say(reason(error), true);

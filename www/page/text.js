@@ -26,20 +26,35 @@ export function fromHex(text) {
   return Uint8Array.from(digits.match(/../g) ?? [], (pair) => parseInt(pair, 16));
 }
 
+/** The largest number of 64 bits. */
+export const OFFSET_MAX = 2n ** 64n - 1n;
+
+/** Returns the offset that a text has, or undefined if it is none. @param {string} text */
+export function offsetOf(text) {
+  return /^\s*\d+\s*$/.test(text) && BigInt(text) <= OFFSET_MAX ? BigInt(text) : undefined;
+}
+
 /**
  * Returns the bytes as text, or undefined if they are not text: UTF-8 without control characters other than line ends
  * and tabs.
  *
  * @param {Uint8Array} bytes
+ * @param {boolean} [isCut] whether they may end in the middle of a character
  * @returns {string | undefined}
  */
-export function textOf(bytes) {
+export function textOf(bytes, isCut = false) {
   try {
-    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isCut });
     return /[\p{Cc}]/u.test(text.replace(/[\n\r\t]/g, "")) ? undefined : text;
   } catch {
     return undefined;
   }
+}
+
+/** Returns a name as text, or as hex digits if it has control characters. @param {string} name */
+export function nameText(name) {
+  const bytes = new TextEncoder().encode(name);
+  return textOf(bytes) ?? hex(bytes);
 }
 
 /**
@@ -100,6 +115,14 @@ export function size(bytes) {
 export function duration(ms) {
   if (ms >= 10_000) return `${(ms / 1000).toFixed(1)} s`;
   return `${ms < 10 ? ms.toFixed(2) : ms < 100 ? ms.toFixed(1) : count(ms)} ms`;
+}
+
+const SPANS = /** @type {const} */ ([[86_400, "day"], [3600, "hour"], [60, "minute"]]);
+
+/** Formats a number of seconds in the largest unit that divides it. @param {number} seconds */
+export function span(seconds) {
+  const [unit, noun] = SPANS.find(([unit]) => seconds >= unit && seconds % unit === 0) ?? [1, "second"];
+  return counted(seconds / unit, noun);
 }
 
 /** @param {number} ms */

@@ -1,93 +1,24 @@
-// Tests the web page in a real Chromium. The page comes from a real server.
+// Tests the page's view "On disk", and its files.
 
 import assert from "node:assert/strict";
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync } from "node:child_process";
 import { mkdirSync, readFileSync, readdirSync } from "node:fs";
-import { createRequire } from "node:module";
-import { dirname, join } from "node:path";
-import { createInterface } from "node:readline";
-import { after, afterEach, before, beforeEach, test } from "node:test";
-import { fileURLToPath } from "node:url";
-import { isDeepStrictEqual } from "node:util";
+import { join } from "node:path";
+import { beforeEach, test } from "node:test";
 
-import { chromium } from "playwright-core";
-
-import { PROGRAM, Scratch, Server, nativeStore } from "./program.js";
+import { becomes, checkLooks, complaints, context, directory, focused, newTab, page, region, said, scratch, server, startServer, tabTo } from "./page.js";
+import { PROGRAM, nativeStore } from "./program.js";
 
 /** @typedef {import("playwright-core").Locator} Locator */
 /** @typedef {import("playwright-core").Page} Page */
 
-const WWW = join(dirname(fileURLToPath(import.meta.url)), "..");
-const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
-
-const scratch = new Scratch();
-/** The directory for screenshots of the page. */
-const screenshots = process.env["SCREENSHOTS"] ?? join(scratch.path, "screenshots");
-/** How long a test waits for something to appear on the page. */
-const SHOWN_MS_MAX = 120_000;
-/** @type {Server} */
-let server;
-/** @type {import("playwright-core").Browser} */
-let browser;
-/** @type {import("playwright-core").BrowserContext} */
-let context;
-/** @type {Page} */
-let page;
-/** The messages in the page's console, and its uncaught errors. */
-/** @type {string[]} */
-let complaints;
-
-before(async () => {
-  mkdirSync(screenshots, { recursive: true });
-  browser = await chromium.launch({
-    executablePath: process.env["CHROMIUM"] ?? "/usr/bin/chromium",
-    args: [
-      // Chromium's sandbox does not run as root.
-      ...(process.getuid?.() === 0 ? ["--no-sandbox"] : []),
-      "--headless",
-      "--disable-gpu",
-      "--disable-quic",
-      "--no-first-run",
-      "--disable-background-networking",
-      "--disable-component-update",
-      "--disable-sync",
-    ],
-  });
-});
-
-after(async () => {
-  await browser?.close();
-  await scratch.remove();
-});
-
-let servers = 0;
-
 beforeEach(async () => {
-  server = await Server.start(join(scratch.path, `log-${servers++}`));
-  // Use a new context for each test, so that the browser's log is empty.
-  context = await browser.newContext({ viewport: { width: 1280, height: 900 }, acceptDownloads: true });
-  if (process.env["PAGE"] === "files") await server.serveFiles();
-  page = await open(server.url);
+  await startServer();
+  await open();
 });
 
-afterEach(async () => {
-  await context.close();
-  assert.equal(await server.stop(), 0);
-});
-
-/** @param {string} url */
-async function open(url) {
-  const page = await context.newPage();
-  page.setDefaultTimeout(SHOWN_MS_MAX);
-  complaints = [];
-  page.on("console", (message) => {
-    // Ignore the 404 that Chromium reports when the server has no records of this log yet.
-    if (!/\/producers\/.*search=log/.test(message.location().url)) complaints.push(message.text());
-  });
-  page.on("pageerror", (error) => complaints.push(`${error}`));
-  await page.goto(url);
-  await opened(page);
-  return page;
+async function open() {
+  await opened(await newTab("#/disk"));
 }
 
 /** Waits until both logs are open. @param {Page} page */
@@ -168,7 +99,7 @@ test("tabs share the log: what one appends the other shows, and goes on when tha
   await append(log, "of the first tab");
   await said(log, "Appended record 0.");
   const first = page;
-  page = await open(server.url);
+  await open();
   await log.getByText("files open in this tab").waitFor();
   await region("This browser").getByRole("cell", { name: "of the first tab" }).waitFor();
   await region("This browser").getByText("files open in another tab").waitFor();
@@ -196,7 +127,7 @@ test("records go to the server and come back, and what others append comes by it
   await said(log, /^Read record 1\. The same in a shell: curl/);
   await shows("The server, record 1:");
   assert.match((await shownFrame()).hex, /^0000000000000[0-9a-f]{3}0a03ff0080/);
-  assert.ok(readFileSync(join(scratch.path, `log-${servers - 1}`, "0.store")).includes("Grüße, 世界 🦀"));
+  assert.ok(readFileSync(join(directory, "0.store")).includes("Grüße, 世界 🦀"));
 
   await log.getByLabel("Follow the end").check();
   await fetch(server.url, { method: "POST", body: JSON.stringify({ record: btoa("from elsewhere") }) });
@@ -217,68 +148,6 @@ test("records go to the server and come back, and what others append comes by it
   // Chromium reports the status 404 in the console.
   assert.deepEqual(complaints.length, 1);
   assert.match(complaints[0] ?? "", /404/);
-});
-
-test("streams are listed, created, followed as they grow and appended to", async () => {
-  const streams = region("Logs on this server");
-  const api = `${server.url}v1`;
-  const json = { "content-type": "application/json" };
-  await streams.getByText("No logs with names yet.").waitFor();
-  // The list is so slow that its regular update begins while the update after the creation is under way.
-  await page.route("**/v1/streams", (route) => setTimeout(() => route.continue().catch(() => {}), 3500), { times: 1 });
-  await createStream("shop/orders");
-  await said(streams, "Created the log shop/orders.");
-  await streams.getByLabel("Message").fill('{"order": 7}');
-  await streams.getByRole("button", { name: "Append" }).click();
-  await said(streams, "Appended.");
-  await streams.getByRole("cell", { name: '{"order": 7}' }).waitFor();
-  await fetch(`${api}/stream/shop/orders`, { method: "POST", headers: json, body: '{"order": 8}' });
-  await streams.getByRole("cell", { name: '{"order": 8}' }).waitFor();
-  await becomes(() => streams.locator(".offsets dd").first().innerText(), "0");
-  await becomes(() => streams.locator(".offsets dd").nth(1).innerText(), "2");
-  // The page's own request waits only most of the time, so the list may never see it. This one waits all the time.
-  const reader = await fetch(`${api}/follow?stream=shop/orders&offset=now`);
-  await streams.getByRole("row", { name: /^shop\/orders application\/json 2 no [1-9]/ }).waitFor();
-  await reader.body?.cancel();
-
-  await fetch(`${api}/readers/billing/shop/orders`, { method: "PUT", headers: json, body: '{"offset": 1}' });
-  await streams.getByRole("row", { name: /^billing 1 1 / }).waitFor();
-  await streams.getByRole("button", { name: "1", exact: true }).click();
-  await shows("shop/orders, record 1:");
-  await append(region("The server"), "of the log above");
-  await shows("The server, record 0:");
-  assert.equal(await streams.locator("tr.chosen").count(), 0);
-
-  // Names are text, and one with control characters is shown as hex digits, as values are.
-  for (const name of ["<b>bold</b>", "bell\u0007"]) {
-    await fetch(`${api}/stream/${encodeURIComponent(name)}`, { method: "PUT", headers: { "content-type": "text/plain" } });
-  }
-  await streams.getByRole("radio", { name: "<b>bold</b>", exact: true }).waitFor();
-  await streams.getByRole("radio", { name: "62656c6c07", exact: true }).check();
-  await streams.getByRole("button", { name: "Append" }).click();
-  await streams.getByRole("cell", { name: "hello world" }).waitFor();
-  await fetch(`${api}/stream/bell%07`, { method: "DELETE" });
-  await said(streams, "The log 62656c6c07 was removed.");
-  // Chromium reports the status in the console if the page asked about the stream during or after its removal.
-  assert.deepEqual(complaints.filter((complaint) => !/status of (404|410|503) /.test(complaint)), []);
-});
-
-test("what the server refuses to do with a stream is said in its words", async () => {
-  const streams = region("Logs on this server");
-  await createStream("orders");
-  await said(streams, "Created the log orders.");
-  await createStream("orders");
-  await said(streams, "There is a log orders of this type already.");
-  await streams.getByLabel("Message").fill("{");
-  await streams.getByRole("button", { name: "Append" }).click();
-  await said(streams, /^400: the body is not valid JSON/);
-  await streams.getByLabel("text/plain").check();
-  await createStream("orders");
-  await said(streams, /^409: a stream of this name exists with a different type/);
-  await createStream("a/../orders");
-  await said(streams, /choose another name$/);
-  // Chromium reports the two statuses in the console.
-  assert.equal(complaints.length, 2, `${complaints}`);
 });
 
 test("a server that does not answer is told of until it does", async () => {
@@ -528,43 +397,22 @@ test("the picture is of the files: the record under the pointer is the one whose
   assert.deepEqual(complaints, []);
 });
 
-for (const { name, width } of [{ name: "wide", width: 1440 }, { name: "phone", width: 390 }]) {
-  test(`it is for everyone, ${name}: no violation for axe, light and dark, no wider than the screen`, async () => {
-    const log = region("This browser");
-    await append(log, "Grüße", "order-7");
-    await said(log, "Appended record 0.");
-    await log.getByRole("button", { name: "Append 100" }).click();
-    await said(log, "Appended 100 records");
-    await append(region("The server"), "hello", "order-8");
-    await said(region("The server"), "Appended record 0.");
-    await read(region("The server"), "9");
-    await said(region("The server"), /404/);
-    await createStream("shop/orders");
-    await region("Logs on this server").getByRole("button", { name: "Append" }).click();
-    await region("Logs on this server").getByRole("cell", { name: "hello" }).waitFor();
-    await fetch(`${server.url}v1/readers/billing/shop/orders`, { method: "PUT", body: '{"offset": 0}' });
-    await region("Logs on this server").getByRole("row", { name: /^billing/ }).waitFor();
-    await page.getByRole("button", { name: "Pull the plug" }).click();
-    await said(region("Pull the plug"), "acknowledged");
-    await read(log, "0");
-    await shows("This browser, record 0:");
-    await page.setViewportSize({ width, height: 900 });
-    const papers = [];
-    for (const colorScheme of /** @type {const} */ (["light", "dark"])) {
-      await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
-      await page.screenshot({ path: join(screenshots, `${name}-${colorScheme}.png`), fullPage: true });
-      const wide = await page.evaluate(() => document.documentElement.scrollWidth);
-      assert.ok(wide <= width, `${name} is ${wide} pixels wide`);
-      papers.push(await page.evaluate(() => getComputedStyle(document.body).backgroundColor));
-      await page.evaluate(AXE);
-      const { violations, passes } = await page.evaluate(() => /** @type {any} */ (globalThis).axe.run());
-      assert.deepEqual(violations.map((/** @type {any} */ { id, nodes }) => [id, nodes[0].html]), [], colorScheme);
-      assert.ok(passes.length > 20);
-    }
-    assert.notEqual(papers[0], papers[1]);
-    assert.equal(await page.locator(".row").first().locator(".digits span").count(), width > 700 ? 16 : 8);
-  });
-}
+test("the view is for everyone: wide and narrow, light and dark", async () => {
+  const log = region("This browser");
+  await append(log, "Grüße", "order-7");
+  await said(log, "Appended record 0.");
+  await log.getByRole("button", { name: "Append 100" }).click();
+  await said(log, "Appended 100 records");
+  await append(region("The server"), "hello", "order-8");
+  await said(region("The server"), "Appended record 0.");
+  await read(region("The server"), "9");
+  await said(region("The server"), /404/);
+  await page.getByRole("button", { name: "Pull the plug" }).click();
+  await said(region("Pull the plug"), "acknowledged");
+  await read(log, "0");
+  await shows("This browser, record 0:");
+  await checkLooks("disk", (width) => becomes(() => page.locator(".row").first().locator(".digits span").count(), width > 700 ? 16 : 8));
+});
 
 test("files come with their types, a policy, and a tag that saves sending them again", async () => {
   const types = {
@@ -576,59 +424,42 @@ test("files come with their types, a policy, and a tag that saves sending them a
     "dist/proglog_bg.wasm": "application/wasm",
   };
   for (const [path, type] of Object.entries(types)) {
-    const response = await fetch(server.url + path);
+    const response = await fetch(server.ownUrl + path);
     assert.equal(response.status, 200, path);
     assert.equal(response.headers.get("content-type"), type);
     assert.equal(response.headers.get("cache-control"), "no-cache");
     assert.equal(response.headers.get("x-content-type-options"), "nosniff");
     const etag = response.headers.get("etag") ?? assert.fail(path);
-    const again = await fetch(server.url + path, { headers: { "if-none-match": `"other", W/${etag}` } });
+    const again = await fetch(server.ownUrl + path, { headers: { "if-none-match": `"other", W/${etag}` } });
     assert.equal(again.status, 304);
     assert.equal((await again.arrayBuffer()).byteLength, 0);
-    const other = await fetch(server.url + path, { headers: { "if-none-match": '"other"' } });
+    const other = await fetch(server.ownUrl + path, { headers: { "if-none-match": '"other"' } });
     assert.equal(other.status, 200);
   }
-  const index = await fetch(server.url, { headers: { accept: "text/html" } });
+  const index = await fetch(server.ownUrl, { headers: { accept: "text/html" } });
   assert.equal(index.headers.get("content-type"), "text/html; charset=utf-8");
   assert.equal(index.headers.get("vary"), "accept");
   assert.match(index.headers.get("content-security-policy") ?? "", /script-src 'self' 'wasm-unsafe-eval';/);
   assert.doesNotMatch(await index.text(), /<script>|<style|\sstyle=|\son[a-z]+=/);
-  assert.equal((await fetch(`${server.url}main.ts`)).status, 404);
+  assert.equal((await fetch(`${server.ownUrl}main.ts`)).status, 404);
 });
 
 test("`npm run dev` serves the files as they are, and passes the rest on", async () => {
-  const dev = spawn(process.execPath, [join(WWW, "dev.js")], {
-    env: { ...process.env, PROGLOG_URL: server.url, PORT: "0" },
-    stdio: ["ignore", "pipe", "inherit"],
-  });
-  try {
-    let url = "";
-    for await (const line of createInterface({ input: dev.stdout })) {
-      url = line.match(/http:\/\/127\.0\.0\.1:\d+/)?.[0] ?? assert.fail(line);
-      break;
-    }
-    const script = await fetch(`${url}/main.js`);
-    assert.equal(await script.text(), readFileSync(join(WWW, "page/main.js"), "utf8"));
-    assert.match(script.headers.get("content-security-policy") ?? "", /default-src 'none'/);
-    assert.equal((await fetch(`${url}/../package.json`)).status, 404);
-    assert.equal((await fetch(`${url}/..%2fCargo.toml`)).status, 404);
+  await server.serveFiles();
+  const script = await fetch(`${server.url}main.js`);
+  assert.equal(await script.text(), readFileSync(new URL("../page/main.js", import.meta.url), "utf8"));
+  assert.match(script.headers.get("content-security-policy") ?? "", /default-src 'none'/);
+  assert.equal((await fetch(`${server.url}../package.json`)).status, 404);
+  assert.equal((await fetch(`${server.url}..%2fCargo.toml`)).status, 404);
 
-    await page.close();
-    page = await open(`${url}/`);
-    await append(region("The server"), "through the proxy", "k");
-    await said(region("The server"), "Appended record 0.");
-    await append(region("This browser"), "beside it", "k");
-    await said(region("This browser"), "Appended record 0.");
-    assert.deepEqual(complaints, []);
-  } finally {
-    dev.kill();
-  }
+  await page.close();
+  await open();
+  await append(region("The server"), "through the proxy", "k");
+  await said(region("The server"), "Appended record 0.");
+  await append(region("This browser"), "beside it", "k");
+  await said(region("This browser"), "Appended record 0.");
+  assert.deepEqual(complaints, []);
 });
-
-/** @param {string} name */
-function region(name) {
-  return page.getByRole("region", { name });
-}
 
 /**
  * Fills in the form of a log and submits it.
@@ -645,13 +476,6 @@ async function append(log, value, key = "") {
   await log.getByRole("button", { name: "Append", exact: true }).click();
 }
 
-/** Creates a stream with the form for that. @param {string} name */
-async function createStream(name) {
-  const streams = region("Logs on this server");
-  await streams.getByLabel("Name, such as").fill(name);
-  await streams.getByRole("button", { name: "Create" }).click();
-}
-
 /**
  * @param {Locator} log
  * @param {string} offset
@@ -659,16 +483,6 @@ async function createStream(name) {
 async function read(log, offset) {
   await log.getByLabel("Offset", { exact: true }).fill(offset);
   await log.getByRole("button", { name: "Read", exact: true }).click();
-}
-
-/**
- * Waits until the status of a section has this text.
- *
- * @param {Locator} section
- * @param {string | RegExp} message
- */
-async function said(section, message) {
-  await section.getByRole("status").filter({ hasText: message }).waitFor();
 }
 
 /** Waits until the section "On disk" shows the record with this description. @param {string} about */
@@ -684,40 +498,6 @@ function listed(log) {
 /** Returns the lowest, the next and the durable offset that the page shows. @param {Locator} log */
 function offsets(log) {
   return log.locator(".offsets dd").allInnerTexts();
-}
-
-/**
- * Waits until the page shows the expected values. It may draw the changes of one action at different times.
- *
- * @template T
- * @param {() => Promise<T>} shown
- * @param {T} expected
- */
-async function becomes(shown, expected) {
-  const until = Date.now() + SHOWN_MS_MAX;
-  while (Date.now() < until && !isDeepStrictEqual(await shown(), expected)) await page.waitForTimeout(20);
-  assert.deepEqual(await shown(), expected);
-}
-
-/** Returns the name or the text of the element that has the focus. */
-function focused() {
-  return page.evaluate(() => {
-    const element = document.activeElement;
-    const label = element instanceof HTMLInputElement || element instanceof HTMLTextAreaElement ? element.labels?.[0] : undefined;
-    return (element?.getAttribute("aria-label") ?? (label ?? element)?.textContent ?? "").trim();
-  });
-}
-
-/** Presses the tab key until this element has the focus. Its outline must be visible then. @param {string} name */
-async function tabTo(name) {
-  for (let n = 0; n < 120; n++) {
-    await page.keyboard.press("Tab");
-    if ((await focused()) !== name) continue;
-    const outline = await page.evaluate(() => document.activeElement && getComputedStyle(document.activeElement).outlineStyle);
-    assert.equal(outline, "solid", `the focus on ${name}`);
-    return;
-  }
-  assert.fail(`the tab key does not lead to ${name}`);
 }
 
 /**

@@ -28,11 +28,13 @@ export class Scratch {
 export class Server {
   #process;
   #exited;
-  /** @type {import("node:child_process").ChildProcess | undefined} */
-  #dev;
+  /** @type {import("node:child_process").ChildProcess[]} */
+  #proxies = [];
 
   /** The server's URL, with a slash at the end. */
   url = "";
+  /** The same, unless {@link Server.serveFiles} was called. */
+  ownUrl = "";
 
   /**
    * Starts a server, and waits until it listens.
@@ -46,7 +48,7 @@ export class Server {
     for await (const line of createInterface({ input: server.#process.stdout })) {
       const url = line.match(/http:\/\/127\.0\.0\.1:\d+/);
       if (!url) continue;
-      server.url = `${url[0]}/`;
+      server.url = server.ownUrl = `${url[0]}/`;
       return server;
     }
     throw new Error(`proglog serve ended with ${await server.#exited} before it listened`);
@@ -67,10 +69,10 @@ export class Server {
   /** Puts dev.js in front of the server, so that `url` has the page of the files, and not the program's own. */
   async serveFiles() {
     const dev = spawn(process.execPath, [fileURLToPath(new URL("../dev.js", import.meta.url))], {
-      env: { ...process.env, PROGLOG_URL: this.url, PORT: "0" },
+      env: { ...process.env, PROGLOG_URL: this.ownUrl, PORT: "0" },
       stdio: ["ignore", "pipe", "inherit"],
     });
-    this.#dev = dev;
+    this.#proxies.push(dev);
     const [line] = await once(createInterface({ input: dev.stdout }), "line");
     this.url = `${line.match(/http:\/\/127\.0\.0\.1:\d+/)?.[0] ?? fail(line)}/`;
   }
@@ -87,7 +89,7 @@ export class Server {
 
   /** @param {"SIGTERM" | "SIGKILL"} signal */
   async #end(signal) {
-    this.#dev?.kill();
+    for (const proxy of this.#proxies) proxy.kill();
     this.#process.kill(signal);
     const [code] = await this.#exited;
     return code;

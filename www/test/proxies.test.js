@@ -249,10 +249,14 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       const outside = [];
       page.context().on("request", (it) => it.url().startsWith(url) || outside.push(it.url()));
       page.setDefaultTimeout(0);
-      await page.goto(url);
-      await page.locator(".create [name=name]").fill("below");
-      await page.locator(".create [type=submit]").click();
-      await page.locator(".streams .listed").getByText("below").waitFor();
+      await page.goto(`${url}#/streams`);
+      await page.getByRole("button", { name: "New stream" }).click();
+      await page.getByLabel("Name", { exact: true }).fill("below");
+      await page.getByRole("button", { name: "Create" }).click();
+      await page.getByRole("button", { name: "Fork" }).click();
+      await page.getByRole("dialog").getByRole("button", { name: "Fork" }).click();
+      await page.getByRole("region", { name: "below-fork" }).getByText("No records.").waitFor();
+      await page.getByRole("link", { name: "On disk" }).click();
       const log = page.locator(".logs .log").last();
       await log.locator(".append [name=value]").fill("hello");
       const appended = page.waitForResponse((it) => it.request().method() === "POST" && it.url() === url);

@@ -68,6 +68,10 @@ metrics! {
     pub(crate) streams_open: Gauge = Gauge::default() => "open_streams", "Streams whose log is open";
     pub(crate) readers_waiting: Gauge = Gauge::default() => "waiting_readers", "Requests that wait for new records";
     pub(crate) connections: Gauge = Gauge::default() => "connections", "Open connections";
+    resident_bytes: Gauge<u64, AtomicU64> = Gauge::default()
+        => "resident" in Bytes, "The memory of the process that is in RAM; 0 except on Linux";
+    disk_free_bytes: Gauge<u64, AtomicU64> = Gauge::default()
+        => "disk_free" in Bytes, "Free space on the disk of the streams; 0 if unknown";
     next_offset: Gauge<u64, AtomicU64> = Gauge::default() => "next_offset", "The next offset of the log at /";
     durable_offset: Gauge<u64, AtomicU64> = Gauge::default()
         => "durable_offset", "The offset up to which the log at / is on stable storage";
@@ -109,16 +113,30 @@ impl Metrics {
     }
 
     /// Returns all metrics in the OpenMetrics text format.
-    pub(crate) fn text(&self, next_offset: u64, durable_offset: u64) -> String {
+    pub(crate) fn text(
+        &self,
+        next_offset: u64,
+        durable_offset: u64,
+        disk_free_bytes: Option<u64>,
+    ) -> String {
         let restarts = proglog_sandbox::RESTARTS.load(Relaxed);
         self.restarts.inner().store(restarts, Relaxed);
         self.next_offset.set(next_offset);
         self.durable_offset.set(durable_offset);
+        self.resident_bytes.set(resident_bytes().unwrap_or(0));
+        self.disk_free_bytes.set(disk_free_bytes.unwrap_or(0));
         let mut text = String::new();
         // Writing to a string does not fail.
         let _ = encode(&mut text, &self.registry);
         text
     }
+}
+
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"))?;
+    let kibibytes: u64 = line.split_whitespace().next()?.parse().ok()?;
+    kibibytes.checked_mul(1024)
 }
 
 /// A guard that increments a gauge when created, and decrements it when dropped.

@@ -222,6 +222,7 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
     for (method, path) in [
         ("GET", "/metrics"),
         ("GET", "/v1/streams"),
+        ("GET", "/v1/token"),
         ("POST", "/log.v1.Log/GetServers"),
     ] {
         let grpc = [("content-type", "application/grpc")];
@@ -303,23 +304,37 @@ fn a_changed_tokens_file_is_told_once_and_its_valid_lines_count() {
 }
 
 #[test]
-fn a_browser_can_log_in_with_a_token() {
-    let server = Guarded::new(&[token("read", &["/"])], &[]);
-    let page = |headers: &[(&str, &str)]| server.server.call(request("GET", "/", headers, ""));
-    let (status, headers, _) = page(&[("accept", "text/html")]);
-    assert_eq!(status, StatusCode::UNAUTHORIZED);
-    assert!(
-        headers["www-authenticate"]
-            .to_str()
-            .unwrap()
-            .contains("Basic realm=")
-    );
+fn a_browser_gets_the_page_and_can_log_in_with_a_token() {
+    let server = Guarded::new(&[token("read", &["mine/*"])], &[]);
+    let get = |path, headers: &[(&str, &str)], body| {
+        server.server.call(request("GET", path, headers, body))
+    };
     // `me:read`
-    let (status, ..) = page(&[
+    let (html, login) = (
         ("accept", "text/html"),
         ("authorization", "Basic bWU6cmVhZA=="),
-    ]);
-    assert_eq!(status, StatusCode::OK);
+    );
+    for headers in [&[html][..], &[html, login]] {
+        let (status, headers, _) = get("/", headers, "");
+        assert_eq!(status, StatusCode::OK);
+        assert_eq!(headers["content-type"], "text/html; charset=utf-8");
+    }
+    // Records still need the right, whatever the client accepts.
+    for (path, body) in [("/?offset=0", ""), ("/", r#"{"offset":0}"#)] {
+        assert_eq!(get(path, &[html], body).0, StatusCode::UNAUTHORIZED);
+        assert_eq!(get(path, &[html, login], body).0, StatusCode::FORBIDDEN);
+    }
+    assert_eq!(get("/", &[], "").0, StatusCode::UNAUTHORIZED);
+
+    // The page's first request makes the browser ask for a login.
+    let (status, headers, _) = get("/v1/token", &[], "");
+    assert_eq!(status, StatusCode::UNAUTHORIZED);
+    let challenge = headers["www-authenticate"].to_str().unwrap();
+    assert!(challenge.contains("Basic realm="));
+    assert_eq!(
+        serde_json::from_slice::<serde_json::Value>(&get("/v1/token", &[login], "").2).unwrap(),
+        json!({"name": "who may read", "is_user": false, "read": ["mine/*"]})
+    );
 }
 
 #[test]

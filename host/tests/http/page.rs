@@ -50,7 +50,7 @@ fn all_that_the_page_asks_for_is_there() {
         assert_eq!(
             status,
             StatusCode::OK,
-            "the page loads {path}, which the table in host/server/src/http/page.rs does not have"
+            "the page loads {path}, which host/server/build.rs does not list"
         );
         if headers["content-type"]
             .to_str()
@@ -92,6 +92,9 @@ fn named_in(file: &str, path: &str) -> Vec<String> {
                 let Some((named, rest)) = part.split_once(['"', '\'']) else {
                     continue;
                 };
+                if named.starts_with('#') {
+                    continue;
+                }
                 if before.starts_with("new") && !rest.starts_with(", import.meta.url") {
                     continue;
                 }

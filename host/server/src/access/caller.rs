@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::future::select;
+use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
 use super::{LogName, Right, Rights, TENANT_PREFIX};
@@ -96,6 +97,25 @@ impl Caller {
             ),
         };
         Err(ServerError::protocol(403, "forbidden", message))
+    }
+
+    /// Returns what the token's holder may know about it.
+    pub(crate) fn description(&self) -> impl Serialize {
+        #[derive(Serialize)]
+        struct Description<'a> {
+            name: &'a str,
+            is_user: bool,
+            #[serde(flatten)]
+            rights: &'a Rights,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            expires_ms: Option<u64>,
+        }
+        Description {
+            name: &self.name,
+            is_user: self.is_user(),
+            rights: &self.rights,
+            expires_ms: self.expires_ms,
+        }
     }
 
     /// Returns whether an answer may name this stream.

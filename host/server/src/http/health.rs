@@ -76,14 +76,14 @@ pub(super) async fn metrics(call: Call) -> Outcome<Response> {
     if call.caller.as_ref().is_some_and(|it| it.is_user()) {
         call.require(Right::Read, LogName::Root)?;
     }
-    let offsets = |log: &ServedLog| {
-        log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))
+    let streams = call.server.streams.clone();
+    let text = move |log: &ServedLog| {
+        let (next, durable) =
+            log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))?;
+        let free_bytes = streams.and_then(|it| it.home().backend.free_bytes());
+        Ok(METRICS.text(next.0, durable.0, free_bytes))
     };
-    let (next, durable) = call.server.root.call(offsets).await?;
+    let text = call.server.root.call(text).await?;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    Ok((
-        [(header::CONTENT_TYPE, content_type)],
-        METRICS.text(next.0, durable.0),
-    )
-        .into_response())
+    Ok(([(header::CONTENT_TYPE, content_type)], text).into_response())
 }

@@ -7,10 +7,13 @@ use std::{
 
 use axum::{
     Router,
+    body::HttpBody,
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
     routing::get,
 };
+
+use super::call::Call;
 
 /// Allows scripts, workers, styles, images and requests only from this origin. Forbids inline code and embedding in
 /// frames. `wasm-unsafe-eval` allows the page to compile the wasm module, and nothing more.
@@ -18,10 +21,13 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self' 'wa
      style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
      frame-ancestors 'none'";
 
-/// Embeds files from a directory of `www/`, each to be served at `$at` followed by its name.
-macro_rules! files {
-    ($directory:literal at $at:literal: $($name:literal),*) => {
-        [$(File::new(concat!($at, $name), include_bytes!(concat!("../../../../www/", $directory, $name)))),*]
+/// Embeds a file, to be served at its path in `www/`.
+macro_rules! embed {
+    ($path:literal) => {
+        File::new(
+            concat!("/", $path),
+            include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../www/", $path)),
+        )
     };
 }
 
@@ -29,13 +35,21 @@ macro_rules! files {
 pub(super) fn router() -> Router {
     FILES.iter().fold(Router::new(), |router, file| {
         let handler = get(async |request| file.answer(&request));
-        // The page loads its scripts from `page/`, so that their `../` stays below a proxy's path prefix.
-        match file.path.rfind('/') {
-            Some(0) => router.route(&format!("/page{}", file.path), handler.clone()),
-            _ => router,
+        // The files of `page/` are also at `/`.
+        match file.path.strip_prefix("/page") {
+            Some(path) => router.route(path, handler.clone()),
+            None => router,
         }
         .route(file.path, handler)
     })
+}
+
+/// Returns whether a request for `/` is a browser's for the page. That needs no token, because the page asks for one.
+pub(super) fn is_wanted(call: &Call) -> bool {
+    call.head.method.is_safe()
+        && call.head.uri.query().is_none_or(str::is_empty)
+        && call.body.is_end_stream()
+        && call.accepts("text/html")
 }
 
 /// Returns the page itself, for `/`. The REST API uses the same path.
@@ -52,17 +66,9 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
         File::new("/dist/proglog.js", proglog_modules::browser_js().as_bytes()),
         File::new("/dist/proglog_bg.wasm", proglog_modules::browser_wasm()),
     ];
-    all.extend(files!("" at "/": "frame.js"));
-    all.extend(files!("page/" at "/":
-        "browser.js", "dom.js", "dump.js", "latency.js", "main.js", "panel.js", "picture.js", "power_cut_demo.js",
-        "records.js", "server.js", "shipping.js", "storage.js", "streams.js", "text.js", "style.css", "icon.svg"
-    ));
-    all.extend(files!("src/" at "/src/":
-        "answer.js", "appended.js", "base.js", "check.js", "error.js", "exported.js", "exports.js", "files.js",
-        "index.js", "kept.js", "leader.js", "open_file.js", "open_log.js", "pushing.js", "queue.js", "remote.js",
-        "report.js", "scope.js", "ship.js", "shipment.js", "sources.js", "spawn.js", "tabs.js", "tar.js", "waiting.js",
-        "wasm.js", "worker.js"
-    ));
+    all.push(embed!("frame.js"));
+    // `build.rs` lists the files of `page/` and `src/`.
+    all.extend(include!(concat!(env!("OUT_DIR"), "/page.rs")));
     all
 });
 

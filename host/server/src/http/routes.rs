@@ -15,7 +15,7 @@ use super::grpc;
 use super::{
     Server, access, admission, book,
     call::{Call, Params},
-    durable, health, openapi, positions, readers, records, summaries, tokens,
+    durable, health, openapi, page, positions, readers, records, summaries, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -65,6 +65,7 @@ pub(super) const REST: &[Route] = routes! {
     GET    "/readyz"                         PUBLIC         health::readiness, "Check whether to send requests here";
     GET    "/metrics"                        ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
     GET    "/openapi.json"                   PUBLIC         openapi::document, "Get this document";
+    GET    "/v1/token"                       ANY_TOKEN      tokens::describe,  "Get the name and the rights of the request's token";
     POST   "/v1/tokens"                      ANY_TOKEN      tokens::issue,     "Make a short-lived token";
     GET    "/v1/streams"                     ANY_TOKEN      durable::list,     "List the streams that the token may read";
     PUT    "/v1/stream/{*name}"              CREATE         durable::create,   "Create a stream";
@@ -166,6 +167,9 @@ impl Route {
         // Move the request into the handler's future at once. Each future that holds it costs a copy.
         let answer = params.and_then(|params| {
             let mut call = Call::new(server, params, request);
+            if is_guarded && self.path == "/" && page::is_wanted(&call) {
+                return Ok(Box::pin(async { Ok(page::index()) }) as Answer);
+            }
             if self.rights.is_none() || access::identify(&mut call)? {
                 return self.begin(call);
             }

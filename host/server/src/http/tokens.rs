@@ -1,9 +1,17 @@
-//! Answers `POST /v1/tokens`, which makes a short-lived token.
+//! Describes the request's token, and makes short-lived tokens.
 
 use axum::response::Response;
+use serde_json::json;
 
 use super::{call::Call, json};
 use crate::{Outcome, ServerError};
+
+pub(super) async fn describe(call: Call) -> Outcome<Response> {
+    match &call.caller {
+        Some(caller) => json(&caller.description()),
+        None => json(&json!({ "admin": ["*"] })),
+    }
+}
 
 pub(super) async fn issue(mut call: Call) -> Outcome<Response> {
     let Some((verifier, maker)) = call.server.tokens.clone().zip(call.caller.clone()) else {

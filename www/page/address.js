@@ -1,0 +1,40 @@
+// The page's addresses, such as `#/streams/shop/orders?record=7`. They hold all that a reload or a link must restore.
+
+/** @typedef {{ view: string, name: string, query: URLSearchParams }} Address `name` is a stream's, or empty */
+
+/** @returns {Address} */
+export function currentAddress() {
+  const [, view = "", name = "", query = ""] = location.hash.match(/^#\/([^/?]*)\/?([^?]*)\??(.*)$/) ?? [];
+  return { view, name: unescaped(name), query: new URLSearchParams(query) };
+}
+
+/**
+ * @param {string} view
+ * @param {string} [name]
+ * @param {Record<string, string>} [parameters] empty ones are left out
+ */
+export function hrefOf(view, name = "", parameters = {}) {
+  const query = `${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value))}`;
+  return `#/${view}${name && `/${escaped(name)}`}${query && `?${query}`}`;
+}
+
+/** Changes parameters of the current address, without a new entry in the history. @param {Record<string, string>} parameters */
+export function amendAddress(parameters) {
+  const { view, name, query } = currentAddress();
+  history.replaceState(null, "", hrefOf(view, name, { ...Object.fromEntries(query), ...parameters }));
+}
+
+/** Returns a stream's name as it is in a path. @param {string} name */
+export function escaped(name) {
+  return name.split("/").map(encodeURIComponent).join("/");
+}
+
+/** @param {string} name */
+function unescaped(name) {
+  try {
+    return decodeURIComponent(name);
+  } catch {
+    // The address was typed, and has a `%` that is no escape.
+    return name;
+  }
+}

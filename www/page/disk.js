@@ -1,0 +1,209 @@
+// The view "On disk": this browser's log and the server's log side by side, and the bytes of their records.
+
+import { decodeFrame } from "../frame.js";
+import { BrowserLog } from "./browser.js";
+import { copyOf, find, pause } from "./dom.js";
+import { Dump, ENTRY_BYTES } from "./dump.js";
+import { Latency } from "./latency.js";
+import { Panel } from "./panel.js";
+import { Picture } from "./picture.js";
+import { PowerCutDemo } from "./power_cut_demo.js";
+import { readRecord } from "./record_search.js";
+import { SERVER_URL, Server, appendBody } from "./server.js";
+import { session } from "./session.js";
+import { Shipping } from "./shipping.js";
+import { Storage } from "./storage.js";
+import { nameText, offsetOf, reason } from "./text.js";
+
+/** @typedef {import("../frame.js").LogRecord} LogRecord */
+/** @typedef {import("../src/index.js").Durability} Durability */
+
+const OPEN_AGAIN_MS = 1000;
+const WHERE_OPEN = { leader: "files open in this tab", follower: "files open in another tab" };
+
+// The view is made once, and keeps its log open while another view is shown.
+const root = copyOf("disk");
+const section = (/** @type {string} */ name) => find(root, `section.${name}`);
+const browserLog = new BrowserLog();
+const server = new Server();
+
+const browser = new Panel(find(root, ".logs"), {
+  title: "This browser",
+  about: "The core runs as a wasm module in a worker and keeps its files in the origin private file system. All tabs of this page share the log.",
+  append: (record) => browserLog.append(record),
+  appendEach: (records) => browserLog.appendEach(records),
+  readBatch: (from, bytesMax, options) => browserLog.readBatch(from, bytesMax, options),
+  offsets: () => browserLog.offsets(),
+  whereOpen: () => browserLog.role && WHERE_OPEN[browserLog.role],
+  onChoose: (record) => void choose(record.offset),
+  onDurability: (durability) => (browserLog.durability = /** @type {Durability} */ (durability)),
+});
+
+const remote = new Panel(find(root, ".logs"), {
+  title: "The server",
+  about: "The core runs in the server of this page and keeps its files on disk. The page uses its REST API, and shows what other clients append, too.",
+  append: ({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key)),
+  async appendEach(records) {
+    const offsets = await Promise.all(
+      records.map(({ value, key }) => server.append(/** @type {Uint8Array} */ (value), /** @type {Uint8Array} */ (key))),
+    );
+    return offsets.reduce((min, offset) => (offset < min ? offset : min));
+  },
+  readBatch: (from, bytesMax, options) => server.readBatch(from, bytesMax, options),
+  offsets: () => server.offsets(),
+  onChoose(record) {
+    chooseOfServer("The server", record);
+    remote.mark(record.offset);
+  },
+  appendCommand: (value, key) => `curl ${SERVER_URL === `${location.origin}/` ? location.origin : SERVER_URL} -d '${appendBody(value, key)}'`,
+  readCommand: (offset) => `curl '${SERVER_URL}?offset=${offset}'`,
+});
+
+const dump = new Dump(section("bytes"));
+const picture = new Picture(section("bytes"), browserLog);
+const latency = new Latency(section("latency"), (value) => browserLog.append({ value }));
+const shipping = new Shipping(section("shipping"), browserLog, SERVER_URL);
+const storage = new Storage(section("shipping"), browserLog, {
+  onDelete: () => shipping.stop(),
+  onReopened() {
+    forget();
+    browser.follow();
+  },
+});
+new PowerCutDemo(section("plug"), browserLog, (state) => {
+  browser.showState(state);
+  void storage.show();
+});
+
+browserLog.onAppended = (durability, ms) => latency.add(durability, ms);
+picture.onChoose = (offset) => void choose(offset, true);
+picture.onPoint = (offset) => {
+  const shown = offset ?? chosen;
+  if (shown !== undefined) void showBytes(shown);
+};
+
+/** The offset of the chosen record, if it is in this browser's log. @type {bigint | undefined} */
+let chosen;
+/** Counts the requests to show a record. A result that arrives after a newer request is ignored. */
+let shows = 0;
+
+/**
+ * Selects a record of this browser's log, and shows it in the list, the picture and the dump.
+ *
+ * @param {bigint} offset
+ * @param {boolean} [isNear] whether to take the nearest record if the log does not have this offset
+ */
+async function choose(offset, isNear = false) {
+  // The log has no offsets while it is being deleted.
+  const offsets = await browserLog.offsets().catch(() => undefined);
+  if (!offsets) return;
+  const { lowestOffset, nextOffset } = offsets;
+  if (isNear && offset >= nextOffset) offset = nextOffset - 1n;
+  if (isNear && offset < lowestOffset) offset = lowestOffset;
+  // The record was removed but is still in the list. Keep showing and marking the previous one.
+  if (offset < lowestOffset) browser.mark(chosen);
+  if (offset < lowestOffset || offset >= nextOffset) return;
+  chosen = offset;
+  browser.mark(offset);
+  remote.mark(undefined);
+  await Promise.all([showBytes(offset), picture.show(offset)]);
+}
+
+/**
+ * Shows the bytes of a record that is on the server.
+ *
+ * @param {string} log the title of its log
+ * @param {LogRecord} record
+ */
+function chooseOfServer(log, record) {
+  shows++;
+  forget();
+  browser.mark(undefined);
+  dump.show(log, record);
+}
+
+function forget() {
+  chosen = undefined;
+  void picture.show(undefined);
+  dump.clear();
+}
+
+/**
+ * Shows a record's bytes as they are in the files.
+ *
+ * @param {bigint} offset
+ */
+async function showBytes(offset) {
+  const show = ++shows;
+  try {
+    const [record] = await browserLog.readBatch(offset, 1);
+    if (!record) return;
+    const { segment, position } = await browserLog.locate(record.offset);
+    const at = Number(record.offset - segment) * ENTRY_BYTES;
+    const [frame, entry] = await Promise.all([
+      browserLog.readFile(`${segment}.store`, Number(position), record.frame.length),
+      browserLog.readFile(`${segment}.index`, at, ENTRY_BYTES),
+    ]);
+    // A record that is not synced may be missing from the store. The store then ends before it, or has zeros in its
+    // place.
+    const isThere = frame.length === record.frame.length && frame.some((byte) => byte !== 0);
+    const onDisk = isThere ? decodeFrame(frame) : record;
+    if (show === shows) dump.show("This browser", onDisk, { segment, position, entry });
+  } catch {
+    // The record was removed, or the log closed, during the read. Other parts of the page report that.
+  }
+}
+
+async function openBrowserLog() {
+  for (let isOpen = false; !isOpen; ) {
+    try {
+      await browserLog.open();
+      browser.follow();
+      isOpen = true;
+    } catch (error) {
+      browser.showState("failed", reason(error));
+      // Another tab may have the files open but not answer. Try again, because it may be closed by then.
+      await pause(OPEN_AGAIN_MS);
+    }
+  }
+  // Show the last record at first: it is the nearest to this very high offset.
+  if (shows === 0) await choose(2n ** 64n, true);
+  await storage.show();
+}
+
+/**
+ * Shows the bytes of a stream's record.
+ *
+ * @param {string} name
+ * @param {bigint} offset
+ * @param {AbortSignal} signal
+ */
+async function chooseOfStream(name, offset, signal) {
+  const show = ++shows;
+  try {
+    const record = await readRecord(name, offset, signal);
+    if (show !== shows) return;
+    chooseOfServer(nameText(name), record);
+    remote.mark(undefined);
+  } catch (error) {
+    if (show !== shows || signal.aborted) return;
+    forget();
+    find(section("bytes"), ".about").textContent = reason(error);
+  }
+  section("bytes").scrollIntoView();
+}
+
+addEventListener("focus", () => browser.look());
+void openBrowserLog();
+
+/** @type {import("./main.js").OpenView} */
+export function open(parent, signal) {
+  parent.append(root);
+  if (session.allows("read", "/")) remote.follow();
+  else remote.showState("failed", "This token may not read the log at /; log in with one that may.");
+  signal.addEventListener("abort", () => remote.stop());
+  return ({ name, query }) => {
+    const offset = offsetOf(query.get("record") ?? "");
+    if (name && offset !== undefined) void chooseOfStream(name, offset, signal);
+  };
+}

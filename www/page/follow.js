@@ -1,0 +1,75 @@
+// Follows where a stream begins and ends, and whether records were removed from it.
+
+import { pause, visible } from "./dom.js";
+import { ServerError, request } from "./server.js";
+
+/**
+ * @typedef {object} Bounds
+ * @property {bigint} lowest
+ * @property {bigint} next
+ * @property {boolean} isClosed
+ * @property {string} version changes if records that were read may no longer be at their offsets
+ */
+
+/** Pause before the next request. The server ends a response at once if the stream is closed or missing. */
+const AGAIN_MS = 2000;
+
+/**
+ * Reports a stream's bounds as they change, until the signal is aborted. Goes on after an error.
+ *
+ * @param {string} name
+ * @param {AbortSignal} signal
+ * @param {(bounds: Bounds) => void} onBounds
+ * @param {(error: ServerError) => void} onError
+ */
+export async function follow(name, signal, onBounds, onError) {
+  for (await visible(); !signal.aborted; await visible()) {
+    // A hidden tab gives up its connection: over HTTP/1.1, all tabs together have six.
+    const connection = new AbortController();
+    const untilEnded = { signal: connection.signal };
+    signal.addEventListener("abort", () => connection.abort(), untilEnded);
+    document.addEventListener("visibilitychange", () => connection.abort(), untilEnded);
+    try {
+      const response = await request(`v1/follow?format=offsets&stream=${encodeURIComponent(name)}`, untilEnded);
+      for await (const event of latestEvents(response)) {
+        if (event.error) onError(new ServerError(event.status ?? 401, event.error));
+        else onBounds(boundsOf(event));
+      }
+    } catch (error) {
+      if (connection.signal.aborted) continue;
+      onError(error instanceof ServerError ? error : new ServerError(0, "the server does not answer"));
+    } finally {
+      connection.abort();
+    }
+    await pause(AGAIN_MS);
+  }
+}
+
+/** Yields the JSON of server-sent events. Of those that arrive together, yields only the last. @param {Response} response */
+async function* latestEvents({ body }) {
+  const reader = /** @type {NonNullable<typeof body>} */ (body).pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let read; !(read = await reader.read()).done; ) {
+    const lines = (rest + read.value).split("\n");
+    rest = lines.pop() ?? "";
+    const data = lines.filter((line) => line.startsWith("data:")).at(-1);
+    if (data) yield JSON.parse(data.slice("data:".length));
+  }
+}
+
+const GROUP = 10n ** 16n;
+/** An offset's first group of digits is its life times this, plus the offset divided by `GROUP`. */
+const LIFE_FACTOR = 10_000n;
+
+/** @param {{ streamNextOffset: string, lowestOffset: number, revision: string, streamClosed?: boolean }} event */
+function boundsOf({ streamNextOffset, lowestOffset, revision, streamClosed = false }) {
+  const [high = 0n, low = 0n] = streamNextOffset.split("_").map(BigInt);
+  const next = (high % LIFE_FACTOR) * GROUP + low;
+  const lowest = BigInt(lowestOffset);
+  return { lowest: lowest < next ? lowest : next, next, isClosed: streamClosed, version: `${high / LIFE_FACTOR} ${revision}` };
+}
+
+/** Returns an offset in the form of `Stream-Next-Offset`, for any life. @param {bigint} offset */
+export function cursorOf(offset) {
+  return [offset / GROUP, offset % GROUP].map((group) => `${group}`.padStart(16, "0")).join("_");
+}

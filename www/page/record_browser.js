@@ -1,0 +1,233 @@
+// Moves through a stream of any length. The list holds the records of one range of offsets, which grows at the end that
+// the user scrolls to, and shrinks at the other.
+
+import { amendAddress } from "./address.js";
+import { control, find, onSubmit, pause, setText } from "./dom.js";
+import { RecordSearch, STEP_RECORDS } from "./record_search.js";
+import { RecordList } from "./records.js";
+import { pathOf, requestJson } from "./server.js";
+import { Status } from "./status.js";
+import { nameText, offsetOf, reason } from "./text.js";
+
+/** @typedef {import("./follow.js").Bounds} Bounds */
+/** @typedef {import("./record_search.js").Filter} Filter */
+
+const ROWS_MAX = 3 * STEP_RECORDS;
+const VISIBLE_ROWS = 12;
+const RETRY_MS = 1000;
+/** Pause between two updates of a list that follows the end, so that many records share one. */
+const DRAWN_MS = 100;
+
+export class RecordBrowser {
+  #root;
+  #name;
+  #signal;
+  #onChoose;
+  #scrolled;
+  /** @type {RecordList<import("./records.js").Excerpt>} */
+  #list;
+  #follows;
+  #slider;
+  /** @type {Bounds | undefined} */
+  #bounds;
+  /** @type {Filter} */
+  #filter = { key: "", text: "" };
+  /** The list has all matches from `#from` up to, but without, `#to`. */
+  #from = 0n;
+  #to = 0n;
+  /** Where the list was last told to begin. Undefined for the end. @type {bigint | undefined} */
+  #start;
+  /** Ends the loop that fills the list. @type {AbortController | undefined} */
+  #filling;
+  /** Makes that loop look for work. */
+  #wake = () => {};
+  /** The scroll position at the last move to the end. */
+  #endTop = 0;
+
+  /**
+   * @param {HTMLElement} root
+   * @param {string} name
+   * @param {AbortSignal} signal
+   * @param {(offset: bigint) => void} onChoose
+   */
+  constructor(root, name, signal, onChoose) {
+    this.#root = root;
+    this.#name = name;
+    this.#signal = signal;
+    this.#onChoose = onChoose;
+    this.#scrolled = find(root, ".records");
+    this.#list = new RecordList(this.#scrolled, `Records of ${nameText(name)}`, ROWS_MAX);
+    this.#follows = control(root, "follow");
+    this.#slider = control(root, "position");
+    signal.addEventListener("abort", () => this.#filling?.abort());
+    this.#listen();
+  }
+
+  /**
+   * @param {bigint | undefined} offset the record to show and mark, or undefined to follow the end
+   * @param {Filter} filter
+   */
+  show(offset, filter) {
+    this.#filter = filter;
+    control(this.#root, "key").value = filter.key;
+    control(this.#root, "text").value = filter.text;
+    this.#list.mark(offset);
+    this.#begin(offset);
+  }
+
+  /** @param {Bounds | undefined} bounds undefined if the stream does not exist */
+  update(bounds) {
+    const isValid = bounds && bounds.version === this.#bounds?.version && bounds.lowest <= this.#from && bounds.next >= this.#to;
+    this.#bounds = bounds;
+    if (bounds) {
+      // The size does not depend on the rows, so that nothing moves while they are loaded.
+      this.#scrolled.style.setProperty("--offset-width", `${Math.max(`${bounds.next}`.length, 5) + 3}ch`);
+      this.#scrolled.style.setProperty("--rows", `${Math.min(Number(bounds.next - bounds.lowest) + 2, VISIBLE_ROWS)}`);
+    }
+    if (isValid) this.#wake();
+    else this.#begin(this.#follows.checked ? undefined : (this.#list.top?.offset ?? this.#start));
+  }
+
+  #listen() {
+    const status = new Status(find(this.#root, ".status"));
+    this.#list.onChoose = ({ offset }) => this.#onChoose(offset);
+    this.#scrolled.addEventListener("scroll", () => {
+      const { scrollTop, scrollHeight, clientHeight } = this.#scrolled;
+      if (scrollTop < Math.min(this.#endTop, scrollHeight - clientHeight) - 2) this.#follows.checked = false;
+      this.#wake();
+    });
+    this.#follows.addEventListener("change", () => this.#follows.checked && this.#begin(undefined));
+    this.#slider.addEventListener("input", () => this.#begin((this.#bounds?.lowest ?? 0n) + BigInt(this.#slider.valueAsNumber)));
+    onSubmit(find(this.#root, ".jump"), () => status.tell(() => this.#jump(control(this.#root, "place").value.trim())));
+    const form = find(this.#root, ".filter");
+    const filter = () => {
+      this.#filter = { key: control(form, "key").value, text: control(form, "text").value };
+      amendAddress(this.#filter);
+      this.#begin(undefined);
+    };
+    onSubmit(form, filter);
+    // Clearing a field ends its search at once.
+    form.addEventListener("input", ({ target }) => {
+      const { name, value } = /** @type {HTMLInputElement} */ (target);
+      if (value === "" && this.#filter[/** @type {keyof Filter} */ (name)]) filter();
+    });
+  }
+
+  /** @param {string} place an offset, a time, or how long ago */
+  async #jump(place) {
+    // Also take a time as the page shows it.
+    const since = encodeURIComponent(place.replace(" UTC", "Z").replace(/^(\d+-\d+-\d+) /, "$1T"));
+    /** @type {bigint} */
+    const offset = offsetOf(place) ?? (await requestJson(`${pathOf("info", this.#name)}?since=${since}`, { signal: this.#signal })).first_since;
+    const { lowest = 0n, next = 0n } = this.#bounds ?? {};
+    if (offset < lowest || offset >= next) {
+      throw new RangeError(lowest === next ? "The stream has no records" : `There is no record at ${place}; the offsets are ${lowest} to ${next - 1n}`);
+    }
+    this.#list.mark(offset);
+    this.#begin(offset);
+    this.#onChoose(offset);
+    return "";
+  }
+
+  /** Empties the list, and fills it again around an offset. @param {bigint | undefined} start undefined for the end */
+  #begin(start) {
+    this.#filling?.abort();
+    this.#start = start;
+    this.#follows.checked = start === undefined;
+    this.#endTop = 0;
+    this.#list.clear();
+    if (!this.#bounds || this.#signal.aborted) return;
+    const { lowest, next } = this.#bounds;
+    this.#from = this.#to = start === undefined || start > next ? next : start < lowest ? lowest : start;
+    void this.#fill((this.#filling = new AbortController()).signal);
+  }
+
+  /** @param {AbortSignal} signal */
+  async #fill(signal) {
+    const search = new RecordSearch(this.#name, this.#filter, signal);
+    const problem = find(this.#root, ".problem");
+    while (!signal.aborted) {
+      const [wantsLater, wantsEarlier] = [this.#wantsLater(), this.#wantsEarlier()];
+      this.#drawPosition(search.isFiltered, wantsLater || wantsEarlier);
+      try {
+        if (wantsLater) await this.#addLater(search, signal);
+        if (wantsEarlier && this.#wantsEarlier()) await this.#addEarlier(search, signal);
+        setText(problem, "");
+        if (!wantsLater && !wantsEarlier) await new Promise((resolve) => (this.#wake = () => resolve(undefined)));
+        else if (!wantsEarlier && this.#follows.checked) await pause(DRAWN_MS);
+      } catch (error) {
+        if (signal.aborted) return;
+        setText(problem, reason(error));
+        await pause(RETRY_MS);
+      }
+    }
+  }
+
+  #wantsLater() {
+    const { scrollTop, scrollHeight, clientHeight } = this.#scrolled;
+    const isNear = scrollHeight - scrollTop < 2 * clientHeight;
+    return this.#to < (this.#bounds?.next ?? 0n) && (isNear || this.#follows.checked);
+  }
+
+  #wantsEarlier() {
+    return this.#from > (this.#bounds?.lowest ?? this.#from) && this.#scrolled.scrollTop < this.#scrolled.clientHeight;
+  }
+
+  /**
+   * @param {RecordSearch} search
+   * @param {AbortSignal} signal
+   */
+  async #addLater(search, signal) {
+    const { next } = /** @type {Bounds} */ (this.#bounds);
+    // Skip what the list would drop at once.
+    const skips = this.#follows.checked && !search.isFiltered && next - this.#to > STEP_RECORDS;
+    const { found, reached } = await (skips ? search.backward(next, this.#to) : search.forward(this.#to, next));
+    signal.throwIfAborted();
+    if (skips && !this.#follows.checked) return;
+    if (skips && reached > this.#to) {
+      this.#list.show(found);
+      this.#from = reached;
+    } else {
+      const isFull = this.#list.length + found.length > ROWS_MAX;
+      this.#list.add(found);
+      if (isFull) this.#from = this.#list.first?.offset ?? reached;
+    }
+    this.#to = skips ? next : reached;
+    this.#keepAtEnd();
+  }
+
+  /**
+   * @param {RecordSearch} search
+   * @param {AbortSignal} signal
+   */
+  async #addEarlier(search, signal) {
+    const { found, reached } = await search.backward(this.#from, /** @type {Bounds} */ (this.#bounds).lowest);
+    signal.throwIfAborted();
+    const isFull = this.#list.length + found.length > ROWS_MAX;
+    this.#list.addBefore(found);
+    if (isFull) this.#to = (this.#list.last?.offset ?? reached) + 1n;
+    this.#from = reached;
+    this.#keepAtEnd();
+  }
+
+  #keepAtEnd() {
+    if (!this.#follows.checked) return;
+    this.#list.toEnd();
+    this.#endTop = this.#scrolled.scrollTop;
+  }
+
+  /**
+   * @param {boolean} isFiltered
+   * @param {boolean} isBusy
+   */
+  #drawPosition(isFiltered, isBusy) {
+    const { lowest, next } = /** @type {Bounds} */ (this.#bounds);
+    const top = this.#follows.checked ? next : (this.#list.top?.offset ?? this.#from);
+    this.#slider.max = `${next > lowest ? next - lowest - 1n : 0n}`;
+    if (!this.#slider.matches(":active, :focus-visible")) this.#slider.value = `${top - lowest}`;
+    this.#slider.ariaValueText = `offset ${lowest + BigInt(this.#slider.valueAsNumber)}`;
+    const searched = isFiltered && this.#from < this.#to ? `Searched the offsets ${this.#from} to ${this.#to - 1n}${isBusy ? " …" : "."}` : "";
+    setText(find(this.#root, ".progress"), searched);
+    setText(find(this.#scrolled, ".none"), isBusy ? "Reading …" : isFiltered ? "No record matches." : "No records.");
+  }
+}

@@ -1,0 +1,167 @@
+// Runs the tests of the page in a real Chromium, each with a server and a profile of its own. With PAGE=files, the page
+// comes from its files instead of the program. SCREENSHOTS names a directory for pictures of it.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { createRequire } from "node:module";
+import { join } from "node:path";
+import { after, afterEach, before } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+
+import { Scratch, Server } from "./program.js";
+import { launch } from "./site.js";
+
+/** @typedef {import("playwright-core").Locator} Locator */
+
+const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
+/** How long a test waits for something to appear on the page. */
+const SHOWN_MS_MAX = Number(process.env["SHOWN_MS_MAX"] ?? 120_000);
+
+export const scratch = new Scratch();
+/** @type {import("playwright-core").Browser} */
+let browser;
+let servers = 0;
+/** @type {Server} */
+export let server;
+/** The server's directory. */
+export let directory = "";
+/** @type {import("playwright-core").BrowserContext} */
+export let context;
+/** The latest tab. @type {import("playwright-core").Page} */
+export let page;
+/** The messages in the consoles of the test's tabs, and their uncaught errors. @type {string[]} */
+export let complaints;
+
+before(async () => {
+  browser = await launch();
+});
+
+after(async () => {
+  await browser?.close();
+  await scratch.remove();
+});
+
+afterEach(async () => {
+  await context.close();
+  assert.equal(await server.stop(), 0);
+});
+
+/**
+ * Starts the test's server and profile.
+ *
+ * @param {string[]} [args]
+ * @param {import("playwright-core").BrowserContextOptions} [options]
+ */
+export async function startServer(args = [], options = {}) {
+  directory = join(scratch.path, `log-${servers++}`);
+  await serve(args);
+  context = await browser.newContext({ viewport: { width: 1280, height: 900 }, acceptDownloads: true, ...options });
+  context.setDefaultTimeout(SHOWN_MS_MAX);
+  complaints = [];
+}
+
+/** Starts a server on the test's directory. @param {string[]} args */
+export async function serve(args) {
+  server = await Server.start(directory, args);
+  if (process.env["PAGE"] === "files") await server.serveFiles();
+}
+
+/** Opens an address of the page. @param {string} hash */
+export async function newTab(hash) {
+  const own = complaints;
+  page = await context.newPage();
+  page.on("console", (message) => {
+    // Ignore the 404 that Chromium reports when the server has no records of this log yet.
+    if (!/\/producers\/.*search=log/.test(message.location().url)) own.push(message.text());
+  });
+  page.on("pageerror", (error) => own.push(`${error}`));
+  await page.goto(server.url + hash);
+  return page;
+}
+
+/** Returns the complaints other than Chromium's reports of answers with these statuses. @param {number[]} statuses */
+export function complaintsBut(...statuses) {
+  return complaints.filter((it) => !statuses.some((status) => it.includes(`responded with a status of ${status} `)));
+}
+
+/**
+ * Checks the page as it is now, wide and narrow, light and dark: axe finds nothing, and it is no wider than the screen.
+ *
+ * @param {string} name for the screenshots
+ * @param {(width: number) => Promise<unknown>} [check] further checks for each width
+ */
+export async function checkLooks(name, check) {
+  const [screenshots, papers] = [process.env["SCREENSHOTS"], new Set()];
+  await page.evaluate(AXE);
+  for (const width of [390, 1440]) {
+    await page.setViewportSize({ width, height: 900 });
+    await check?.(width);
+    await becomes(() => page.evaluate(() => document.documentElement.scrollWidth), width);
+    for (const colorScheme of /** @type {const} */ (["dark", "light"])) {
+      await page.emulateMedia({ colorScheme, reducedMotion: "reduce" });
+      await page.waitForFunction(() => document.getAnimations().length === 0);
+      if (screenshots) await page.screenshot({ path: join(screenshots, `${name}-${width}-${colorScheme}.png`), fullPage: true });
+      papers.add(await page.evaluate(() => getComputedStyle(document.body).backgroundColor));
+      // Only the colours differ in the dark.
+      const options = { preload: false, ...(colorScheme === "dark" && { runOnly: ["color-contrast", "link-in-text-block"] }) };
+      // Try again if axe finds something: it misjudges an element that the page replaces while it runs.
+      await becomes(async () => {
+        const { violations, passes } = await page.evaluate((options) => /** @type {any} */ (globalThis).axe.run(options), options);
+        assert.ok(passes.length > (colorScheme === "dark" ? 0 : 10));
+        return violations.map((/** @type {any} */ { id, nodes }) => [name, width, colorScheme, id, nodes[0].html]);
+      }, []);
+    }
+  }
+  assert.equal(papers.size, 2);
+}
+
+/** @param {string} name */
+export function region(name) {
+  return page.getByRole("region", { name, exact: true });
+}
+
+/**
+ * Waits until the status of a section has this text.
+ *
+ * @param {Locator} section
+ * @param {string | RegExp} message
+ */
+export async function said(section, message) {
+  await section.getByRole("status").filter({ hasText: message }).waitFor();
+}
+
+/**
+ * Waits until the page shows the expected values. It may draw the changes of one action at different times.
+ *
+ * @template T
+ * @param {() => Promise<T>} shown
+ * @param {T} expected
+ */
+export async function becomes(shown, expected) {
+  const until = Date.now() + SHOWN_MS_MAX;
+  let last = await shown();
+  for (; Date.now() < until && !isDeepStrictEqual(last, expected); last = await shown()) await sleep(20);
+  assert.deepEqual(last, expected);
+}
+
+/** Returns the name or the text of the element that has the focus. */
+export function focused() {
+  return page.evaluate(() => {
+    const element = document.activeElement;
+    const label = element instanceof HTMLInputElement || element instanceof HTMLTextAreaElement ? element.labels?.[0] : undefined;
+    return (element?.getAttribute("aria-label") ?? (label ?? element)?.textContent ?? "").trim();
+  });
+}
+
+/** Presses the tab key until this element has the focus. Its outline must be visible then. @param {string} name */
+export async function tabTo(name) {
+  for (let n = 0; n < 120; n++) {
+    await page.keyboard.press("Tab");
+    if ((await focused()) !== name) continue;
+    const outline = await page.evaluate(() => document.activeElement && getComputedStyle(document.activeElement).outlineStyle);
+    assert.equal(outline, "solid", `the focus on ${name}`);
+    return;
+  }
+  assert.fail(`the tab key does not lead to ${name}`);
+}

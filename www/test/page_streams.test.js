@@ -1,0 +1,371 @@
+// Tests the page's view "Streams", and logging in.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { becomes, checkLooks, complaints, complaintsBut, directory, focused, newTab, page, region, said, scratch, serve, server, startServer, tabTo } from "./page.js";
+import { PROGRAM } from "./program.js";
+
+const NATIVE = ["--engine", "native"];
+/** Chromium reports these statuses if the page asks about a stream during or after its deletion. */
+const DELETED = [404, 410, 503];
+
+test("a stream is created, appended to, followed, redacted, forked, closed and deleted", async () => {
+  await startServer(NATIVE);
+  await newTab("#/streams");
+  await said(region("Streams"), "No streams yet.");
+  await button("New stream").click();
+  await dialog().getByLabel("Name").fill("shop/orders");
+  await dialog().getByLabel("Retain bytes").fill("5000000");
+  await dialog().getByLabel("Expire if idle").fill("7200");
+  await checkLooks("create");
+  await button("Create").click();
+  await said(region("Streams"), "Created shop/orders.");
+  const orders = region("shop/orders");
+  await becomes(async () => (await facts()).slice(3), ["open", "application/json", "5.0 MB", "if idle for 2 hours"]);
+
+  await orders.getByLabel("Message").fill('{"card": "visa"}');
+  await orders.getByLabel("Key, optional").fill("order-7");
+  await button("Append").click();
+  await said(orders, "Appended record 0.");
+  await send("POST", "stream/shop/orders", '[{"order": 8}, {"order": 9}]');
+  await becomes(values, ['{"card": "visa"}', '{"order": 8}', '{"order": 9}']);
+  await becomes(async () => (await facts()).slice(0, 2), ["0", "3"]);
+  await send("PUT", "readers/billing/shop/orders", '{"offset": 1}');
+  await orders.getByRole("row", { name: /^billing 1 2 / }).waitFor();
+  // The page's own request waits for as long as the stream is shown.
+  await region("Streams").getByRole("row", { name: /^shop\/orders 3 [1-9]/ }).waitFor();
+
+  await orders.getByRole("cell", { name: "order-7" }).click();
+  await becomes(value, '{\n  "card": "visa"\n}');
+  await checkLooks("stream");
+  await confirm("Redact");
+  await said(region("Record 0"), "Redacted record 0.");
+  await becomes(values, ['{"order": 8}', '{"order": 9}']);
+  assert.doesNotMatch(await page.content(), /visa/);
+
+  await button("Fork").click();
+  await dialog().getByLabel("below this offset").fill("2");
+  await dialog().getByRole("button", { name: "Fork" }).click();
+  await region("shop/orders-fork").waitFor();
+  await becomes(values, ['{"order": 8}']);
+  await confirm("Close");
+  await region("Streams").getByRole("row", { name: /^shop\/orders-fork closed 2/ }).waitFor();
+  await button("Append").waitFor({ state: "hidden" });
+  assert.equal((await send("HEAD", "stream/shop/orders-fork")).headers.get("stream-closed"), "true");
+
+  await button("Delete").click();
+  await button("Cancel").click();
+  await send("HEAD", "stream/shop/orders-fork");
+  assert.deepEqual(complaints, []);
+  await confirm("Delete");
+  await said(region("Streams"), "Deleted shop/orders-fork.");
+  await becomes(names, ["shop/orders"]);
+  await region("The server").waitFor();
+  assert.deepEqual(complaintsBut(...DELETED), []);
+});
+
+test("the shown records follow what others do to their stream, and refusals are said in the server's words", async () => {
+  await startServer(NATIVE);
+  await send("PUT", "stream/a", "[0, 1, 2, 3]");
+  await newTab("#/streams/a?record=1");
+  await becomes(value, "1");
+  await send("DELETE", "records/a?offset=1");
+  await said(region("Record 1"), "Record 1 was removed.");
+  await becomes(values, ["0", "2", "3"]);
+  await send("DELETE", "records/a?after=2");
+  await send("POST", "stream/a", "[30, 40]");
+  await becomes(values, ["0", "2", "30", "40"]);
+
+  await page.getByLabel("Message").fill("{");
+  await button("Append").click();
+  await said(region("a"), /^409: .*JSON/);
+  await button("New stream").click();
+  await dialog().getByLabel("text/plain").check();
+  for (const [name, message] of /** @type {const} */ ([["a", /^409: a stream of this name exists/], ["b/../a", /choose another name$/]])) {
+    await dialog().getByLabel("Name").fill(name);
+    await button("Create").click();
+    await said(dialog(), message);
+  }
+  await page.keyboard.press("Escape");
+
+  await send("DELETE", "stream/a");
+  await said(region("a"), "There is no such stream.");
+  await send("PUT", "stream/a", '["another", "life"]');
+  await becomes(values, ['"another"', '"life"']);
+  await becomes(value, '"life"');
+  assert.deepEqual(complaintsBut(409, ...DELETED), []);
+});
+
+test("names are searched and paged through, stay text, and a reload keeps the place; the server is plotted", async () => {
+  await startServer(NATIVE);
+  const users = Array.from({ length: 60 }, (_, n) => `user/${100 + n}`);
+  const odd = "<b>bold</b>/a?b#c%41 +";
+  await Promise.all([...users, odd, "bell\u0007"].map((name) => send("PUT", `stream/${encodeURIComponent(name)}`, '"<i>x</i>"')));
+  await newTab("#/streams");
+  await becomes(names, [odd, "62656c6c07", ...users.slice(0, 23)]);
+  await page.getByRole("link", { name: odd }).click();
+  await region(odd).getByRole("cell", { name: '"<i>x</i>"' }).waitFor();
+  assert.equal(await focused(), odd);
+
+  await page.getByLabel("Name begins with").fill("user/");
+  await becomes(names, users.slice(0, 25));
+  for (const [name, from] of /** @type {const} */ ([["Next page", 25], ["Next page", 50], ["Previous page", 25]])) {
+    await button(name).click();
+    await becomes(names, users.slice(from, from + 25));
+  }
+  await page.reload();
+  await becomes(names, users.slice(25, 50));
+  await region(odd).getByRole("cell", { name: '"<i>x</i>"' }).waitFor();
+  await page.getByLabel("Name begins with").fill("nobody");
+  await said(region("Streams"), "No name begins like this.");
+  await page.getByLabel("Name begins with").fill("user/10");
+  await becomes(names, users.slice(0, 10));
+
+  await page.getByRole("link", { name: "Overview" }).click();
+  const figure = (/** @type {RegExp} */ title) => page.getByRole("figure", { name: title }).locator("b").innerText();
+  await becomes(async () => {
+    await send("POST", "stream/user/100", "1");
+    return [/^[\d.,]*[1-9][\d.,]* records\/s$/.test(await figure(/^Appends/)), / m?s$/.test(await figure(/latency/))];
+  }, [true, true]);
+  if (process.platform === "linux") assert.match(await figure(/^Memory/), /^[\d.]+ [MG]B$/);
+  assert.match(await figure(/^Free disk/), /^[\d.,]+ [MGT]B$/);
+  assert.match((await page.locator(".plots .line").first().getAttribute("d")) ?? "", /^M[\d.]+ [\d.]+h0/);
+  await checkLooks("streams");
+  assert.deepEqual(complaints, []);
+});
+
+test("a long stream is scrolled, jumped through, filtered and followed, with few rows on the page", async () => {
+  await startServer(NATIVE);
+  const [count, firstMs] = [20_000, Date.parse("2020-01-01T00:00:00Z")];
+  const recordOf = (/** @type {number} */ n) => ({ value: btoa(`{"n":${n}}`), key: btoa(`key-${n % 5000}`), timestamp_ms: firstMs + 1000 * n, appended_ms: firstMs + 1000 * n });
+  const append = (/** @type {number} */ from, /** @type {number} */ length) =>
+    send("POST", "records/long?copied=true", Array.from({ length }, (_, n) => JSON.stringify(recordOf(from + n))).join("\n"));
+  await send("PUT", "stream/long");
+  await append(0, count);
+  await newTab("#/streams/long");
+  const [list, follows] = [page.locator(".records"), page.getByLabel("Follow the end")];
+  await becomes(async () => (await offsets()).at(-1), count - 1);
+
+  /** Scrolls until the list has an offset. It must have each record once and in order all the time. */
+  const scrollTo = (/** @type {number} */ offset, /** @type {number} */ top) =>
+    becomes(async () => {
+      await list.evaluate((list, top) => (list.scrollTop = top), top);
+      const shown = await offsets();
+      assert.ok(shown.length <= 300 && shown.every((it, at) => it === (shown[0] ?? 0) + at), `${shown}`);
+      return top === 0 ? (shown[0] ?? count) <= offset : (shown.at(-1) ?? 0) >= offset;
+    }, true);
+  await scrollTo(count - 700, 0);
+  assert.equal(await follows.isChecked(), false);
+  await scrollTo(count - 1, 1e6);
+
+  for (const [place, offset] of /** @type {const} */ ([["12345", 12_345], ["2020-01-01T01:00:00Z", 3600], ["2020-01-01 00:00:07.000 UTC", 7]])) {
+    await page.getByLabel("Offset or time").fill(place);
+    await button("Go").click();
+    await becomes(value, `{\n  "n": ${offset}\n}`);
+    await becomes(topOffset, offset);
+  }
+  await tabTo("7");
+  await page.keyboard.press("ArrowUp");
+  await region("Record 6").waitFor();
+  await page.reload();
+  await becomes(value, '{\n  "n": 6\n}');
+  await becomes(topOffset, 6);
+  await page.getByLabel("Offset or time").fill("20000");
+  await button("Go").click();
+  await said(region("long"), "the offsets are 0 to 19999");
+  await page.getByLabel("Position in the stream").fill("10000");
+  await becomes(topOffset, 10_000);
+
+  await page.getByLabel("Key is").fill("key-42");
+  await button("Filter").click();
+  await page.getByText("Searched the offsets 0 to 19999.").waitFor();
+  assert.deepEqual(await offsets(), [42, 5042, 10_042, 15_042]);
+  await append(count, 1000);
+  await becomes(offsets, [42, 5042, 10_042, 15_042, 20_042]);
+  await page.getByLabel("Value contains").fill("50");
+  await button("Filter").click();
+  await page.getByText("Searched the offsets 0 to 20999.").waitFor();
+  assert.deepEqual(await offsets(), [5042, 15_042]);
+  await page.getByLabel("Key is").fill("");
+  await page.getByLabel("Value contains").fill("");
+  await becomes(async () => (await offsets()).slice(-2), [20_998, 20_999]);
+  await append(count + 1000, 1000);
+  await becomes(async () => (await offsets()).at(-1), 21_999);
+  await scrollTo(21_500, 0);
+  await follows.check();
+  await becomes(async () => (await offsets()).at(-1), 21_999);
+  assert.deepEqual(complaints, []);
+});
+
+test("a value is shown whole as JSON, text or hex, is downloaded, and has a link; a damaged record costs only its row", async () => {
+  await startServer(NATIVE);
+  const json = '{"id":18446744073709551615, "empty":{},"list":[[],"a,\\"b\\\\",{"c":"Grüße"}]}';
+  const long = `${"long ".repeat(30_000)}end`;
+  await send("PUT", "stream/v", undefined, { "content-type": "application/octet-stream" });
+  for (const body of [json, Uint8Array.of(0xff, 0, 0x41), long, "to be damaged", "last"]) {
+    await send("POST", "stream/v", body, { "content-type": "application/octet-stream" });
+  }
+  await newTab("#/streams/v?record=0");
+  await becomes(value, '{\n  "id": 18446744073709551615,\n  "empty": {},\n  "list": [\n    [],\n    "a,\\"b\\\\",\n    {\n      "c": "Grüße"\n    }\n  ]\n}');
+  await region("Record 0").getByLabel("text").check();
+  assert.equal(await value(), json);
+  await region("Record 0").getByLabel("JSON").check();
+  await button("1").click();
+  await becomes(async () => (await value())?.replace(/ +/g, " "), "000000 ff 00 41 ··A\n");
+  const [download] = await Promise.all([page.waitForEvent("download"), page.getByRole("link", { name: "Download the value" }).click()]);
+  assert.deepEqual([...readFileSync(await download.path())], [0xff, 0, 0x41]);
+  await button("2").click();
+  await button("Show more").click();
+  assert.equal(await value(), long);
+  await button("Show more").waitFor({ state: "hidden" });
+
+  const link = (await page.getByRole("link", { name: "Link to this record" }).getAttribute("href")) ?? "";
+  await page.getByRole("link", { name: "Bytes on disk" }).click();
+  await region("On disk").getByText("v, record 2:").waitFor();
+  assert.deepEqual(complaints, []);
+
+  const store = join(directory, "streams/v/0.store");
+  await page.close();
+  await server.stop();
+  const bytes = readFileSync(store);
+  bytes.write("X", bytes.indexOf("to be damaged"));
+  writeFileSync(store, bytes);
+  await serve(NATIVE);
+  await newTab(link);
+  await region("Record 2").getByText("150 KB").waitFor();
+  await becomes(async () => (await values()).slice(3), ["damaged", "last"]);
+  assert.deepEqual(complaintsBut(500), []);
+});
+
+test("a pasted token opens what it allows until it ends", async () => {
+  const { args, admin, reader } = makeTokens();
+  // With a wrong password, the browser's login is tried once and then cancelled.
+  await startServer(args, { httpCredentials: { username: "anyone", password: "wrong" } });
+  const asAdmin = { authorization: `Bearer ${admin}` };
+  for (const name of ["shop/sales", "secret"]) await send("PUT", `stream/${name}`, "[1]", asAdmin);
+  await newTab("#/streams/shop/sales?record=0");
+  await logIn("wröng");
+  await said(region("Log in"), "only ASCII");
+  await logIn("wrong");
+  await said(region("Log in"), "does not know the token");
+  await checkLooks("login");
+
+  await logIn(reader);
+  await page.getByText("Logged in as reader").waitFor();
+  await page.reload();
+  await becomes(value, "1");
+  await becomes(names, ["shop/sales"]);
+  for (const name of ["New stream", "Fork", "Close", "Delete", "Redact", "Append"]) assert.equal(await button(name).count(), 0, name);
+  await page.getByRole("link", { name: "On disk", exact: true }).click();
+  await said(region("The server"), "may not read the log at /");
+  await button("Log out").click();
+  assert.deepEqual(await page.evaluate((token) => Object.values(sessionStorage).filter((it) => it.includes(token)), reader), []);
+
+  await logIn(admin);
+  await region("The server").getByRole("button", { name: "Append", exact: true }).click();
+  await said(region("The server"), "Appended record 0.");
+  await page.getByRole("link", { name: "Streams" }).click();
+  await becomes(names, ["secret", "shop/sales"]);
+  // Revoke the token.
+  const file = args.at(-1) ?? "";
+  writeFileSync(file, readFileSync(file, "utf8").split("\n").filter((line) => line.includes("reader")).join("\n"));
+  // An unknown token makes the server read the file at once.
+  await fetch(`${server.url}v1/token`, { headers: { authorization: "Bearer unknown" } });
+  await said(region("Log in"), "get a new token");
+  assert.doesNotMatch(await page.innerText("body"), /secret/);
+  assert.deepEqual(complaintsBut(401), []);
+});
+
+test("the browser's own login works, also with a token for some streams", async () => {
+  const { args, team } = makeTokens();
+  await startServer(args, { httpCredentials: { username: "anyone", password: team } });
+  await newTab("#/streams");
+  await page.getByText("Logged in as team").waitFor();
+  await button("New stream").waitFor();
+  await tabTo("New stream");
+  await page.keyboard.press("Enter");
+  await page.keyboard.press("End");
+  await page.keyboard.type("sales\n");
+  await region("shop/sales").getByText("No records.").waitFor();
+  await tabTo("Message");
+  await page.keyboard.type('"typed"');
+  await page.keyboard.press("Control+Enter");
+  await becomes(values, ['"typed"']);
+  assert.deepEqual(complaintsBut(401), []);
+});
+
+function makeTokens() {
+  const file = join(scratch.path, `tokens-${Math.random()}`);
+  const make = (/** @type {string[]} */ ...args) => execFileSync(PROGRAM, ["token", file, ...args], { encoding: "utf8", stdio: "pipe" }).trim();
+  return { admin: make("ops", "--admin", "*"), team: make("team", "--admin", "shop/*"), reader: make("reader", "--read", "shop/*"), args: [...NATIVE, "--tokens", file] };
+}
+
+/** @param {string} token */
+async function logIn(token) {
+  await page.getByLabel("Token").fill(token);
+  await button("Log in").click();
+}
+
+/**
+ * Sends a request that must succeed.
+ *
+ * @param {string} method
+ * @param {string} path below /v1/
+ * @param {string | Uint8Array<ArrayBuffer>} [body]
+ * @param {Record<string, string>} [headers]
+ */
+async function send(method, path, body, headers) {
+  const response = await fetch(`${server.url}v1/${path}`, { method, body: body ?? null, headers: { "content-type": "application/json", ...headers } });
+  assert.ok(response.ok, `${method} ${path}: ${await response.text()}`);
+  return response;
+}
+
+/** @param {string} name */
+function button(name) {
+  return page.getByRole("button", { name, exact: true });
+}
+
+function dialog() {
+  return page.getByRole("dialog");
+}
+
+/** Presses a button, and the one of the same name in its dialog. @param {string} name */
+async function confirm(name) {
+  await button(name).click();
+  await dialog().getByRole("button", { name }).click();
+  await dialog().waitFor({ state: "detached" });
+}
+
+function names() {
+  return page.locator(".listed a").allTextContents();
+}
+
+function facts() {
+  return page.locator(".stream .facts dd").allTextContents();
+}
+
+function values() {
+  return page.locator(".records td:nth-child(4)").allTextContents();
+}
+
+async function offsets() {
+  return (await page.locator(".records td:first-child").allTextContents()).map(Number);
+}
+
+/** Returns the offset of the first row that is visible below the heading of the list. */
+function topOffset() {
+  return page.locator(".records").evaluate((list) => {
+    const { bottom } = /** @type {Element} */ (list.querySelector("th")).getBoundingClientRect();
+    const cells = [...list.querySelectorAll("td:first-child")];
+    return Number(cells.find((cell) => cell.getBoundingClientRect().bottom > bottom + 10)?.textContent);
+  });
+}
+
+/** Returns the value of the chosen record, as it is shown. */
+function value() {
+  return page.locator(".detail pre").textContent();
+}
