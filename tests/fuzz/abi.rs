@@ -181,7 +181,7 @@ impl Caller {
                 let removed = session.apply_gaps(log, Input::Bytes(&[&gap, *rest].concat()))?;
                 let known = values.len();
                 values.retain(|&it, _| session.read(log, it).is_ok());
-                assert!(known - values.len() <= removed as usize);
+                assert!((known - values.len()) as u64 <= removed.cast_unsigned());
                 let goes = first.cast_unsigned()..=last.cast_unsigned();
                 assert!(values.keys().all(|it| !goes.contains(&it.cast_unsigned())));
             }
