@@ -11,7 +11,7 @@ GUEST := --package proglog --package proglog-wasm
 # All crates, without the wasm modules.
 DEV := --workspace --config .cargo/dev.toml
 
-.PHONY: help run dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-server bench-nats bench-checksum bench-tail \
+.PHONY: help run dist dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-server bench-nats bench-checksum bench-tail \
 	fuzz instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -23,6 +23,10 @@ run: setup-rust ## start the server on http://127.0.0.1:8080 with the log in ./d
 	@echo '==> Building the server (some minutes at first), then serving $(DATA) on http://$(LISTEN) with the $(ENGINE) engine'
 	@exec cargo run --config .cargo/run.toml --release --package proglog-host $(if $(filter nats,$(ENGINE)),--features nats) -- \
 		serve --dir '$(DATA)' --listen '$(LISTEN)' --engine '$(ENGINE)'
+
+dist: setup-rust ## write archives of the program and the npm package, with checksums, to target/dist (OUT=)
+	@.ci/setup npm
+	@exec packaging/dist '$(or $(OUT),target/dist)'
 
 # With an example, cargo chooses the same features as for the tests, and shares the compiled dependencies with them.
 dev: ENGINE = native
