@@ -19,6 +19,7 @@ mod name;
 mod notes;
 mod order;
 mod part;
+mod paths;
 mod pattern;
 mod stored;
 mod watcher;

@@ -15,9 +15,10 @@ use serde_json::json;
 
 use super::{
     super::Append,
-    followed_file::{Batch, FollowedFile, path_text},
+    followed_file::{Batch, FollowedFile},
     mark,
     part::now_ns,
+    paths::path_text,
 };
 use crate::cli::{
     failure::Failure,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use proglog_host::positions::FormerTarget;
 
-use super::{followed_file::path_text, mark::Mark};
+use super::{mark::Mark, paths::path_text};
 
 /// These limits keep a position within the size that a log stores.
 const TARGETS_MAX: usize = 8;

@@ -10,10 +10,11 @@ use sha2::{Digest, Sha256};
 
 use super::{
     family::in_real_directory,
-    followed_file::{directory_of, path_text, real_path, split_sequence, target_of},
+    followed_file::split_sequence,
     former::FormerTargets,
     mark::{Mark, WINDOW_BYTES},
     part::Part,
+    paths::{directory_of, path_text, real_path, target_of},
 };
 
 /// The positions that belong to no followed file.

@@ -11,11 +11,12 @@ use super::{
     super::{
         destination::Destination,
         family::{Family, Search, in_real_directory},
-        followed_file::{FollowedFile, Trouble, path_text, split_sequence},
+        followed_file::{FollowedFile, Trouble, split_sequence},
         mark::{Mark, hash},
         name::{Rotation, Style, originals, without_compression},
         notes,
         part::Part,
+        paths::path_text,
         pattern::Trail,
         stored::Likeness,
     },
