@@ -5,6 +5,7 @@ mod agent;
 mod connection;
 mod problem;
 mod proxy;
+mod streams;
 mod subscription;
 
 use std::ops::Range;
@@ -21,12 +22,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-pub use self::agent::{RemoteAccess, agent, describe};
 use self::{
     address::{Address, not_of_a_log},
     agent::SILENCE_MAX,
     connection::Connection,
     subscription::RemoteSubscription,
+};
+pub use self::{
+    agent::{RemoteAccess, agent, describe},
+    streams::{ListedStream, RemoteStream, StreamList, StreamPage, StreamSettings},
 };
 use crate::{
     Copies, Engine, Error, ErrorKind, Mode, Result, Subscription, gap_error, scan::next_frame,
@@ -140,7 +144,11 @@ impl RemoteLog {
         if !(is_missing && mode == Mode::Write && log.connection.is_for_stream()) {
             return Err(error);
         }
-        log.connection.change(Method::PUT, "stream", &[])?;
+        let settings = StreamSettings {
+            content_type: Some("application/octet-stream".to_owned()),
+            ..StreamSettings::default()
+        };
+        RemoteStream::on(log.connection.clone()).create(&settings)?;
         if options.initial_offset > Offset(0) {
             log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
         }

@@ -12,7 +12,7 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use crate::cli::text::{visible, without_secrets};
+use crate::cli::text::{visible_line, without_secrets};
 
 /// The exit codes of failures. `proglog help` lists them.
 pub(crate) mod exit {
@@ -124,6 +124,12 @@ impl Failure {
         self.cause.as_ref().is_some_and(|it| it.may_pass())
     }
 
+    /// Says at the start of the message what could not be done.
+    pub(crate) fn while_trying(mut self, action: &str) -> Self {
+        self.message = format!("could not {action}: {}", self.message);
+        self
+    }
+
     /// Adds information or advice to the end of the message.
     pub(crate) fn context(mut self, more: &str) -> Self {
         self.message += &format!("; {more}");
@@ -152,8 +158,7 @@ impl Failure {
             line.to_string()
         } else {
             // File names may contain line breaks and control characters.
-            let message = visible(message.as_bytes());
-            format!("proglog: {}", message.replace('\n', "\\n"))
+            format!("proglog: {}", visible_line(&message))
         };
         if self.exit != 0 {
             // Ignore a failed write: the exit code still reports the failure.
@@ -170,6 +175,10 @@ pub(crate) fn in_flags(error: &Error) -> String {
         ErrorKind::Locked => (
             "close that one, or open this log read-only",
             "stop it first, or read the log with `proglog tail`",
+        ),
+        ErrorKind::NotFound => (
+            "create it with PUT /v1/stream/NAME",
+            "`proglog list` shows the server's streams, and `proglog create` makes one",
         ),
         ErrorKind::Poisoned => (
             "open the log again before appending",

@@ -41,8 +41,19 @@ pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
 
 /// Prints a report as a line of JSON, in the same way as [`print_report`].
 pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
-    let line = serde_json::to_string(report).map_err(io::Error::from)?;
-    print_report(&(line + "\n"))
+    print_report(&json_line(report)?)
+}
+
+/// Returns a line of JSON without control characters. JSON allows those from U+007F on, but terminals act on them.
+pub(crate) fn json_line(value: &impl Serialize) -> io::Result<String> {
+    let mut line = String::new();
+    for character in serde_json::to_string(value)?.chars() {
+        match character.is_control() {
+            true => line += &format!("\\u{:04x}", u32::from(character)),
+            false => line.push(character),
+        }
+    }
+    Ok(line + "\n")
 }
 
 /// Writes a line of JSON.

@@ -27,6 +27,11 @@ pub(crate) fn visible(bytes: &[u8]) -> String {
     shown
 }
 
+/// Like [`visible`], for text that must stay on one line.
+pub(crate) fn visible_line(text: &str) -> String {
+    visible(text.as_bytes()).replace('\n', "\\n")
+}
+
 /// Removes logins and queries from the URLs in a text, because they may have passwords and tokens.
 pub(crate) fn without_secrets(text: &str) -> String {
     let mut parts = text.split("://");

@@ -4,10 +4,13 @@ mod append;
 mod checkpoint;
 mod compact;
 mod completions;
+mod create;
+mod delete;
 mod dump;
 mod export;
 mod import;
 mod info;
+mod list;
 mod man;
 mod mirror;
 mod read;
@@ -43,6 +46,9 @@ pub(super) enum Verb {
     Snapshot(snapshot::Snapshot),
     Upgrade(upgrade::Upgrade),
     Serve(Box<serve::Serve>),
+    List(list::List),
+    Create(create::Create),
+    Delete(delete::Delete),
     Checkpoint(checkpoint::Checkpoint),
     Token(token::NewToken),
     Completions(completions::Completions),
@@ -69,6 +75,9 @@ impl Verb {
             Self::Snapshot(snapshot) => (snapshot.json, snapshot.run()),
             Self::Upgrade(upgrade) => (upgrade.json, upgrade.run()),
             Self::Serve(serve) => (false, serve.run()),
+            Self::List(list) => (list.json, list.run()),
+            Self::Create(create) => (create.json, create.run()),
+            Self::Delete(delete) => (delete.json, delete.run()),
             Self::Checkpoint(checkpoint) => (checkpoint.json, checkpoint.run()),
             Self::Token(token) => (false, token.run()),
             Self::Completions(completions) => (false, completions.run(command())),

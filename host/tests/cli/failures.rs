@@ -20,8 +20,8 @@ const VERBS: [&str; 16] = [
     "append", "read", "tail", "info", "dump", "verify", "repair", "export", "import", "mirror",
     "truncate", "compact", "redact", "snapshot", "upgrade", "serve",
 ];
-/// Verbs that take no log.
-const VERBS_WITHOUT_LOG: [&str; 2] = ["completions", "man"];
+/// Verbs that open no log.
+const VERBS_WITHOUT_LOG: [&str; 5] = ["list", "create", "delete", "completions", "man"];
 
 /// Command lines, each with its exit code and its message.
 const FAILURES: &str = include_str!("../shared/program/failures.txt");

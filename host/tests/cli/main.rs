@@ -51,6 +51,7 @@ mod serve_users;
 mod served;
 mod snapshot;
 mod stray;
+mod streams;
 mod truncate;
 mod upgrade;
 mod verify;

@@ -7,7 +7,7 @@ use ureq::http::Uri;
 use super::invalid;
 use crate::{Error, Result};
 
-const STREAMS: &str = "/v1/stream/";
+pub(super) const STREAMS: &str = "/v1/stream/";
 
 pub(super) struct Address {
     /// The server's URL with its path prefix, if it has one. It has no login and no final slash.

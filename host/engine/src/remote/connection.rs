@@ -22,7 +22,7 @@ use super::{
 use crate::{Error, ErrorKind, Result};
 
 /// How long a removal or a compaction may take. They rewrite segments before they answer.
-const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
+pub(super) const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long one request waits in all when status 429 asks for that.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A larger body is sent only once the server has asked for it. Otherwise a refusal would come as a broken connection,
@@ -38,8 +38,9 @@ const FRAMES_BYTES_MAX: u64 = (1 << 30) + (2 << 20);
 pub(super) struct Connection {
     agent: Agent,
     authorization: Option<HeaderValue>,
-    server: String,
-    name: String,
+    /// As in [`Address`].
+    pub(super) server: String,
+    pub(super) name: String,
 }
 
 impl Connection {
@@ -71,11 +72,7 @@ impl Connection {
         query: &str,
         body: &[u8],
     ) -> Result<T> {
-        let silence_max = match method == Method::DELETE || route == "compact" {
-            true => REWRITE_TIMEOUT,
-            false => SILENCE_MAX,
-        };
-        let mut answer = self.ask(method, route, query, body, silence_max)?;
+        let mut answer = self.ask(method, route, query, body)?;
         let status = answer.status();
         // Parse while reading, so that another server's endless body ends at its first byte.
         let body = BufReader::new(answer.body_mut().as_reader().take(JSON_BYTES_MAX));
@@ -87,12 +84,11 @@ impl Connection {
 
     /// Sends a request whose answer has no content.
     pub(super) fn change(&self, method: Method, route: &str, body: &[u8]) -> Result<()> {
-        let answer = self.ask(method, route, "", body, SILENCE_MAX)?;
-        let is_ours = match route {
-            "stream" => answer.headers().contains_key("stream-next-offset"),
-            _ => answer.status() == StatusCode::NO_CONTENT,
-        };
-        (is_ours.then_some(())).ok_or_else(|| self.foreign(answer.status()))
+        let answer = self.ask(method, route, "", body)?;
+        match answer.status() {
+            StatusCode::NO_CONTENT => Ok(()),
+            status => Err(self.foreign(status)),
+        }
     }
 
     /// Reads records. Returns their frames, and the offset at which the next read begins. The first release
@@ -102,7 +98,7 @@ impl Connection {
         query: &str,
         silence_max: Duration,
     ) -> Result<(Vec<u8>, Option<u64>)> {
-        let mut answer = self.ask(Method::GET, "records", query, &[], silence_max)?;
+        let mut answer = self.send(Method::GET, "records", query, &[], &[], silence_max)?;
         let next = answer.headers().get("next-offset");
         let next = next.and_then(|next| next.to_str().ok()?.parse().ok());
         let content_type = answer.headers().get(header::CONTENT_TYPE);
@@ -114,26 +110,38 @@ impl Connection {
         Ok((frames, next))
     }
 
+    /// Sends a request with the content type and the timeout of its route.
+    fn ask(&self, method: Method, route: &str, query: &str, body: &[u8]) -> Result<Response<Body>> {
+        let content_type = match route {
+            "records" => "application/x-ndjson",
+            _ => "application/json",
+        };
+        let silence_max = match method == Method::DELETE || route == "compact" {
+            true => REWRITE_TIMEOUT,
+            false => SILENCE_MAX,
+        };
+        let headers = [("content-type", content_type.to_owned())];
+        self.send(method, route, query, &headers, body, silence_max)
+    }
+
     /// Returns an answer with a status of success. Its body is not read yet.
-    fn ask(
+    pub(super) fn send(
         &self,
         method: Method,
         route: &str,
         query: &str,
+        headers: &[(&str, String)],
         body: &[u8],
         silence_max: Duration,
     ) -> Result<Response<Body>> {
-        let content_type = match route {
-            "records" => "application/x-ndjson",
-            "stream" => "application/octet-stream",
-            _ => "application/json",
-        };
         let mut patience = PATIENCE;
         loop {
             let mut request = Request::builder()
                 .method(&method)
-                .uri(format!("{}/v1/{route}{}{query}", self.server, self.name))
-                .header(header::CONTENT_TYPE, content_type);
+                .uri(format!("{}/v1/{route}{}{query}", self.server, self.name));
+            for (name, value) in headers {
+                request = request.header(*name, value);
+            }
             if let Some(authorization) = &self.authorization {
                 request = request.header(header::AUTHORIZATION, authorization);
             }
@@ -177,7 +185,7 @@ impl Connection {
     }
 
     /// Returns the error for an answer that has a status of success, but not the content that belongs to it.
-    fn foreign(&self, status: StatusCode) -> Error {
+    pub(super) fn foreign(&self, status: StatusCode) -> Error {
         let server = &self.server;
         let message = format!(
             "the response from {server} ({status}) is not from a proglog server; check the URL, and any proxy"

@@ -1,0 +1,216 @@
+//! Lists, creates and deletes the streams of a server.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use proglog::Offset;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use ureq::http::{Method, StatusCode};
+
+use super::{
+    address::{Address, STREAMS},
+    agent::{RemoteAccess, SILENCE_MAX},
+    connection::{Connection, REWRITE_TIMEOUT},
+    invalid, lacking,
+};
+use crate::{Error, ErrorKind, Result};
+
+/// The characters of a name that are escaped in a URL.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'/')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
+
+/// A server's list of streams, sorted by name.
+#[derive(Debug)]
+pub struct StreamList {
+    connection: Connection,
+}
+
+/// The response of `GET /v1/streams`.
+#[derive(Debug, Deserialize)]
+pub struct StreamPage {
+    /// The streams of this page.
+    pub streams: Vec<ListedStream>,
+    /// The name after which the next page begins, if there is one.
+    pub next: Option<String>,
+    /// The number of streams that are not listed because they cannot be read.
+    #[serde(default)]
+    pub damaged: u64,
+}
+
+/// An entry of a [`StreamPage`].
+#[derive(Debug, Deserialize, Serialize)]
+pub struct ListedStream {
+    /// The name, without escapes.
+    pub name: String,
+    /// The URL, without a login.
+    #[serde(skip_deserializing)]
+    pub url: String,
+    /// All other keys of the server's entry.
+    #[serde(flatten)]
+    pub details: Map<String, Value>,
+}
+
+impl StreamList {
+    /// Takes the URL of a server. Sends no request yet.
+    pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
+        let address = Address::parse(url).ok().filter(|it| it.name.is_empty());
+        let address = address.ok_or_else(|| {
+            invalid("the argument is not the URL of a server; give http://HOST:PORT, and the start of the names as --prefix")
+        })?;
+        let connection = Connection::new(address, access)?;
+        Ok(Self { connection })
+    }
+
+    /// Returns up to `limit` streams whose names begin with `prefix` and sort after `after`. A server without pages
+    /// returns all such streams at once.
+    pub fn page(&self, prefix: &str, after: &str, limit: u64) -> Result<StreamPage> {
+        let mut query = format!("?limit={limit}");
+        for (key, name) in [("prefix", prefix), ("after", after)] {
+            if !name.is_empty() {
+                query += &format!("&{key}={}", utf8_percent_encode(name, ESCAPED));
+            }
+        }
+        let mut page: StreamPage = self.connection.json(Method::GET, "streams", &query, &[])?;
+        // A cache that ignores the query would return the same page forever.
+        if page.next.as_deref().is_some_and(|next| next <= after) {
+            return Err(lacking("page after the previous one"));
+        }
+        // The first release ignores the query.
+        (page.streams).retain(|it| it.name.starts_with(prefix) && *it.name > *after);
+        for stream in &mut page.streams {
+            let name = utf8_percent_encode(&stream.name, ESCAPED);
+            stream.url = format!("{}{STREAMS}{name}", self.connection.server);
+        }
+        Ok(page)
+    }
+}
+
+/// The settings of a new stream. `docs/server.md` describes the header of each.
+#[derive(Debug, Default)]
+pub struct StreamSettings {
+    /// `Content-Type`. The default is the type of a fork's source, or `application/octet-stream`.
+    pub content_type: Option<String>,
+    /// `Stream-TTL`.
+    pub ttl_seconds: Option<u64>,
+    /// `Stream-Expires-At`, in the format of RFC 3339.
+    pub expires_at: Option<String>,
+    /// `Stream-Retain-Bytes`.
+    pub retain_bytes: Option<u64>,
+    /// `Stream-Retain-Seconds`.
+    pub retain_seconds: Option<u64>,
+    /// `Stream-Compact: key`.
+    pub compacts: bool,
+    /// `Stream-Tombstone-Seconds`.
+    pub tombstone_seconds: Option<u64>,
+    /// `Stream-Forked-From`: the name of a stream on the same server, or its URL.
+    pub forked_from: Option<String>,
+    /// `Stream-Fork-Offset`: the first offset that the fork does not share, in any life of its source.
+    pub fork_offset: Option<Offset>,
+    /// `Stream-Fork-Sub-Offset`.
+    pub fork_sub_offset: Option<u64>,
+    /// `Stream-Closed`.
+    pub is_closed: bool,
+}
+
+/// A stream on a server. It need not exist.
+#[derive(Debug)]
+pub struct RemoteStream {
+    connection: Connection,
+}
+
+impl RemoteStream {
+    /// Takes the URL of a stream. Sends no request yet.
+    pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
+        Connection::new(stream_address(url)?, access).map(Self::on)
+    }
+
+    pub(super) fn on(connection: Connection) -> Self {
+        Self { connection }
+    }
+
+    /// Returns the name, without escapes.
+    #[must_use]
+    pub fn name(&self) -> Cow<'_, str> {
+        percent_decode_str(&self.connection.name[1..]).decode_utf8_lossy()
+    }
+
+    /// Creates the stream. Returns `false` if it exists with these settings.
+    pub fn create(&self, settings: &StreamSettings) -> Result<bool> {
+        let (connection, headers) = (&self.connection, self.headers_for(settings)?);
+        // A fork copies records before it answers.
+        let silence_max = match settings.forked_from {
+            Some(_) => REWRITE_TIMEOUT,
+            None => SILENCE_MAX,
+        };
+        let answer = connection.send(Method::PUT, "stream", "", &headers, &[], silence_max)?;
+        if !answer.headers().contains_key("stream-next-offset") {
+            return Err(connection.foreign(answer.status()));
+        }
+        // The first release ignores `Stream-Compact`. There, a token that may create a stream may also describe it.
+        if settings.compacts
+            && let Ok(head) = connection.send(Method::HEAD, "stream", "", &[], &[], SILENCE_MAX)
+            && !head.headers().contains_key("stream-compact")
+        {
+            let message = "the stream exists, but this server does not compact streams by itself; run `proglog \
+                           compact` regularly, or upgrade the server and create the stream again";
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        Ok(answer.status() == StatusCode::CREATED)
+    }
+
+    /// Deletes the stream with its records.
+    pub fn delete(&self) -> Result<()> {
+        self.connection.change(Method::DELETE, "stream", &[])
+    }
+
+    fn headers_for(&self, settings: &StreamSettings) -> Result<Vec<(&'static str, String)>> {
+        const GROUP: u64 = 10_u64.pow(16);
+        let number = |number: Option<u64>| number.map(|it| it.to_string());
+        let source = settings.forked_from.as_deref().map(|it| self.path_of(it));
+        let cursor = |Offset(offset)| format!("{:016}_{:016}", offset / GROUP, offset % GROUP);
+        let headers = [
+            ("content-type", settings.content_type.clone()),
+            ("stream-ttl", number(settings.ttl_seconds)),
+            ("stream-expires-at", settings.expires_at.clone()),
+            ("stream-retain-bytes", number(settings.retain_bytes)),
+            ("stream-retain-seconds", number(settings.retain_seconds)),
+            ("stream-compact", settings.compacts.then(|| "key".into())),
+            (
+                "stream-tombstone-seconds",
+                number(settings.tombstone_seconds),
+            ),
+            ("stream-forked-from", source.transpose()?),
+            ("stream-fork-offset", settings.fork_offset.map(cursor)),
+            ("stream-fork-sub-offset", number(settings.fork_sub_offset)),
+            ("stream-closed", settings.is_closed.then(|| "true".into())),
+        ];
+        let given = |(name, value): (_, Option<String>)| Some((name, value?));
+        Ok(headers.into_iter().filter_map(given).collect())
+    }
+
+    /// Returns the path of another stream on this server, from its name or its URL.
+    fn path_of(&self, stream: &str) -> Result<String> {
+        if !stream.contains("://") {
+            return Ok(format!("{STREAMS}{}", utf8_percent_encode(stream, ESCAPED)));
+        }
+        let address = stream_address(stream)?;
+        match address.server == self.connection.server {
+            true => Ok(format!("{STREAMS}{}", &address.name[1..])),
+            false => Err(invalid(
+                "a fork must be on the server of its source; to copy a stream elsewhere, export and import it",
+            )),
+        }
+    }
+}
+
+fn stream_address(url: &str) -> Result<Address> {
+    let address = Address::parse(url).ok().filter(|it| !it.name.is_empty());
+    address.ok_or_else(|| {
+        invalid("the argument is not the URL of a stream; give http://HOST:PORT/v1/stream/NAME, with %20 for a space")
+    })
+}

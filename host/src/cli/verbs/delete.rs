@@ -1,0 +1,56 @@
+//! `proglog delete`
+
+use std::process::ExitCode;
+
+use clap::Args;
+use proglog_engine::remote::RemoteStream;
+use serde_json::json;
+
+use crate::cli::{
+    failure::{Done, Failure},
+    open::remote_access,
+    output::{print_json, print_report},
+    text::visible_line,
+};
+
+/// Delete streams on a server, with all their records
+///
+/// Forks of a stream keep their records. The token in PROGLOG_TOKEN needs the right `admin`. The command stops
+/// at the first stream that it cannot delete.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  proglog delete http://localhost:8080/v1/stream/orders
+  proglog list http://localhost:8080 --prefix tmp/ --urls | xargs proglog delete")]
+pub(crate) struct Delete {
+    /// URLs of the streams
+    #[arg(value_name = "URL", required = true, value_hint = clap::ValueHint::Url)]
+    urls: Vec<String>,
+    /// Print a line of JSON for each stream
+    ///
+    /// The format is {"deleted":true,"name":"orders"}.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+impl Delete {
+    pub(crate) fn run(&self) -> Done {
+        let access = remote_access()?;
+        let stream_at = |url| RemoteStream::at(url, &access).map_err(Failure::of_options);
+        // An invalid command line deletes nothing. Each stream has a connection, so do not keep them all.
+        self.urls
+            .iter()
+            .try_for_each(|url| stream_at(url).map(drop))?;
+        for url in &self.urls {
+            let stream = stream_at(url)?;
+            let name = visible_line(&stream.name());
+            let deleted = stream.delete().map_err(Failure::from);
+            deleted.map_err(|it| it.while_trying(&format!("delete {name}")))?;
+            match self.json {
+                true => print_json(&json!({ "name": stream.name(), "deleted": true }))?,
+                false => print_report(&format!("deleted {name}\n"))?,
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+}
