@@ -3,7 +3,7 @@
 
 import { execFileSync } from "node:child_process";
 import { readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
-import { dirname, join } from "node:path";
+import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
@@ -49,6 +49,7 @@ declareTypes();
 const growth = sizeOf("proglog_bg.wasm") - GZIPPED_BYTES;
 sizeOf("proglog_wasi.wasm");
 sizeOf("inline.js");
+sizeOf("replica.js");
 console.log(`The browser's module, gzipped, is ${Math.abs(growth)} bytes ${growth < 0 ? "smaller" : "larger"} than GZIPPED_BYTES in build.js`);
 if (growth > GROWTH_BYTES_MAX) {
   console.error("the module has grown too much; make it smaller or, if the growth is intended, raise GZIPPED_BYTES in build.js");
@@ -73,8 +74,10 @@ function optimize(name) {
  */
 async function bundleInline() {
   const wasm = gzipSync(readFileSync(join(dist, "proglog_bg.wasm")), { level: 9 }).toString("base64");
-  const worker = await bundle("src/worker.js", { "proglog:wasm": wasm });
-  writeFileSync(join(dist, "inline.js"), await bundle("src/index.js", { "proglog:worker": worker }));
+  for (const [file, entry, worker] of [["inline.js", "index.js", "worker.js"], ["replica.js", "replica.js", "replica/worker.js"]]) {
+    const text = await bundle(`src/${worker}`, { "proglog:wasm": wasm });
+    writeFileSync(join(dist, `${file}`), await bundle(`src/${entry}`, { "proglog:worker": text }));
+  }
 }
 
 /**
@@ -97,8 +100,8 @@ async function bundle(entry, texts) {
       {
         name: "inline",
         setup({ onResolve, onLoad }) {
-          onResolve({ filter: /^\.\/(spawn|wasm)\.js$/ }, ({ path, resolveDir }) => ({
-            path: join(resolveDir, path.replace(".js", ".inline.js")),
+          onResolve({ filter: /\/(spawn|wasm)\.js$/ }, ({ path }) => ({
+            path: join(here, "src", basename(path).replace(".js", ".inline.js")),
           }));
           onResolve({ filter: /^proglog:/ }, ({ path }) => ({ path, namespace: "text" }));
           onLoad({ filter: /./, namespace: "text" }, ({ path }) => ({ contents: texts[path] ?? "", loader: "text" }));
@@ -116,7 +119,7 @@ function declareTypes() {
   const compiler = join(here, "node_modules/typescript/bin/tsc");
   execFileSync(process.execPath, [compiler, "--project", join(here, "tsconfig.types.json")], { stdio: "inherit" });
   const types = join(dist, "types");
-  const needed = new Set(["index", "node", "worker"].map((entry) => join(types, `src/${entry}.d.ts`)));
+  const needed = new Set(["index", "node", "replica", "worker"].map((entry) => join(types, `src/${entry}.d.ts`)));
   for (const file of needed) {
     const imports = readFileSync(file, "utf8").matchAll(/["'](\.[^"']*)\.js["']/g);
     for (const [, path = ""] of imports) needed.add(join(dirname(file), `${path}.d.ts`));

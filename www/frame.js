@@ -241,8 +241,10 @@ export function toBytes(value) {
   if (LONE_SURROGATE.test(value)) {
     throw new RangeError("a string contains half of a surrogate pair, which would be lost in UTF-8; give whole characters, or bytes");
   }
-  return new TextEncoder().encode(value);
+  return ENCODER.encode(value);
 }
+
+const ENCODER = new TextEncoder();
 
 /**
  * @param {Output} output

@@ -50,6 +50,25 @@ export class ExportedLog {
     );
   }
 
+  /** Appends the frames of another log as they are, durably. @param {Uint8Array} frames */
+  appendFrames(frames) {
+    this.#given(frames, (pointer, length) => this.#number((exports, handle) => exports.append_frames(handle, pointer, length)));
+  }
+
+  /** Removes the records in these gaps. @param {number[][]} gaps for each, its first and last offset and its cause */
+  applyGaps(gaps) {
+    const numbers = new Uint8Array(BigUint64Array.from(gaps.flat(), BigInt).buffer);
+    this.#given(numbers, (pointer, length) => this.#number((exports, handle) => exports.apply_gaps(handle, pointer, length)));
+  }
+
+  /**
+   * @param {bigint} next
+   * @param {number} cause of the gap
+   */
+  skipTo(next, cause) {
+    this.#number((exports, handle) => exports.skip_to(handle, next, cause));
+  }
+
   /** @param {Uint8Array} id */
   producerLast(id) {
     return this.#given(id, (pointer, length) =>

@@ -17,6 +17,9 @@ import { ProglogError } from "./error.js";
  * @property {(name: number, nameLength: number, flags: number, segmentBytesMax: bigint,
  *   indexBytesMax: bigint, recordBytesMax: bigint, initialOffset: bigint) => number} open
  * @property {(handle: number, batch: number, batchLength: number, promise: number, expected: bigint) => bigint} append_batch
+ * @property {(handle: number, frames: number, framesLength: number) => number} append_frames
+ * @property {(handle: number, gaps: number, gapsLength: number) => bigint} apply_gaps
+ * @property {(handle: number, next: bigint, cause: number) => number} skip_to
  * @property {(handle: number, id: number, idLength: number) => bigint} producer_last
  * @property {(handle: number, offset: bigint) => bigint} read
  * @property {(handle: number, from: bigint, bytesMax: number) => bigint} read_batch

@@ -24,17 +24,18 @@ export class Files {
    * @param {Promise<typeof import("./module.js").Directory>} DirectoryClass the module's class; the module may still be
    *   loading
    * @param {string} name
+   * @param {FileSystemDirectoryHandle} [parent] where a log of a replica is; such a log has no sources
    * @throws {ProglogError} "Locked" if another tab or worker has them open
    */
-  static async open(DirectoryClass, name) {
+  static async open(DirectoryClass, name, parent) {
     // Prevents the report of an unhandled rejection. The promise is awaited below.
     DirectoryClass.catch(() => {});
-    const handle = await logDirectory(name);
+    const handle = await (parent?.getDirectoryHandle(name, { create: true }) ?? logDirectory(name));
     const open = (/** @type {string} */ file, create = false) => openFileOf(handle, name, file, create);
     const found = numbersIn(handle);
     found.catch(() => {});
     // Create all files together with the log, because Chromium makes their names durable only after a while.
-    const created = Promise.all(SOURCE_FILES.map((file) => handle.getFileHandle(file, { create: true })));
+    const created = Promise.all((parent ? [] : SOURCE_FILES).map((file) => handle.getFileHandle(file, { create: true })));
     created.catch(() => {});
     const opened = await openCopies(handle, name);
     try {
@@ -118,11 +119,12 @@ async function numbersIn(directory) {
  * Returns whether the browser has the files of a log.
  *
  * @param {string} name
+ * @param {string} [file] a file that is created with the log
  */
-export async function hasFiles(name) {
+export async function hasFiles(name, file = COPIES[0]) {
   try {
     const root = await rootDirectory(false);
-    await (await root.getDirectoryHandle(directoryName(name))).getFileHandle(/** @type {string} */ (COPIES[0]));
+    await (await root.getDirectoryHandle(directoryName(name))).getFileHandle(/** @type {string} */ (file));
     return true;
   } catch (error) {
     if (error instanceof DOMException && error.name === "NotFoundError") return false;

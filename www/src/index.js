@@ -5,8 +5,9 @@ import { LogBase } from "./base.js";
 import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkName, checkOptions, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
 import { forget, keptAppends } from "./kept.js";
+import { openTab, workerOf } from "./open_tab.js";
 import { spawn } from "./spawn.js";
-import { Tab, once } from "./tabs.js";
+import { once } from "./tabs.js";
 
 export { ProglogError };
 
@@ -83,7 +84,7 @@ export class Log extends LogBase {
   static async delete(name, options = {}) {
     checkLogName(name);
     checkOptions(options, "a log", OPTIONS);
-    await once(workerOf(options), "delete", [name]);
+    await once(workerOf(options, spawn), "delete", [name]);
     if (typeof document !== "undefined") keptAppends(name).forEach(([key]) => forget(key));
   }
 }
@@ -96,34 +97,12 @@ export class Log extends LogBase {
 async function openLog(name, options, tar) {
   checkLogName(name);
   checkOptions(options, "a log", OPTIONS);
-  const { persist = false, wasmUrl, worker, workerUrl, ...own } = options;
+  const { persist, wasmUrl, worker, workerUrl, ...own } = options;
   checkLimits(own);
   const { durability = "synced" } = own;
   checkDurability(durability);
-  const opening = { name, options: own, wasmUrl: absolute(wasmUrl), tar };
-  // The browser prepares its file system on the first call, which takes longer than the start of the worker.
-  globalThis.navigator?.storage?.getDirectory?.().catch(() => {});
-  await shown();
-  const [tab, persisted] = await Promise.all([Tab.open(opening, workerOf({ worker, workerUrl })), isPersisted(persist)]);
+  const [tab, persisted] = await openTab({ name, options: own, tar }, options, spawn);
   return new Log(tab, durability, persisted);
-}
-
-/** If the browser prerenders this page, waits until the user opens it. The page gets no worker before that. */
-async function shown() {
-  if (typeof document === "undefined" || !("prerendering" in document) || !document.prerendering) return;
-  await new Promise((resolve) => document.addEventListener("prerenderingchange", resolve, { once: true }));
-}
-
-/** How long to wait for the answer to the option `persist`. Firefox asks the user, who may take any time. */
-const PERSISTED_WITHIN_MS = 200;
-
-/** @param {boolean} persist whether to ask the browser to keep the data */
-async function isPersisted(persist) {
-  const storage = globalThis.navigator?.storage;
-  const isIt = (await storage?.persisted?.()) ?? false;
-  if (isIt || !persist) return isIt;
-  const later = new Promise((resolve) => setTimeout(resolve, PERSISTED_WITHIN_MS));
-  return (await Promise.race([storage?.persist?.(), later])) === true;
 }
 
 /** @param {unknown} name */
@@ -135,14 +114,4 @@ function checkLogName(name) {
     throw invalid("the log name contains half of a surrogate pair; give a name of whole characters");
   }
   throw invalid(`the log name is too long: encoded for a URL it may have ${NAME_BYTES_MAX} characters; give a shorter name`);
-}
-
-/** @param {{ worker?: Options["worker"] | undefined, workerUrl?: Options["workerUrl"] | undefined }} options */
-function workerOf({ worker, workerUrl }) {
-  return worker ?? (() => spawn(absolute(workerUrl)));
-}
-
-/** @param {string | URL | undefined} url possibly relative to the page */
-function absolute(url) {
-  return url === undefined ? undefined : `${new URL(url, location.href)}`;
 }

@@ -33,13 +33,15 @@ import { scope } from "./scope.js";
  */
 
 /**
- * The open log, as far as the leader uses it; see `OpenLog` in open_log.js.
+ * The open log, as far as the leader uses it; see `OpenLog` in open_log.js, and `Hub` in replica/hub.js.
  *
  * @typedef {object} Led
  * @property {Offsets} offsets
  * @property {(calls: any[]) => Promise<{ offset?: bigint, error?: SentError }[]>} append
  * @property {() => Promise<void>} reopen
  * @property {() => Promise<void>} close
+ * @property {(call: string, args: any[], post: Post) => any} [perform] performs the other calls, if it needs their caller.
+ *   Gets the call "leave" when a tab is gone. If the result is a function, later calls do not wait for its result
  */
 
 /** Largest number of appends that share a write and a flush. */
@@ -167,8 +169,9 @@ export class Leader {
       // that.
       this.#isToReopen ||= this.#wasNotWritten;
       const channel = new BroadcastChannel(scope(this.#name, "tab", id));
+      let isGone = false;
       const post = (/** @type {object} */ answer) => {
-        channel.postMessage({ leader: this.#id, offsets: this.#log?.offsets, ...answer });
+        if (!isGone) channel.postMessage({ leader: this.#id, offsets: this.#log?.offsets, ...answer });
       };
       channel.addEventListener("message", ({ data }) => {
         if (data.to === this.#id) this.ask(data, post);
@@ -178,8 +181,10 @@ export class Leader {
       // The tab holds this lock as long as it exists, so this callback runs when the tab is gone.
       const { signal } = this.#ended;
       const left = navigator.locks.request(scope(this.#name, "tab", id), { signal }, () => {
+        isGone = true;
         channel.close();
         this.#tabs.delete(id);
+        if (this.#log?.perform) this.ask({ id: -1, call: "leave", args: [] }, post);
       });
       left.catch(() => {});
     }
@@ -256,15 +261,22 @@ export class Leader {
       await this.#close(log, post, id);
       return [];
     }
-    try {
-      // When another tab closes the log, only sync it: the files stay open for the remaining tabs.
-      const result = await /** @type {any} */ (log)[isClose ? "sync" : call](...args);
-      const transferred = result instanceof Uint8Array ? [result.buffer] : [];
-      post({ id, result, offsets: log.offsets }, transferred);
-    } catch (error) {
+    const succeed = (/** @type {unknown} */ result) => {
+      post({ id, result, offsets: log.offsets }, result instanceof Uint8Array ? [result.buffer] : []);
+    };
+    const fail = (/** @type {unknown} */ error) => {
       const sent = sendError(error);
       this.#note(sent);
       post({ id, error: sent, offsets: log.offsets });
+    };
+    // When another tab closes the log, only sync it: the files stay open for the remaining tabs.
+    const name = isClose ? "sync" : call;
+    try {
+      const result = await (log.perform ? log.perform(name, args, post) : /** @type {any} */ (log)[name](...args));
+      if (typeof result === "function") result().then(succeed, fail);
+      else succeed(result);
+    } catch (error) {
+      fail(error);
     }
     return [post];
   }

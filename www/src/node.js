@@ -1,15 +1,14 @@
 // The package's entry for Node.js: an append-only log in a directory, in the same files that the native program uses.
 
 import { setMaxListeners } from "node:events";
-import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
-import { fileURLToPath } from "node:url";
 
 import { LogBase } from "./base.js";
-import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkName, checkOptions, invalid } from "./check.js";
+import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkOptions } from "./check.js";
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
-import { DiskFiles, deleteFiles, typed } from "./node/files.js";
+import { DiskFiles, checkDirectory, deleteFiles, typed } from "./node/files.js";
+import { instantiate } from "./node/module.js";
 import { GUEST_PATH, Wasi } from "./node/wasi.js";
 import { OpenLog } from "./open_log.js";
 
@@ -107,38 +106,14 @@ async function openLog(directory, given, openFiles, tar) {
   const path = resolve(directory);
   const wasi = new Wasi(path);
   try {
-    const { exports } = await WebAssembly.instantiate(await compiled(wasmUrl), wasi.imports);
-    const own = /** @type {import("./exports.js").Exports} */ (/** @type {unknown} */ (exports));
-    wasi.start(own.memory);
-    const open = () => new ExportedLog(own, GUEST_PATH, options, wasi);
+    const exports = await instantiate(wasi, wasmUrl);
+    const open = () => new ExportedLog(exports, GUEST_PATH, options, wasi);
     const log = await OpenLog.open({ name: path, options, tar }, openFiles(path), open);
     return new Log(new OwnCalls(path, log, wasi), durability, true);
   } catch (error) {
     wasi.end();
     throw typed(error);
   }
-}
-
-/** @param {unknown} directory */
-function checkDirectory(directory) {
-  checkName(directory, "directory path");
-  if (/** @type {string} */ (directory).includes("\0")) throw invalid("the directory path contains a NUL character; give another path");
-}
-
-/** @type {Promise<WebAssembly.Module> | undefined} */
-let own;
-
-/** @param {string | URL | undefined} url */
-async function compiled(url) {
-  if (url !== undefined) {
-    if (typeof url !== "string" && !(url instanceof URL)) throw invalid("wasmUrl must be a string or a URL");
-    const bytes = readFileSync(`${url}`.startsWith("file:") ? fileURLToPath(`${url}`) : url);
-    return WebAssembly.compile(bytes).catch((error) => {
-      throw new ProglogError("Io", `${url} is not the module proglog/proglog_wasi.wasm (${error.message}); give the path of that file`);
-    });
-  }
-  own ??= WebAssembly.compile(ownModule());
-  return own;
 }
 
 /**
@@ -306,16 +281,5 @@ class OwnCalls {
     if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);
     this.offsets = offsets;
     this.#watchers.forEach((wake) => wake());
-  }
-}
-
-function ownModule() {
-  try {
-    // Bundlers find the file by this form. Read it by its path, because test environments replace the class URL.
-    return readFileSync(fileURLToPath(new URL("../dist/proglog_wasi.wasm", import.meta.url).href));
-  } catch (error) {
-    const message = `could not read the package's wasm module (${/** @type {Error} */ (error).message})`;
-    const advice = "if you bundle your program, leave proglog out of the bundle, or give the option wasmUrl; in a clone of the repository, run `npm run build` in www/";
-    throw new ProglogError("Io", `${message}; ${advice}`);
   }
 }

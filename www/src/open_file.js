@@ -11,11 +11,21 @@ const LOCKED_AGAIN_MS = 20;
  * @param {FileSystemFileHandle} file
  * @throws {DOMException} "NoModificationAllowedError" if the file is open elsewhere
  */
-export async function openFile(file) {
+export function openFile(file) {
+  return whenUnlocked(() => file.createSyncAccessHandle());
+}
+
+/**
+ * Repeats a call while it fails because a file is open elsewhere.
+ *
+ * @template T
+ * @param {() => Promise<T>} call
+ */
+export async function whenUnlocked(call) {
   const until = performance.now() + LOCKED_MS_MAX;
   for (;;) {
     try {
-      return await file.createSyncAccessHandle();
+      return await call();
     } catch (error) {
       const isLocked = error instanceof DOMException && error.name === "NoModificationAllowedError";
       if (!isLocked || performance.now() > until) throw error;

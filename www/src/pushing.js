@@ -5,25 +5,17 @@
 // sequences that it has, so any request may be repeated. The log keeps a receipt for the last acknowledged record of
 // each source. Every request names the newest receipt, and a server that has lost that record refuses the request.
 
-import { Passing, checkStatus, isLoss, lastIn, numberIn, refusesRecords, senseless } from "./answer.js";
+import { Passing, checkStatus, isLoss, lastIn, refusesRecords, senseless } from "./answer.js";
 import { ProglogError } from "./error.js";
+import { Sending, retryMs } from "./sending.js";
 
 /** @typedef {import("./answer.js").Answer} Answer */
 /** @typedef {import("./answer.js").Last} Last */
 /** @typedef {import("./base.js").Offsets} Offsets */
+/** @typedef {import("./sending.js").Request} Request */
 /** @typedef {import("./shipment.js").Shipment} Shipment */
 /** @typedef {import("./sources.js").Receipt} Receipt */
 /** @typedef {import("./sources.js").Source} Source */
-
-/**
- * Sends frames of a source. Without a body, asks for the source's last record.
- *
- * @typedef {object} Request
- * @property {Uint8Array} id
- * @property {Uint8Array} [body]
- * @property {Receipt | undefined} [after]
- * @property {{ last: bigint, position: number, bytes: number }} [part] where the body is in frames of this size
- */
 
 /**
  * - `call` calls the log.
@@ -43,25 +35,14 @@ import { ProglogError } from "./error.js";
  * @typedef {Generator<Step, T, any>} Steps
  */
 
-/** The default of `batchBytes`, and the size of the parts of a larger batch. */
-export const REQUEST_BYTES = 512 << 10;
-/** Requests that the server finds too large shrink to this size, which is the least that it accepts for a part. */
-const REQUEST_BYTES_MIN = 1 << 10;
-/** Requests that get no answer shrink to this size. */
-const UNANSWERED_BYTES_MIN = 16 << 10;
-const RETRY_MS_MIN = 250;
-const RETRY_MS_MAX = 30_000;
 /** While there is nothing to send, the newest receipt is checked at intervals that grow from the one to the other. */
 const CHECK_MS_MIN = 15_000;
 const CHECK_MS_MAX = 300_000;
 
 export class Pushing {
   #target;
-  #batchBytes;
   #retain;
-  /** The size of requests, and the limit to which it grows back after a failure. */
-  #requestBytes;
-  #requestBytesMax;
+  #sending;
   #failures = 0;
   #checks = 0;
   /** Whether the newest source was just created, so that the server cannot have records of it. */
@@ -78,9 +59,8 @@ export class Pushing {
    */
   constructor(target, { batchBytes, retain }) {
     this.#target = target;
-    this.#batchBytes = batchBytes;
     this.#retain = retain;
-    this.#requestBytes = this.#requestBytesMax = Math.max(batchBytes, REQUEST_BYTES);
+    this.#sending = new Sending(batchBytes);
   }
 
   /**
@@ -97,7 +77,7 @@ export class Pushing {
         if (!passing && !(error instanceof ProglogError && error.kind === "Unavailable")) throw error;
         const { message } = /** @type {Error} */ (error);
         yield { do: "report", shippedOffset: this.#shipped, error: new ProglogError("Unavailable", message) };
-        yield { do: "pause", ms: Math.min(RETRY_MS_MIN * 2 ** this.#failures++, RETRY_MS_MAX), waitMs: passing?.waitMs ?? 0 };
+        yield { do: "pause", ms: retryMs(this.#failures++), waitMs: passing?.waitMs ?? 0 };
         if (passing?.isOfCaller) return;
       }
     }
@@ -193,13 +173,13 @@ export class Pushing {
    *   another round has to begin
    */
   *#send(id, from) {
-    let batchBytes = this.#batchBytes;
+    this.#sending.widen();
     this.#shipped = from;
     for (;;) {
       // Take the offsets before reading, so that an append during the read counts as a change.
       const offsets = yield { do: "offsets" };
       /** @type {Shipment | undefined} */
-      const shipment = yield call("shipment", id, this.#shipped, Math.min(batchBytes, this.#requestBytes));
+      const shipment = yield call("shipment", id, this.#shipped, this.#sending.bytesMax);
       if (!shipment) return undefined;
       const { frames, batches, first = this.#shipped, last, next, isLast } = shipment;
       if (isLast) return next;
@@ -214,78 +194,18 @@ export class Pushing {
         if (yield* this.#idle(offsets)) continue;
         return undefined;
       }
-      const answer = yield* this.#transmit(id, frames, last);
+      const answer = yield* this.#sending.send({ id, after: this.#receipts.at(-1) }, { frames, batches, last });
       if (!answer) continue;
       if (isLoss(answer)) throw new Passing("the server has lost records that it had acknowledged; they are sent again");
       const isRefused = refusesRecords(answer);
-      if (isRefused && batches > 1 && batchBytes > 1) {
-        // Narrow it down, so that the records before the refused one arrive.
-        batchBytes = Math.max(Math.min(batchBytes, frames.length) >> 1, 1);
-        continue;
-      }
       const which = first === last ? `the record at offset ${first}` : `the records at the offsets ${first} to ${last}`;
       checkStatus(answer, isRefused ? `; it refuses ${which}; call syncTo again after a \`redact\`, or once the server allows it` : "");
       const acknowledged = lastIn(answer);
       if (!acknowledged) throw senseless("does not say which record it has");
       if (acknowledged.sequence < last) throw new Passing(`the server has records up to ${acknowledged.sequence}, not ${last}`);
       [this.#failures, this.#checks, this.#isRenewed, this.#shipped] = [0, 0, false, next];
-      this.#requestBytes = Math.min(2 * this.#requestBytes, this.#requestBytesMax);
       yield* this.#note(id, first, acknowledged);
       if (this.#retain) yield call("removeSegmentsBelow", last, id);
-    }
-  }
-
-  /**
-   * Sends frames, in parts if they are too large for one request.
-   *
-   * @param {Uint8Array} id
-   * @param {Uint8Array} frames
-   * @param {bigint} last the offset of the last record
-   * @returns {Steps<Answer | undefined>} undefined if smaller requests have to be tried
-   */
-  *#transmit(id, frames, last) {
-    const [after, bytes, partBytes] = [this.#receipts.at(-1), frames.length, this.#requestBytes];
-    if (bytes <= partBytes) return this.#unlessTooLarge(yield* this.#post({ id, after, body: frames }), bytes);
-    for (let position = 0; ; ) {
-      const body = frames.subarray(position, position + partBytes);
-      const answer = yield* this.#post({ id, after, body, part: { last, position, bytes } });
-      // An older server takes a part for frames that are cut short.
-      if (position === 0 && answer.status === 400) return yield* this.#post({ id, after, body: frames });
-      if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
-      // After a failure, the server may have later parts already.
-      const received = Number(numberIn(answer, "received"));
-      if (!(received > position && received < bytes)) throw new Passing("the server has dropped the first parts of a large batch");
-      position = received;
-    }
-  }
-
-  /**
-   * @param {Answer} answer
-   * @param {number} bytes the size of the request
-   */
-  #unlessTooLarge(answer, bytes) {
-    if (answer.status !== 413 || answer.waitMs !== undefined || bytes <= REQUEST_BYTES_MIN) return answer;
-    this.#requestBytes = this.#requestBytesMax = Math.max(bytes >> 1, REQUEST_BYTES_MIN);
-    return undefined;
-  }
-
-  /**
-   * Makes a request. If it gets no answer, later ones are smaller: the network may be too slow for it, and a browser
-   * hides a proxy's 413.
-   *
-   * @param {Request & { body: Uint8Array }} request
-   * @returns {Steps<Answer>}
-   */
-  *#post(request) {
-    let isAnswered = false;
-    try {
-      /** @type {Answer} */
-      const answer = yield { do: "request", request };
-      isAnswered = answer.status !== 408;
-      return answer;
-    } finally {
-      const half = request.body.length >> 1;
-      if (!isAnswered && half >= UNANSWERED_BYTES_MIN) this.#requestBytes = Math.min(half, this.#requestBytes);
     }
   }
 

@@ -1,4 +1,4 @@
-// Makes the HTTP requests that send records to a server.
+// Makes the HTTP requests to a server.
 
 import { Passing, senseless } from "./answer.js";
 import { invalid } from "./check.js";
@@ -15,19 +15,22 @@ const SEARCH_MS_MAX = 300_000;
 /** How many bytes are read of an answer. A valid one is short. */
 const ANSWER_BYTES_MAX = 64 << 10;
 /** Splits the path of a stream's URL into that of the server and the stream's name. */
-const STREAM_PATH = /^(.*?\/)v1\/stream\/(.+)$/;
+export const STREAM_PATH = /^(.*?\/)v1\/stream\/(.+)$/;
 
 /** A stream on a server, or the server's log at `/`. */
 export class Remote {
   url;
   #headers;
+  #option;
 
   /**
    * @param {string | URL} url
    * @param {OwnHeaders} headers
+   * @param {string} [option] the name of the caller's option that gives the headers, for messages
    */
-  constructor(url, headers) {
+  constructor(url, headers, option = "headers") {
     this.#headers = headers;
+    this.#option = option;
     try {
       if (typeof url !== "string" && !(url instanceof URL)) throw new TypeError("neither a string nor a URL");
       this.url = new URL(url, globalThis.location?.href);
@@ -42,12 +45,12 @@ export class Remote {
   }
 
   /**
-   * @param {import("./pushing.js").Request} request
+   * @param {import("./sending.js").Request} request
    * @param {AbortSignal} ended
    * @returns {Promise<Answer>}
    * @throws {Passing} if there is no whole answer in time
    */
-  async ask({ id, body, after, part }, ended) {
+  async ask({ id, body, after, part, cursor }, ended) {
     const [, server, stream] = STREAM_PATH.exec(this.url.pathname) ?? [];
     const isOfSearch = !stream && !body;
     const url = new URL(this.url.origin);
@@ -60,9 +63,25 @@ export class Remote {
     if (part) type.push(`part=${part.last}.${part.position}.${part.bytes}`);
     const headers = await this.#ownHeaders(ended);
     if (!isOfSearch) headers.set("content-type", type.join("; "));
+    if (cursor) headers.set("if-match", cursor);
     const request = { method: isOfSearch ? "GET" : "POST", headers, body: /** @type {BodyInit} */ (body ?? null) };
     const answer = await this.#fetch(url, request, isOfSearch ? SEARCH_MS_MAX : REQUEST_MS_MAX, ended);
     return { ...answer, isOfSearch, canRenew: typeof this.#headers === "function" };
+  }
+
+  /**
+   * Makes a request to another route of a stream's server.
+   *
+   * @param {string} route what follows `/v1/`
+   * @param {{ method?: string, body?: any, headers?: Record<string, string> }} request
+   * @param {number} ms time limit for the answer to begin, and for each piece of it
+   * @param {AbortSignal} ended
+   * @param {(piece: Uint8Array) => unknown} take gets the body of a successful answer
+   */
+  async request(route, request, ms, ended, take) {
+    const url = new URL(this.url.origin + this.url.pathname.replace(STREAM_PATH, "$1v1/") + route);
+    const headers = { ...request.headers, ...Object.fromEntries(await this.#ownHeaders(ended)) };
+    return this.#fetch(url, { ...request, headers }, ms, ended, take);
   }
 
   /** @param {AbortSignal} ended */
@@ -72,29 +91,35 @@ export class Remote {
     try {
       headers = typeof own === "function" ? await within({ signals: [ended], ms: HEADERS_MS_MAX }, async () => own()) : own;
     } catch (error) {
-      throw ofCaller(`the function \`headers\` has failed: ${/** @type {Error | undefined} */ (error)?.message ?? String(error)}`);
+      throw ofCaller(`the function \`${this.#option}\` has failed: ${/** @type {Error | undefined} */ (error)?.message ?? String(error)}`);
     }
     try {
       return new Headers(headers instanceof Headers ? headers : { ...headers });
     } catch {
       // The error's own message would repeat the token.
-      throw ofCaller("`headers` has a name or a value that HTTP does not allow; check the token for line breaks");
+      throw ofCaller(`\`${this.#option}\` has a name or a value that HTTP does not allow; check the token for line breaks`);
     }
   }
 
   /**
    * @param {URL} url
    * @param {RequestInit} request
-   * @param {number} ms time limit for the whole answer
+   * @param {number} ms time limit for the whole answer, or for each piece that `take` gets
    * @param {AbortSignal} ended
+   * @param {(piece: Uint8Array) => unknown} [take]
    * @returns {Promise<Answer>}
    */
-  async #fetch(url, request, ms, ended) {
+  async #fetch(url, request, ms, ended, take) {
     /** @type {Response | undefined} */
     let response;
     try {
-      return await within({ signals: [ended], ms }, async (signal) => {
+      return await within({ signals: [ended], ms }, async (signal, renew) => {
         response = await fetch(url, { ...request, cache: "no-store", redirect: "manual", signal });
+        if (take && response.ok) {
+          const reader = response.body?.getReader();
+          for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);
+          return { status: response.status, text: "", etag: response.headers.get("etag") };
+        }
         // Redirects are not followed, because a POST could become a GET or reach another host. Networks that require a
         // login redirect, too.
         const isRedirect = response.type === "opaqueredirect" || (response.status >= 300 && response.status < 400);

@@ -2,10 +2,11 @@
 
 import { checkSignal, invalid } from "./check.js";
 import { ProglogError, receiveError, sendError } from "./error.js";
-import { Pushing, REQUEST_BYTES } from "./pushing.js";
+import { Pushing } from "./pushing.js";
 import { Remote } from "./remote.js";
 import { scope } from "./scope.js";
-import { Late, within } from "./waiting.js";
+import { REQUEST_BYTES } from "./sending.js";
+import { drive, isLate, varied, within } from "./waiting.js";
 
 /** @typedef {import("./base.js").Calls} Calls */
 
@@ -117,23 +118,10 @@ class Shipping {
       const send = () => {
         isSending = true;
         // Release the lock at once when the page is frozen, because a frozen page would keep it.
-        return within({ signals: [ended] }, () => this.#send(share, ended));
+        return within({ signals: [ended] }, () => drive(this.#pushing.run(), (step) => this.#perform(step, share, ended), ended));
       };
       tab.alone(lock, ended, send).then(resolve, reject);
     });
-  }
-
-  /**
-   * @param {(progress: Progress) => void} share
-   * @param {AbortSignal} ended
-   */
-  async #send(share, ended) {
-    const steps = this.#pushing.run();
-    for (let step = steps.next(); !step.done && !ended.aborted; ) {
-      const [outcome] = await Promise.allSettled([this.#perform(step.value, share, ended)]);
-      if (ended.aborted) return;
-      step = outcome.status === "fulfilled" ? steps.next(outcome.value) : steps.throw(outcome.reason);
-    }
   }
 
   /**
@@ -154,8 +142,7 @@ class Shipping {
         return isLate(within({ signals: [ended], ms: step.ms, keepsAlive: false }, (signal) => tab.changed(step.offsets, signal)));
       case "pause":
         if (step.waitMs > 0) await isLate(within({ signals: [ended], ms: step.waitMs }, () => new Promise(() => {})));
-        // Vary the time, so that not all pages come back to a restarted server at once.
-        return isLate(within({ signals: [ended], ms: step.ms * (0.5 + Math.random() / 2) }, online));
+        return isLate(within({ signals: [ended], ms: varied(step.ms) }, online));
       case "report": {
         const { shippedOffset, error } = step;
         const progress = { shippedOffset, nextOffset: tab.offsets.nextOffset, ...(error && { error }) };
@@ -178,17 +165,6 @@ class Shipping {
 /** Resolves when the network is back. @param {AbortSignal} signal */
 function online(signal) {
   return new Promise((resolve) => globalThis.addEventListener?.("online", resolve, { signal }));
-}
-
-/** Returns whether the time of a wait ran out. @param {Promise<unknown>} wait */
-async function isLate(wait) {
-  try {
-    await wait;
-    return false;
-  } catch (error) {
-    if (error instanceof Late) return true;
-    throw error;
-  }
 }
 
 /** @param {unknown} error */

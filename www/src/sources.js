@@ -3,6 +3,7 @@
 // servers have acknowledged, are kept in two files beside the log's own, which are written in turn. An export leaves
 // these files out, because a copy is another log.
 
+import { digest, toHex } from "./digest.js";
 import { ProglogError } from "./error.js";
 import { openFile } from "./open_file.js";
 
@@ -207,18 +208,8 @@ async function read(directory, name) {
   };
 }
 
-/** @param {string} text */
-async function digest(text) {
-  return toHex(new Uint8Array(await crypto.subtle.digest("SHA-256", new TextEncoder().encode(text))));
-}
-
 function newId() {
   return crypto.getRandomValues(new Uint8Array(ID_BYTES));
-}
-
-/** @param {Uint8Array} bytes */
-function toHex(bytes) {
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
 /** @param {string} digits */

@@ -31,6 +31,13 @@ import { hold, newId, scope } from "./scope.js";
  * @property {(error: Error) => void} reject
  */
 
+/**
+ * @typedef {object} Listener
+ * @property {(news: any) => void} hear gets a message of the leader that answers no call
+ * @property {() => void} rejoin is called when there is a new leader
+ * @property {(reason: ProglogError) => void} end
+ */
+
 /** A call fails after this time if the leader has not answered it, and has given no other sign either. */
 const UNAVAILABLE_MS = 10_000;
 /** The same for a tab that knows no leader, and whose own worker has not started. */
@@ -105,6 +112,8 @@ export class Tab {
    * Until then, records need no producer, and are stored just as other programs write them.
    */
   isShared = false;
+  /** Is told what happens without a call. Only replicas need this. @type {Listener | undefined} */
+  listener;
 
   /**
    * @param {Opening} opening
@@ -271,6 +280,7 @@ export class Tab {
     this.#waiting.forEach(({ reject }) => reject(reason));
     this.#waiting.clear();
     this.#watchers.forEach((wake) => wake(reason));
+    this.listener?.end(reason);
   }
 
   /**
@@ -412,6 +422,8 @@ export class Tab {
     } else if (said.leads) {
       this.#note(said.offsets);
       this.#follow(said.leads);
+    } else if (said.news) {
+      this.listener?.hear(said.news);
     } else {
       this.#handed = said.handed ?? this.#handed;
       this.#note(said.offsets);
@@ -455,6 +467,7 @@ export class Tab {
       this.isShared = true;
       this.#follow(said.leader);
     }
+    if (said.news && said.leader === this.#leader) this.listener?.hear(said.news);
     if (said.id !== undefined) this.#answered(said);
   }
 
@@ -512,6 +525,7 @@ export class Tab {
       if (isNew || !ONCE.includes(waiting.call)) this.#send(id, waiting);
       else this.#giveUp(id, waiting, "the tab that had the log open ended before it answered");
     }
+    this.listener?.rejoin();
     this.#opened();
   }
 

@@ -10,7 +10,7 @@
  * @template T
  * @param {{ signals: (AbortSignal | undefined)[], ms?: number, keepsAlive?: boolean }} limits with `keepsAlive: false`,
  *   the timer does not keep Node.js running
- * @param {(signal: AbortSignal) => Promise<T>} task
+ * @param {(signal: AbortSignal, renew: () => void) => Promise<T>} task `renew` makes the time begin again
  * @returns {Promise<T>}
  */
 export async function within({ signals, ms, keepsAlive = true }, task) {
@@ -20,16 +20,56 @@ export async function within({ signals, ms, keepsAlive = true }, task) {
   aborted.catch(() => {});
   const abort = () => own.abort(signals.find((signal) => signal?.aborted)?.reason);
   signals.forEach((signal) => signal?.addEventListener("abort", abort));
-  const timer = ms === undefined ? undefined : setTimeout(() => own.abort(new Late(`no answer within ${ms / 1000} s`)), ms);
-  if (!keepsAlive) /** @type {any} */ (timer)?.unref?.();
+  /** @type {any} */
+  let timer;
+  const renew = () => {
+    clearTimeout(timer);
+    if (ms === undefined || own.signal.aborted) return;
+    timer = setTimeout(() => own.abort(new Late(`no answer within ${ms / 1000} s`)), ms);
+    if (!keepsAlive) timer.unref?.();
+  };
+  renew();
   try {
     if (signals.some((signal) => signal?.aborted)) abort();
-    return await (own.signal.aborted ? aborted : Promise.race([aborted, task(own.signal)]));
+    return await (own.signal.aborted ? aborted : Promise.race([aborted, task(own.signal, renew)]));
   } finally {
     clearTimeout(timer);
     signals.forEach((signal) => signal?.removeEventListener("abort", abort));
     own.abort(OVER);
   }
+}
+
+/** Returns whether the time of a wait ran out. @param {Promise<unknown>} wait */
+export async function isLate(wait) {
+  try {
+    await wait;
+    return false;
+  } catch (error) {
+    if (error instanceof Late) return true;
+    throw error;
+  }
+}
+
+/**
+ * Performs the steps of a state machine, and resumes it with the result or error of each. Never resumes it after the
+ * signal is aborted.
+ *
+ * @template Step
+ * @param {Generator<Step, void, any>} steps
+ * @param {(step: Step) => Promise<unknown>} perform
+ * @param {AbortSignal} ended
+ */
+export async function drive(steps, perform, ended) {
+  for (let step = steps.next(); !step.done && !ended.aborted; ) {
+    const [outcome] = await Promise.allSettled([perform(step.value)]);
+    if (ended.aborted) return;
+    step = outcome.status === "fulfilled" ? steps.next(outcome.value) : steps.throw(outcome.reason);
+  }
+}
+
+/** Varies a pause, so that not all pages come back to a restarted server at once. @param {number} ms */
+export function varied(ms) {
+  return ms * (0.5 + Math.random() / 2);
 }
 
 /** The reason of a signal whose time has run out. */

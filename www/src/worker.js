@@ -1,153 +1,16 @@
-// The worker that every tab starts for a log. Once it gets the log's lock, it opens the files with the wasm module, and
-// is the leader for all tabs; see tabs.js.
+// The worker that every tab starts for a log.
 
-import init, { Directory } from "../dist/proglog.js";
-import { ProglogError, sendError } from "./error.js";
+import { Directory } from "../dist/proglog.js";
 import { ExportedLog } from "./exported.js";
-import { Files, deleteFiles, hasFiles, logDirectory } from "./files.js";
-import { Leader } from "./leader.js";
+import { Files } from "./files.js";
+import { serve } from "./leading.js";
 import { OpenLog } from "./open_log.js";
-import { hold, newId, scope } from "./scope.js";
-import { wasm } from "./wasm.js";
 
-/** @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined }} OpenCall */
-
-/** @type {Promise<import("./exports.js").Exports> | undefined} */
-let loaded;
-
-/** @param {string | undefined} wasmUrl */
-function load(wasmUrl) {
-  loaded ??= init({ module_or_path: wasmUrl ?? wasm() });
-  // Allow another attempt, because the network may only have failed for a moment.
-  loaded.catch(() => (loaded = undefined));
-  return loaded;
-}
-
-/**
- * Opens the log. The caller must hold the log's lock.
- *
- * @param {OpenCall} call
- */
-async function openLog(call) {
-  const { name, options, wasmUrl } = call;
-  const module = load(wasmUrl);
-  const files = await Files.open(module.then(() => Directory), name);
-  const exports = await module;
-  return OpenLog.open(call, files, () => new ExportedLog(exports, name, options));
-}
-
-/** How long a deletion waits for the log's lock. A tab that was just closed may hold it for a moment. */
-const DELETED_WITHIN_MS = 1000;
-
-/** The id by which the tabs know this worker. */
-const id = newId();
-/** @type {Leader | undefined} */
-let leader;
-/** Whether the user sees the page of this worker. */
-let isVisible = true;
-/** The database by which the browser tells that it deletes the data of this site. It stays empty. */
-const WATCHED = "proglog";
-/** Opening it would delay a log that is being opened. */
-const WATCHED_AFTER_MS = 300;
-
-/**
- * Waits for the log's lock. Then opens the log, and leads until it is closed.
- *
- * @param {OpenCall} call
- */
-async function lead(call) {
-  const { name, wasmUrl } = call;
-  let hasYielded = false;
-  // Load the module and find the directory now, so that the log opens faster later.
-  load(wasmUrl).catch(() => {});
-  logDirectory(name).catch(() => {});
-  try {
-    await navigator.locks.request(scope(name), async () => {
-      leader = new Leader(id, name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible);
-      self.postMessage({ isOpening: true });
-      try {
-        leader.start(await openLog(call));
-        await leader.closed;
-        ({ hasYielded } = leader);
-      } catch (error) {
-        leader.end();
-        throw error;
-      }
-    });
-  } catch (error) {
-    self.postMessage({ failed: sendError(error) });
-    // End this worker. If another tab took the lock away, this worker must not write any more.
-    self.close();
-  }
-  // The import, if there was one, is done.
-  if (hasYielded) await lead({ ...call, tar: undefined });
-}
-
-/**
- * Ends the log when the browser deletes the data of this site. The open files then still take records, but they are
- * gone. Of all storage in browsers, only IndexedDB has an event for this.
- *
- * @param {string} name
- */
-function watchSiteData(name) {
-  const end = () => {
-    // The page's locks are gone, too, so it cannot open a log any more.
-    const message = `the browser has deleted the data of this site, and the log "${name}" with it; reload the page to begin a new one`;
-    self.postMessage({ failed: sendError(new ProglogError("Closed", message)) });
-    self.close();
-  };
-  // The data may have been deleted before. The browser then finds no files, or lets this worker look for none.
-  const check = () => hasFiles(name).then((isThere) => isThere || end(), end);
-  const request = indexedDB.open(WATCHED);
-  request.onsuccess = () => {
-    const database = request.result;
-    database.onclose = end;
-    // The site itself deletes its databases, for example when the user logs out. This leaves the log as it is.
-    database.onversionchange = () => {
-      database.close();
-      setTimeout(watchSiteData, WATCHED_AFTER_MS, name);
-    };
-    check();
-  };
-  request.onerror = check;
-}
-
-/** @param {string} name */
-async function deleteLog(name) {
-  try {
-    const signal = AbortSignal.timeout(DELETED_WITHIN_MS);
-    await navigator.locks.request(scope(name), { signal }, () => deleteFiles(name));
-  } catch (error) {
-    if (!(error instanceof DOMException && error.name === "TimeoutError")) throw error;
-    // A busy browser may need longer than that even for a lock that is free.
-    await navigator.locks.request(scope(name), { ifAvailable: true }, (lock) => {
-      if (lock) return deleteFiles(name);
-      throw new ProglogError("Locked", `the log "${name}" is open in a tab or worker; close it there, then delete it`);
-    });
-  }
-}
-
-/** @param {OpenCall} call */
-async function open(call) {
-  const led = lead(call);
-  // The browser releases this lock when the worker ends for any reason. That tells the tab.
-  await hold(scope(call.name, "worker", id));
-  self.postMessage({ started: id });
-  await led;
-}
-
-self.addEventListener("message", async ({ data }) => {
-  const { id, call, args } = data;
-  if (call === "open") return open(args[0]);
-  if (call === "watch") return void setTimeout(watchSiteData, WATCHED_AFTER_MS, args[0]);
-  if (call === "show") {
-    [isVisible] = args;
-    return leader?.show(isVisible);
-  }
-  if (call !== "delete") return leader?.ask(data);
-  try {
-    self.postMessage({ id, result: await deleteLog(args[0]) });
-  } catch (error) {
-    self.postMessage({ id, error: sendError(error) });
-  }
+serve({
+  async open(call, module) {
+    const { name, options } = call;
+    const files = await Files.open(module.then(() => Directory), name);
+    const exports = await module;
+    return OpenLog.open(call, files, () => new ExportedLog(exports, name, options));
+  },
 });

@@ -21,7 +21,7 @@ import {
 } from "node:fs";
 import { dirname, join } from "node:path";
 
-import { invalid } from "../check.js";
+import { checkName, invalid } from "../check.js";
 import { ProglogError } from "../error.js";
 import { lock } from "./lock.js";
 import { list, syncDirectory } from "./wasi.js";
@@ -153,6 +153,12 @@ export class DiskFiles {
       throw typed(error);
     }
   }
+}
+
+/** @param {unknown} directory */
+export function checkDirectory(directory) {
+  checkName(directory, "directory path");
+  if (/** @type {string} */ (directory).includes("\0")) throw invalid("the directory path contains a NUL character; give another path");
 }
 
 /**

@@ -19,7 +19,7 @@ import {
   unlinkSync,
   writeSync,
 } from "node:fs";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 
 /** The directory's name for the guest. It is unusual, so that the real path can replace it in messages. */
 export const GUEST_PATH = "/directory-of-this-log";
@@ -88,17 +88,23 @@ const IOVEC_BYTES = 8;
 /** The open files of a guest, and the functions that it imports. */
 export class Wasi {
   #directory;
-  /** @type {Map<number, OpenFile | "directory">} */
-  #files = new Map([[DIRECTORY, "directory"]]);
+  #hasLogs;
+  /** A directory is its path. @type {Map<number, OpenFile | string>} */
+  #files = new Map();
   /** @type {{ name: string, type: number }[]} */
   #listed = [];
   #lastWords = "";
   /** @type {WebAssembly.Memory | undefined} */
   #memory;
 
-  /** @param {string} directory */
-  constructor(directory) {
+  /**
+   * @param {string} directory
+   * @param {boolean} [hasLogs] whether it has a subdirectory for each of many logs, instead of the files of one
+   */
+  constructor(directory, hasLogs = false) {
     this.#directory = directory;
+    this.#hasLogs = hasLogs;
+    this.#files.set(DIRECTORY, directory);
   }
 
   get directory() {
@@ -118,7 +124,7 @@ export class Wasi {
   /** Closes the files that were left open. */
   end() {
     for (const file of this.#files.values()) {
-      if (file !== "directory") closeSync(file.fd);
+      if (typeof file === "object") closeSync(file.fd);
     }
     this.#files.clear();
   }
@@ -162,7 +168,7 @@ export class Wasi {
   #close(fd) {
     const file = this.#files.get(fd);
     if (!this.#files.delete(fd)) return BADF;
-    if (file && file !== "directory") closeSync(file.fd);
+    if (typeof file === "object") closeSync(file.fd);
     return SUCCESS;
   }
 
@@ -178,9 +184,9 @@ export class Wasi {
    */
   #open(fd, path, bytes, how, rights, opened) {
     const name = this.#path(fd, path, bytes);
-    if (this.#files.size > OPEN_FILES_MAX) return MFILE;
-    const isDirectory = name === this.#directory;
-    if (isDirectory) return this.#add("directory", opened);
+    if (this.#files.size > OPEN_FILES_MAX && !this.#hasLogs) return MFILE;
+    const isDirectory = name === this.#directory || (this.#hasLogs && dirname(name) === this.#directory);
+    if (isDirectory) return this.#add(name, opened);
     if (how & O_DIRECTORY) return ERRNO["ENOTDIR"] ?? IO;
     const flags =
       (rights & RIGHT_TO_WRITE ? constants.O_RDWR : constants.O_RDONLY) |
@@ -189,12 +195,12 @@ export class Wasi {
       (constants.O_NOFOLLOW ?? 0);
     const isNew = (how & O_CREATE) !== 0 && !exists(name);
     const own = openSync(name, flags | (isNew ? constants.O_CREAT : 0), 0o644);
-    if (isNew) syncDirectory(this.#directory);
+    if (isNew) syncDirectory(dirname(name));
     return this.#add({ fd: own, at: 0 }, opened);
   }
 
   /**
-   * @param {OpenFile | "directory"} file
+   * @param {OpenFile | string} file
    * @param {number} opened
    */
   #add(file, opened) {
@@ -213,8 +219,9 @@ export class Wasi {
    * @param {number} toBytes
    */
   #rename(fd, path, bytes, toFd, to, toBytes) {
-    renameSync(this.#path(fd, path, bytes), this.#path(toFd, to, toBytes));
-    syncDirectory(this.#directory);
+    const name = this.#path(fd, path, bytes);
+    renameSync(name, this.#path(toFd, to, toBytes));
+    syncDirectory(dirname(name));
     return SUCCESS;
   }
 
@@ -224,8 +231,9 @@ export class Wasi {
    * @param {number} bytes
    */
   #unlink(fd, path, bytes) {
-    unlinkSync(this.#path(fd, path, bytes));
-    syncDirectory(this.#directory);
+    const name = this.#path(fd, path, bytes);
+    unlinkSync(name);
+    syncDirectory(dirname(name));
     return SUCCESS;
   }
 
@@ -301,7 +309,7 @@ export class Wasi {
     const file = this.#files.get(fd);
     if (!file && fd > STDERR) return BADF;
     const view = this.#view();
-    view.setUint8(stat, file === "directory" ? TYPE_DIRECTORY : file ? TYPE_FILE : TYPE_UNKNOWN);
+    view.setUint8(stat, typeof file === "string" ? TYPE_DIRECTORY : file ? TYPE_FILE : TYPE_UNKNOWN);
     view.setUint16(stat + 2, 0, true);
     view.setBigUint64(stat + 8, ALL_RIGHTS, true);
     view.setBigUint64(stat + 16, ALL_RIGHTS, true);
@@ -310,7 +318,8 @@ export class Wasi {
 
   /** @param {number} fd */
   #stat(fd) {
-    if (this.#files.get(fd) === "directory") return statSync(this.#directory, { bigint: true });
+    const file = this.#files.get(fd);
+    if (typeof file === "string") return statSync(file, { bigint: true });
     return fstatSync(this.#file(fd).fd, { bigint: true });
   }
 
@@ -368,9 +377,10 @@ export class Wasi {
    * @param {number} used
    */
   #readdir(fd, at, bytes, cookie, used) {
-    if (this.#files.get(fd) !== "directory") return BADF;
+    const directory = this.#files.get(fd);
+    if (typeof directory !== "string") return BADF;
     if (cookie === 0) {
-      this.#listed = list(this.#directory).map((entry) => ({ name: entry.name, type: typeOf(entry) }));
+      this.#listed = list(directory).map((entry) => ({ name: entry.name, type: typeOf(entry) }));
     }
     const buffer = this.#bytes(at, bytes);
     let sum = 0;
@@ -395,23 +405,25 @@ export class Wasi {
   /** @param {number} fd */
   #file(fd) {
     const file = this.#files.get(fd);
-    if (!file || file === "directory") throw new Errno(BADF);
+    if (typeof file !== "object") throw new Errno(BADF);
     return file;
   }
 
   /**
-   * Returns the real path of a guest's path, which must be the directory itself or a plain name in it.
+   * Returns the real path of a guest's path, which must be a directory itself or a plain name in it, or in that of a log.
    *
    * @param {number} fd
    * @param {number} path
    * @param {number} bytes
    */
   #path(fd, path, bytes) {
-    if (this.#files.get(fd) !== "directory") throw new Errno(BADF);
+    const directory = this.#files.get(fd);
+    if (typeof directory !== "string") throw new Errno(BADF);
     const name = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(this.#bytes(path, bytes));
-    if (name === ".") return this.#directory;
-    if (!name || name === ".." || /[/\\\0]/.test(name)) throw new Errno(NOTCAPABLE);
-    return join(this.#directory, name);
+    if (name === ".") return directory;
+    const parts = this.#hasLogs ? name.split("/") : [name];
+    if (parts.some((part) => !part || part === ".." || /[/\\\0]/.test(part))) throw new Errno(NOTCAPABLE);
+    return join(directory, name);
   }
 
   #view() {

@@ -1,0 +1,586 @@
+// A device's copy of a stream: the two logs, and the rules by which they change. It knows no network and no clock, and
+// every method is synchronous. After any error, `load` makes it what it would be after a crash.
+//
+// A record is *pending* from its append until the confirmed log has it, or has passed it. If the server's history turns
+// out to be another, the device's own records of the old one are *doubted*: they are set aside until the confirmed log
+// is up to date, and those that did not come again are then lost.
+
+import { Confirmed, Outbox } from "./logs.js";
+import { LOST, NO_BYTES, REDACTED, cursorOf, join, lastIn, partsOf, recordsIn } from "./records.js";
+
+/** @typedef {import("../error.js").ProglogError} ProglogError */
+/** @typedef {import("./logs.js").Kept} Kept */
+/** @typedef {import("./records.js").Bytes} Bytes */
+/** @typedef {import("./records.js").Stored} Stored */
+/** @typedef {import("./records.js").Draft & { remaining: number }} Batched */
+
+/** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
+
+/**
+ * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
+ *
+ * @typedef {Kept & { id: string, offset?: number, sequence?: number, reason?: import("../error.js").SentError }} Aside
+ */
+
+/**
+ * @typedef {object} State
+ * @property {number[]} id of the source
+ * @property {string | undefined} [source] the server's name for it
+ * @property {string[]} sources all names that it has had
+ * @property {number} floor the outbox's records from this offset on were pending when `scanned` was the confirmed end
+ * @property {number} scanned
+ * @property {number} trimmed below this offset the outbox needs only its pending records
+ * @property {number} guarded pending records below this offset are copies, whose originals may still reach the server
+ * @property {number | undefined} [basis] with `rebase`: the confirmed end on top of which the pending records go
+ * @property {boolean} [isBasisCut]
+ * @property {Record<string, number>} writers for each page, the number of its last record
+ * @property {Last} receipt the last record that has left the pending ones
+ * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
+ * @property {boolean} [isInDoubt] whether the server may have lost records of this device
+ * @property {Aside[]} aside
+ * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
+ * @property {number} lifeFrom
+ * @property {string | undefined} [revision] the server's removals up to this one are applied
+ * @property {number} lowest the confirmed log has no records below this offset
+ * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
+ * @property {number[][]} [redacted]
+ * @property {boolean} [isMissing] whether the stream is gone; undefined until it was seen
+ * @property {number} epoch changes whenever subscribers have to begin again
+ */
+
+/**
+ * One append of a page. `id` is that of its last record: the page's name, a dot and a number that increases.
+ *
+ * @typedef {{ entries: Uint8Array, id: string, seen: number | undefined }} Append
+ */
+
+/**
+ * The answer of `GET /v1/removals`, with the bytes of the summary if it is a new one.
+ *
+ * @typedef {object} Removals
+ * @property {string} revision
+ * @property {number} lowestOffset
+ * @property {{ id: string, offset: number, streamNextOffset: string, bytes: Bytes } | null} summary
+ * @property {[number, number, number][]} gaps
+ */
+
+/** @typedef {{ epoch?: number, next: number, sent: number }} View what a subscriber has of the two logs */
+
+export const NONE = { sequence: -1, offset: -1 };
+/** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
+const WRITERS_MAX = 100;
+/** The outbox is trimmed when it has this many bytes that it does not need. */
+const DEAD_BYTES_MAX = 256 << 10;
+/** The state is saved when this many records would have to be scanned on opening. */
+const UNSCANNED_MAX = 20_000;
+
+export class Copy {
+  #places;
+  /** @type {Confirmed} */
+  #confirmed = /** @type {any} */ (undefined);
+  /** @type {Outbox} */
+  #outbox = /** @type {any} */ (undefined);
+  /** `scanned` of the last saved state. */
+  #saved = 0;
+  /** @type {State} */
+  state = /** @type {any} */ (undefined);
+  /** In order. @type {Stored[]} */
+  pending = [];
+
+  /** @param {import("./logs.js").Place[]} places of the confirmed log and the outbox */
+  constructor(places) {
+    this.#places = /** @type {[import("./logs.js").Place, import("./logs.js").Place]} */ (places);
+  }
+
+  /**
+   * Opens the logs, and completes what a crash has interrupted. Gives up confirmed records from a damaged one on: the
+   * server has them.
+   *
+   * @param {any} [failure] the error that makes this necessary
+   */
+  load(failure) {
+    this.close();
+    const confirmed = (this.#confirmed = new Confirmed(this.#places[0]));
+    const outbox = (this.#outbox = new Outbox(this.#places[1]));
+    const { state: found, records } = outbox.load();
+    const zeros = { floor: 0, scanned: 0, trimmed: 0, guarded: 0, lifeFrom: 0, lowest: 0 };
+    const fresh = { ...zeros, ...newSource(), sources: [], writers: {}, aside: [], epoch: Date.now() };
+    /** @type {State} */
+    const state = (this.state = found ?? fresh);
+    this.pending = [];
+    this.#take(records.filter(({ offset }) => offset >= state.floor));
+    for (const { frame, id, offset } of records) if (id ? offset < state.floor : offset < state.trimmed) outbox.deadBytes += frame.length;
+    if (!found && confirmed.next > 0) confirmed.cut(0);
+    if (outbox.damage) this.#repair(outbox.damage, found);
+    if (failure?.offset !== undefined) {
+      state.erased = state.receipt.sequence;
+      this.#cut(failure.offset, []);
+    }
+    try {
+      this.#saved = state.scanned;
+      this.#recognize(confirmed.records(state.scanned));
+      this.#purge();
+    } catch (error) {
+      const offset = /** @type {any} */ (error).offset ?? (/** @type {ProglogError} */ (error).kind === "Corrupt" ? 0 : undefined);
+      if (offset === undefined || offset >= failure?.offset) throw error;
+      this.load({ offset });
+    }
+    if (!found) this.#save();
+  }
+
+  close() {
+    this.#confirmed?.log.free();
+    this.#outbox?.log.free();
+  }
+
+  /** The end of the confirmed log. */
+  get next() {
+    return this.#confirmed.next;
+  }
+
+  /** The cursor of that end. Its life is 0 if it is unknown. */
+  get cursor() {
+    return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
+  }
+
+  /** The device's records of an earlier history, in order. */
+  get doubted() {
+    return this.state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
+  }
+
+  /** Yields the confirmed records and gaps from an offset on. @param {number} from */
+  confirmed(from) {
+    return this.#confirmed.records(Math.max(from, this.state.lowest));
+  }
+
+  // What the application does.
+
+  /** Appends batches with one sync. Leaves out those that it has. @param {Append[]} appends */
+  append(appends) {
+    const [state, outbox] = [this.state, this.#outbox];
+    const fresh = appends.filter((append) => !this.has(append));
+    let basis = this.pending.length > 0 ? state.basis : undefined;
+    for (const { seen } of fresh) if (seen !== undefined) basis = Math.min(basis ?? seen, seen, this.next);
+    if (basis !== undefined || state.basis !== undefined) {
+      state.isBasisCut &&= this.pending.length > 0;
+      state.basis = basis;
+      outbox.save(state, this.#kept);
+    }
+    const from = outbox.next;
+    for (const { entries } of fresh) outbox.append(entries);
+    outbox.log.sync();
+    this.#take(outbox.records(from));
+  }
+
+  /** Returns whether an append was made. @param {Append} append */
+  has({ id }) {
+    const [writer = "", number] = id.split(".");
+    return Number(number) <= (this.state.writers[writer] ?? -1);
+  }
+
+  /** Forgets a record that was set aside. @param {string} id */
+  dismiss(id) {
+    this.state.aside = this.state.aside.filter((one) => one.id !== id);
+    this.#trim();
+  }
+
+  /**
+   * Returns what a subscriber lacks, if anything, and advances its view.
+   *
+   * @param {View} view
+   * @param {boolean} isHeld whether a new beginning can wait, because more is being downloaded
+   */
+  changes(view, isHeld) {
+    const { epoch, summary, lowest, guarded, floor, sources, redacted = [], isMissing } = this.state;
+    const isStale = view.epoch !== epoch;
+    const reset = isStale && (view.epoch === undefined || !isHeld);
+    const isCurrent = reset || !isStale;
+    const start = Math.max(summary?.offset ?? 0, lowest);
+    const frames = isCurrent ? [...this.#confirmed.pieces(reset ? start : Math.max(view.next, start))] : [];
+    const added = this.pending.slice(this.#indexFrom(reset ? 0 : Math.max(view.sent, isStale ? guarded : 0)));
+    const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0 }) => offset >= start) : [];
+    Object.assign(view, { sent: this.#outbox.next }, isCurrent && { epoch, next: this.next });
+    return {
+      view: { ...view },
+      sources,
+      frames,
+      added: join(added.map(({ frame }) => frame)),
+      floor: isCurrent ? floor : 0,
+      reset: reset && {
+        summary: summary && { offset: summary.offset, bytes: summary.bytes.slice() },
+        doubted: join(doubted.map(({ bytes }) => bytes)),
+        redacted,
+      },
+    };
+  }
+
+  // What the server's stream says.
+
+  /**
+   * Appends the whole batches of the server's frames, and returns the rest.
+   *
+   * @param {Bytes} frames
+   * @param {string} cursor after them
+   * @param {boolean} isAtEnd whether no more of the last batch can follow
+   */
+  store(frames, cursor, isAtEnd) {
+    const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
+    const end = isAtEnd ? frames.length : lastIn(frames, ({ gap, remaining }) => !gap && !remaining).end;
+    if (life !== state.life) {
+      Object.assign(state, { life, lifeFrom: offset });
+      this.#save();
+    }
+    const whole = frames.subarray(0, end);
+    this.#confirmed.append(whole);
+    if (isAtEnd) this.#confirmed.skipTo(offset, LOST);
+    // A device that has never pushed has no records there.
+    this.#recognize(state.source ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
+    return frames.subarray(end);
+  }
+
+  /** Removes what has piled up. This can wait until the subscribers have their records. */
+  tidy() {
+    const bytesMax = this.#kept.reduce((sum, { bytes }) => sum + bytes.length, DEAD_BYTES_MAX);
+    if (this.#outbox.deadBytes > bytesMax * (this.pending.length > 0 ? 64 : 1)) this.#trim();
+    else if (this.next - this.#saved > UNSCANNED_MAX) this.#save();
+  }
+
+  /** Notes that the server has refused the cursor. */
+  doubt() {
+    const { state } = this;
+    state.life = state.revision = undefined;
+    state.isInDoubt = state.receipt.sequence >= 0;
+    this.#save();
+  }
+
+  /** Gives up the confirmed records from an offset on, because the server has others. @param {number} offset */
+  diverge(offset) {
+    const own = [];
+    for (const record of this.confirmed(offset)) if (this.state.sources.includes(record.source)) own.push(record);
+    this.#cut(offset, own);
+  }
+
+  /** Gives up all confirmed records, because the stream is gone. */
+  clear() {
+    const { state } = this;
+    if (state.isMissing !== false) return;
+    this.diverge(0);
+    this.#confirmed.cut(0);
+    Object.assign(state, { isMissing: true, summary: undefined, lowest: 0, scanned: 0, epoch: state.epoch + 1 });
+    this.#trim();
+  }
+
+  /**
+   * Removes what the server has removed, and takes its summary. Returns whether records have to be downloaded again.
+   *
+   * @param {Removals} removals
+   * @param {Last} [passed] the last pending record that lies before the server's first record
+   */
+  remove({ revision, lowestOffset, summary, gaps }, passed) {
+    const { state } = this;
+    const start = Math.max(summary?.offset ?? 0, lowestOffset);
+    let { erased } = state;
+    let isChanged = summary?.id !== state.summary?.id;
+    // The first offset at which the server has a record that this device has removed or skipped.
+    let missing = state.lowest > start ? 0 : undefined;
+    // The server's first gap that does not end below the present record, and where the row of gaps with it begins.
+    let [n, rowFirst] = [0, gaps[0]?.[0]];
+    for (const { offset, gap, cause, source, sequence } of this.confirmed(0)) {
+      for (; Number(gaps[n]?.[1]) < offset; n++) if (gaps[n + 1]?.[0] !== Number(gaps[n]?.[1]) + 1) rowFirst = gaps[n + 1]?.[0];
+      const first = Math.max(offset + 1 - (gap || 1), state.lowest, lowestOffset);
+      const isGone = offset < lowestOffset || Number(rowFirst) <= first;
+      if (gap && !isGone && cause !== LOST) missing ??= first;
+      if (!gap && isGone) isChanged = true;
+      if (source === state.source && (isGone || offset < start)) erased = Math.max(erased, sequence);
+    }
+    if (missing !== undefined) this.diverge(missing);
+    if (state.lowest > start) this.#confirmed.cut(0);
+    const isBehind = this.next < start;
+    const lowest = isBehind ? start : Math.max(lowestOffset, Math.min(state.lowest, start));
+    if (isBehind) Object.assign(state, { life: summary?.offset === start ? partsOf(summary.streamNextOffset).life : undefined, lifeFrom: start });
+    Object.assign(state, { erased, isMissing: false, redacted: gaps.filter((gap) => gap[2] === REDACTED) });
+    if (isChanged || lowest !== state.lowest || passed) {
+      if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
+      Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1 });
+      if (passed) this.#pass(passed);
+      this.#trim(gaps.filter((gap) => gap[1] >= lowest).map(([first, ...rest]) => [Math.max(first, lowest), ...rest]));
+    }
+    state.revision = revision;
+    this.#outbox.save(state, this.#kept);
+    return missing !== undefined;
+  }
+
+  /**
+   * Reports something that has no record.
+   *
+   * @param {string} id
+   * @param {import("../error.js").Kind} kind
+   * @param {string} message
+   */
+  report(id, kind, message) {
+    this.state.aside = [...this.state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
+  }
+
+  // What the answers to pushes say.
+
+  /** Notes the server's name for this device, which must be known before a record is sent. @param {string} source */
+  name(source) {
+    const { state } = this;
+    if (source === state.source) return;
+    // The token is another user's now, so the server knows nothing of the earlier records.
+    if (state.source) Object.assign(state, { receipt: NONE, erased: -1, epoch: state.epoch + 1 });
+    Object.assign(state, { source, sources: [...new Set([...state.sources, source])] });
+    this.#save();
+  }
+
+  /**
+   * Returns the next whole batches: about `bytesMax` bytes, but at least one if there is any.
+   *
+   * @param {number} from a sequence
+   * @param {number} bytesMax
+   */
+  shipment(from, bytesMax) {
+    const [first, { pending }] = [this.#indexFrom(from), this];
+    let [end, batches] = [first, 0];
+    for (let n = first, bytes = 0, record; (record = pending[n++]) && ((bytes += record.frame.length) <= bytesMax || !batches); ) {
+      if (!record.remaining) [end, batches] = [n, batches + 1];
+    }
+    const records = pending.slice(first, end);
+    return { records, batches, frames: join(records.map(({ frame }) => frame)), last: records.at(-1)?.offset ?? -1 };
+  }
+
+  /**
+   * Ends the pending of records that the server had removed before this device pulled them.
+   *
+   * @param {Last} last below the confirmed end
+   */
+  settle(last) {
+    if (last.sequence < this.state.floor) return;
+    if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence) this.#pass(last);
+    else this.#renew();
+    this.#trim();
+  }
+
+  /**
+   * Sets the first pending records aside.
+   *
+   * @param {number} count
+   * @param {string} message
+   */
+  refuse(count, message) {
+    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason: { kind: "Refused", message } });
+    this.#save();
+  }
+
+  /**
+   * Returns the doubted records that the server has lost, and not removed.
+   *
+   * @param {Last} last
+   */
+  lost(last) {
+    const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset, gap }) => (gap ? -1 : offset)) : []);
+    return this.doubted.filter(({ sequence = -1, offset = 0 }) => sequence > last.sequence || offset >= this.next || held.has(offset));
+  }
+
+  /**
+   * Ends the doubt. Reports the lost records, except those that are sent again, before the pending ones.
+   *
+   * @param {Last} last
+   * @param {Aside[]} lost
+   * @param {Set<string>} resent
+   */
+  conclude(last, lost, resent) {
+    const { state, doubted } = this;
+    const message = "the server has lost this record: the stream was cut, restored from a backup or created again";
+    for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
+    state.aside = state.aside.filter(({ reason }) => reason);
+    if (state.erased > last.sequence) {
+      this.report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
+    }
+    const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
+    Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
+    const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
+    if (again.length > 0) this.#replace([...again, ...this.pending], true);
+    this.#trim();
+  }
+
+  /** With `rebase`: returns the confirmed frames that the pending records have not seen, unless all are this device's. */
+  conflict() {
+    const { state } = this;
+    if (state.basis === undefined || this.pending.length === 0) return undefined;
+    const frames = join([...this.#confirmed.pieces(Math.max(state.basis, state.lowest))]);
+    if (state.isBasisCut || state.basis < state.lowest || recordsIn(frames).some(({ source }) => !state.sources.includes(source))) return frames;
+    state.basis = this.next;
+    return undefined;
+  }
+
+  /**
+   * Replaces the pending records. One that keeps its id also keeps the end of its batch.
+   *
+   * @param {import("./records.js").Draft[]} drafts
+   * @param {number} basis
+   */
+  rebase(drafts, basis) {
+    const remaining = new Map(this.pending.map(({ id, remaining }) => [id, remaining]));
+    Object.assign(this.state, { basis, isBasisCut: false });
+    this.#replace(drafts.map((draft) => ({ ...draft, remaining: remaining.get(draft.id) ?? 1 })), false);
+  }
+
+  /** The bytes that the state refers to. @returns {Kept[]} */
+  get #kept() {
+    const { summary, aside } = this.state;
+    return summary ? [summary, ...aside] : aside;
+  }
+
+  /** Returns the place of the first pending record at or after a sequence. @param {number} sequence */
+  #indexFrom(sequence) {
+    let n = this.pending.length;
+    while (Number(this.pending[n - 1]?.offset) >= sequence) n--;
+    return n;
+  }
+
+  /** Adds records of the outbox to the pending ones. @param {Iterable<Stored>} records */
+  #take(records) {
+    const { writers } = this.state;
+    for (const record of records) {
+      if (!record.id) continue;
+      this.pending.push(record);
+      const [writer = "", number] = record.id.split(".");
+      writers[writer] = Math.max(writers[writer] ?? 0, Number(number));
+    }
+    for (const writer of Object.keys(writers).slice(0, -WRITERS_MAX)) delete writers[writer];
+  }
+
+  /** Removes the first pending records, and returns them. @param {number} count */
+  #leave(count) {
+    const left = this.pending.splice(0, count);
+    for (const { frame, offset } of left) {
+      this.#outbox.deadBytes += frame.length;
+      this.state.floor = offset + 1;
+    }
+    return left;
+  }
+
+  /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
+  #pass(last) {
+    const sequence = this.#leave(this.#indexFrom(last.sequence + 1)).at(-1)?.offset;
+    if (sequence !== undefined) Object.assign(this.state, { receipt: { sequence, offset: last.offset }, erased: sequence });
+  }
+
+  /** Finds this device's records among new confirmed ones. @param {Iterable<Stored>} records */
+  #recognize(records) {
+    const { state, pending } = this;
+    /** @type {Map<string, Stored>} */
+    const seen = new Map();
+    for (const record of records) if (state.sources.includes(record.source)) seen.set(record.id, record);
+    state.scanned = this.next;
+    if (seen.size === 0) return;
+    const own = [...seen.values()].filter(({ source }) => source === state.source);
+    const { sequence, offset } = own.at(-1) ?? NONE;
+    if (sequence > state.receipt.sequence) state.receipt = { sequence, offset };
+    const arrived = pending.filter(({ id }) => seen.has(id));
+    const expected = arrived.filter(({ id, offset }) => seen.get(id)?.sequence === offset);
+    const aside = state.aside.filter(({ id }) => !seen.has(id));
+    let isUsual = aside.length === state.aside.length;
+    if (!isUsual) Object.assign(state, { aside, epoch: state.epoch + 1 });
+    // Another device has the same source: this one's files are a backup of it.
+    const isTwin = own.filter(({ sequence }) => sequence >= state.floor).length > expected.length;
+    if (isTwin) this.#renew();
+    if (isTwin || arrived.length > expected.length) {
+      this.#replace(pending.filter(({ id }) => !seen.has(id)), true);
+      isUsual = false;
+    } else {
+      const left = this.#leave(this.#indexFrom((expected.at(-1)?.offset ?? -1) + 1));
+      // The server has removed the others already.
+      for (const { id, offset } of left) if (!seen.has(id)) [state.erased, isUsual] = [offset, false];
+    }
+    if (!isUsual) this.#trim();
+  }
+
+  /** Begins a new source, because the server has sequences of this one that were never sent from here. */
+  #renew() {
+    Object.assign(this.state, newSource(), { epoch: this.state.epoch + 1 });
+  }
+
+  /**
+   * Replaces all pending records, in one step, by records with new sequences.
+   *
+   * @param {Batched[]} drafts
+   * @param {boolean} areCopies whether requests with their originals may be on their way
+   */
+  #replace(drafts, areCopies) {
+    const [state, outbox] = [this.state, this.#outbox];
+    this.#leave(Infinity);
+    state.floor = outbox.rewrite(drafts);
+    if (areCopies) state.guarded = outbox.next;
+    this.#take(outbox.records(state.floor));
+    this.#save();
+  }
+
+  /**
+   * @param {number} offset the new end of the confirmed log
+   * @param {Stored[]} own the device's records from there on
+   */
+  #cut(offset, own) {
+    const { state } = this;
+    for (const { id, frame, offset, sequence, source } of own) {
+      state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === state.source ? sequence : -1 });
+    }
+    if (Number(state.basis) > offset) Object.assign(state, { basis: offset, isBasisCut: true });
+    Object.assign(state, { scanned: Math.min(state.scanned, offset), epoch: state.epoch + 1, life: undefined, revision: undefined });
+    state.isInDoubt ||= own.length > 0 || state.receipt.sequence >= 0;
+    this.#save();
+    this.#confirmed.cut(offset);
+    this.#trim();
+  }
+
+  /**
+   * Moves all that is left of a damaged outbox to its end.
+   *
+   * @param {ProglogError} damage
+   * @param {boolean} hasState without it, the device cannot tell which records the server has
+   */
+  #repair({ message }, hasState) {
+    const { state } = this;
+    if (state.summary?.bytes.length === 0) state.summary = state.revision = undefined;
+    this.report(`damage-${this.#outbox.next}`, "Corrupt", `records may be lost, because the outbox is damaged: ${message}`);
+    if (!hasState) this.refuse(Infinity, "the outbox is damaged, so it is unknown whether the server has this record");
+    state.epoch++;
+    this.#outbox.damage = undefined;
+    this.#replace([...this.pending], true);
+    this.#trim();
+  }
+
+  #save() {
+    this.#outbox.save(this.state, this.#kept);
+    this.#outbox.log.sync();
+    this.#saved = this.state.scanned;
+  }
+
+  /**
+   * Saves the state with all its bytes, and removes what is not needed from both logs.
+   *
+   * @param {number[][]} [gaps] of the confirmed log
+   */
+  #trim(gaps) {
+    for (const kept of this.#kept) kept.at = undefined;
+    this.state.trimmed = this.#outbox.next;
+    this.#save();
+    this.#outbox.deadBytes = 0;
+    this.#purge(gaps);
+  }
+
+  /** Makes the logs agree with the state. This can be repeated. @param {number[][]} [gaps] */
+  #purge(gaps = []) {
+    const { trimmed, lowest } = this.state;
+    const needed = [...this.pending.map(({ offset }) => offset).filter((offset) => offset < trimmed), trimmed];
+    const between = needed.slice(1).map((offset, n) => [Number(needed[n]) + 1, offset - 1, LOST]);
+    this.#outbox.remove(Number(needed[0]), between.filter(([first = 0, last = 0]) => first <= last));
+    this.#confirmed.skipTo(lowest, LOST);
+    this.#confirmed.remove(lowest, gaps);
+  }
+}
+
+function newSource() {
+  return { id: [...crypto.getRandomValues(new Uint8Array(12))], source: undefined, receipt: NONE, erased: -1 };
+}

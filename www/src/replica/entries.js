@@ -1,0 +1,85 @@
+// Converts between the application's values and a replica's records.
+
+import { isBytes } from "../../frame.js";
+import { checkOptions, invalid } from "../check.js";
+import { NO_BYTES, RESERVED, recordsIn, textOf } from "./records.js";
+
+/**
+ * A record as the application gets it.
+ *
+ * @template [T=any]
+ * @typedef {object} Entry
+ * @property {string} id the same on all devices, and from pending to confirmed
+ * @property {T | undefined} value undefined if the record deletes its key
+ * @property {string | undefined} key
+ * @property {import("../../frame.js").Header[]} headers
+ * @property {number | undefined} timestampMs when it was appended on its device, in milliseconds since 1970
+ * @property {bigint | undefined} offset in the stream; undefined while it is pending
+ * @property {boolean} isPending
+ * @property {boolean} isMine whether this device has appended it
+ */
+
+/**
+ * A record to append. One with a key and no value deletes the key.
+ *
+ * @template [T=any]
+ * @typedef {object} NewEntry
+ * @property {T | undefined} [value]
+ * @property {string | undefined} [key]
+ * @property {{ name: string, value: Uint8Array | string }[] | undefined} [headers]
+ */
+
+/** Also those of an {@link Entry}, so that one can be appended again. */
+const FIELDS = ["value", "key", "headers", "id", "timestampMs", "offset", "isPending", "isMine", "reason"];
+
+/** The values of a stream's type. */
+export class Codec {
+  #kind;
+
+  /** @param {string} type */
+  constructor(type) {
+    this.#kind = /^application\/json\s*(;|$)/i.test(type) ? "JSON" : /^text\//i.test(type) ? "a string" : "a Uint8Array";
+  }
+
+  /**
+   * @param {NewEntry} entry
+   * @param {string} id
+   * @returns {import("./records.js").Draft}
+   */
+  draft(entry, id) {
+    checkOptions(entry, "a record", FIELDS);
+    const { value, key, headers = [] } = entry;
+    const kind = this.#kind;
+    if (key !== undefined && (typeof key !== "string" || !key)) throw invalid("a key must be a string that is not empty");
+    if (headers.some(({ name }) => RESERVED.test(name))) throw invalid("a header has a reserved name; give another");
+    const encoded = kind === "JSON" ? JSON.stringify(value) : value;
+    const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;
+    if (!isValid && (value !== undefined || !key)) throw invalid(`a value must be ${kind}, and not empty; to delete a key, call \`delete\``);
+    return { id, key, headers, value: isValid ? encoded : NO_BYTES };
+  }
+
+  /**
+   * Decodes frames. Leaves out gaps, and records that have no valid value of the type.
+   *
+   * @param {import("./records.js").Bytes} frames
+   * @param {string[]} [sources] the server's names for this device; without them the records are pending
+   * @param {Entry[]} [entries] the list to add to
+   * @param {number[]} [offsets] gets the offset of each entry
+   */
+  entries(frames, sources, entries = [], offsets) {
+    const kind = this.#kind;
+    for (const { id, value: bytes, key, headers, timestampMs, offset, source } of recordsIn(frames)) {
+      let value;
+      try {
+        if (bytes.length > 0) value = kind === "a Uint8Array" ? bytes : kind === "JSON" ? JSON.parse(textOf(bytes)) : textOf(bytes);
+        else if (!key) continue;
+      } catch {
+        continue;
+      }
+      const isMine = !sources || sources.includes(source);
+      entries.push({ id: id || `${offset}`, value, key, headers, timestampMs, offset: sources && BigInt(offset), isPending: !sources, isMine });
+      offsets?.push(offset);
+    }
+    return entries;
+  }
+}

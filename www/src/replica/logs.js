@@ -1,0 +1,204 @@
+// The two logs of a replica. They have to be right after a crash between any two calls of the module.
+
+import { encodeBatch } from "../../frame.js";
+import { ProglogError } from "../error.js";
+import { LOST, NO_BYTES, SKIPPED, encode, firstIn, lastIn, recordsIn, textOf } from "./records.js";
+
+/** @typedef {import("./records.js").Bytes} Bytes */
+/** @typedef {import("./records.js").Stored} Stored */
+
+/**
+ * The open files of a log.
+ *
+ * @typedef {object} Place
+ * @property {{ directory: { erase: () => void }, close: () => Promise<void> }} files
+ * @property {(options: import("../node.js").Options) => import("../exported.js").ExportedLog} open
+ */
+
+/** @typedef {{ at?: number | undefined, bytes: Bytes }} Kept bytes that the state refers to by their offset in the outbox */
+
+/** A removal rewrites a whole segment. The server has its own limit for records. */
+const OPTIONS = /** @type {const} */ ({ durability: "buffered", segmentBytesMax: 4 << 20, recordBytesMax: 1 << 30 });
+const READ_BYTES = 1 << 20;
+/** A gap of this many offsets ends a segment. */
+const WIDE_GAP = 5000;
+
+/** A log whose offsets are numbers. */
+class Base {
+  #place;
+  log;
+  #next;
+
+  /** @param {Place} place */
+  constructor(place) {
+    this.#place = place;
+    this.log = place.open(OPTIONS);
+    this.#next = Number(this.log.nextOffset);
+  }
+
+  /** The next offset. It can also be read after the log has failed. */
+  get next() {
+    return this.#next;
+  }
+
+  /** Notes a change of the next offset. */
+  moved() {
+    this.#next = Number(this.log.nextOffset);
+  }
+
+  /**
+   * Yields frames from an offset on, in pieces. The first may be a gap that begins before it.
+   *
+   * @param {number} from
+   */
+  *pieces(from) {
+    for (let at = Math.max(from, Number(this.log.lowestOffset)); at < this.next; ) {
+      let frames;
+      try {
+        frames = this.log.readBatch(BigInt(at), READ_BYTES);
+      } catch (error) {
+        if (!(error instanceof ProglogError && error.kind === "Corrupt")) throw error;
+        this.damaged(at++, error);
+        continue;
+      }
+      if (frames.length === 0) return;
+      at = lastIn(frames).offset + 1;
+      yield frames;
+    }
+  }
+
+  /** Yields the records and gaps from an offset on. @param {number} from */
+  *records(from) {
+    for (const frames of this.pieces(from)) yield* recordsIn(frames);
+  }
+
+  /**
+   * Is called at a damaged record, which is then skipped.
+   *
+   * @param {number} offset
+   * @param {ProglogError} error
+   */
+  damaged(offset, error) {
+    throw Object.assign(error, { offset });
+  }
+
+  /**
+   * @param {number} next
+   * @param {number} cause
+   */
+  skipTo(next, cause) {
+    if (next <= this.next) return;
+    this.log.skipTo(BigInt(next), cause);
+    this.log.sync();
+    this.moved();
+  }
+
+  /** Removes the records from an offset on. @param {number} offset */
+  cut(offset) {
+    if (offset > this.log.lowestOffset) this.log.truncateAfter(BigInt(offset - 1));
+    else this.log.reset();
+    this.moved();
+  }
+
+  /**
+   * Removes records, and overwrites their bytes.
+   *
+   * @param {number} below all below this offset
+   * @param {number[][]} gaps and those in these gaps, which begin at `below` or later
+   */
+  remove(below, gaps) {
+    if (below > this.log.lowestOffset) this.log.truncateBefore(BigInt(below));
+    this.log.applyGaps(below > 0 ? [[0, below - 1, SKIPPED], ...gaps] : gaps);
+    this.#place.files.directory.erase();
+  }
+}
+
+/** The server's frames, byte for byte, at the server's offsets. */
+export class Confirmed extends Base {
+  /** Appends whole batches durably. Leaves out those that it has, and fills a hole before them. @param {Bytes} frames */
+  append(frames) {
+    for (let first; (first = firstIn(frames)); frames = frames.subarray(first.frame.length)) {
+      const from = first.offset + 1 - (first.gap || 1);
+      if (from >= this.next) {
+        this.skipTo(from, SKIPPED);
+        this.log.appendFrames(frames);
+        break;
+      }
+      this.skipTo(first.offset + 1, first.cause);
+    }
+    this.moved();
+  }
+}
+
+/**
+ * The device's own records, whose offsets are their sequences. Between them are the replica's state as JSON, of which
+ * the last counts, and the bytes that it refers to. Only a device's records have an id.
+ */
+export class Outbox extends Base {
+  /** @type {ProglogError | undefined} */
+  damage;
+  /** How many bytes are no longer needed. */
+  deadBytes = 0;
+
+  /**
+   * @override
+   * @param {number} _
+   * @param {ProglogError} error
+   */
+  damaged(_, error) {
+    this.damage = error;
+  }
+
+  /** Returns the last state and all records. Undoes a `rewrite` that was not completed by a `save`. */
+  load() {
+    let records = [...this.records(0)];
+    const marks = records.filter(({ id, key }) => !id && key);
+    const last = marks.at(-1);
+    if (last?.key === "rewrite" && !this.damage) {
+      this.cut(last.offset);
+      records = records.filter(({ offset }) => offset < last.offset);
+    }
+    const state = marks.filter(({ key }) => key === "state").at(-1);
+    // Leave the damaged segment, so that it can be removed as a whole.
+    if (this.damage) this.skipTo(this.next + WIDE_GAP, LOST);
+    const values = new Map(records.map(({ offset, value }) => [offset, value]));
+    const withBytes = (/** @type {string} */ _, /** @type {any} */ value) => {
+      return typeof value?.at !== "number" ? value : { ...value, bytes: values.get(value.at)?.slice() ?? NO_BYTES };
+    };
+    return { state: state && JSON.parse(textOf(state.value), withBytes), records };
+  }
+
+  /** Appends a batch, without a sync. Returns its first offset. @param {Uint8Array} entries */
+  append(entries) {
+    const first = this.log.appendEntries(entries, 0, -1n);
+    this.moved();
+    return Number(first);
+  }
+
+  /**
+   * Appends a state, without a sync.
+   *
+   * @param {object} state
+   * @param {Kept[]} kept those without `at` are appended first
+   */
+  save(state, kept) {
+    for (const one of kept) one.at ??= this.append(encodeBatch([{ value: one.bytes }]));
+    const value = JSON.stringify(state, (name, value) => (name === "bytes" ? undefined : value));
+    this.append(encodeBatch([{ key: "state", value }]));
+    this.deadBytes += value.length;
+  }
+
+  /**
+   * Appends records that count only once a state follows them. Returns their first offset.
+   *
+   * @param {(import("./records.js").Draft & { remaining: number })[]} drafts
+   */
+  rewrite(drafts) {
+    const first = this.append(encodeBatch([{ key: "rewrite", value: "" }])) + 1;
+    let start = 0;
+    drafts.forEach(({ remaining }, n) => {
+      if (!remaining || n === drafts.length - 1) this.append(encode(drafts.slice(start, (start = n + 1))));
+    });
+    return first;
+  }
+}

@@ -1,0 +1,175 @@
+// Encodes and decodes a replica's records. `decodeFrames` of frame.js also describes each field, with bigints, and takes
+// several times as long. Offsets are numbers here: a stream never gets to 2^53.
+
+import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
+
+/** @typedef {import("../../frame.js").Bytes} Bytes */
+
+/**
+ * A record to append. Its id stays the same if it is rebased or sent again.
+ *
+ * @typedef {import("../../frame.js").NewRecord & { id: string }} Draft
+ */
+
+/**
+ * A record or a gap in a replica's logs.
+ *
+ * @typedef {object} Stored
+ * @property {Bytes} frame
+ * @property {number} offset of a gap, its last
+ * @property {number} gap how many offsets it has if it is a gap, otherwise 0
+ * @property {number} cause of the gap
+ * @property {Bytes} value
+ * @property {string | undefined} key
+ * @property {import("../../frame.js").Header[]} headers those of the application
+ * @property {number | undefined} timestampMs
+ * @property {number} remaining how many records of its batch follow
+ * @property {string} id empty unless a replica wrote it
+ * @property {string} source the server's name for its sender, or empty
+ * @property {number} sequence its offset in the sender's outbox
+ */
+
+/** The causes of gaps; see core/FORMAT.md. */
+export const LOST = 2;
+export const SKIPPED = 3;
+export const REDACTED = 4;
+export const NO_BYTES = new Uint8Array();
+
+const ID_HEADER = "replica-id";
+/** Headers that the server or a replica adds. */
+export const RESERVED = /^(:|replica-id$|source-timestamp-ms$)/;
+const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
+/** Up to this length, a loop decodes ASCII faster than a call of `TextDecoder`. */
+const SHORT_BYTES = 12;
+
+/** @param {Draft[]} drafts */
+export function encode(drafts) {
+  const withId = drafts.map(({ id, value, key, headers = [], timestampMs }) => {
+    return { value, key, headers: [...headers, { name: ID_HEADER, value: id }], timestampMs };
+  });
+  return encodeBatch(withId, Date.now());
+}
+
+/**
+ * Decodes consecutive frames. Does not verify them: a log does that when it appends or reads them.
+ *
+ * @param {Bytes} frames
+ */
+export function recordsIn(frames) {
+  /** @type {Stored[]} */
+  const records = [];
+  let at = 0;
+  const number = () => {
+    let sum = 0;
+    for (let scale = 1, byte = 128; byte > 127; scale *= 128) sum += ((byte = frames[at++] ?? 0) & 127) * scale;
+    return sum;
+  };
+  const text = (/** @type {number} */ end) => textOf(frames, at, (at = end));
+  while (at < frames.length) {
+    const end = frameEnd(frames, at);
+    /** @type {Stored} */
+    const record = { frame: frames.subarray(at, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", sequence: 0 };
+    for (at += LENGTH_BYTES; at < end; ) {
+      // The fields are those of core/proto/log.proto. Only the checksum has a fixed size, and it is the last.
+      const tag = number();
+      if (tag & 1) break;
+      const [field, content] = [tag >> 3, number()];
+      const next = tag & 2 ? at + content : at;
+      if (field === 1) record.value = frames.subarray(at, next);
+      else if (field === 2) record.offset = content;
+      else if (field === 5) record.timestampMs = content;
+      else if (field === 6) record.key = text(next);
+      else if (field === 8) record.remaining = content;
+      else if (field === 12) record.gap = content;
+      else if (field === 13) record.cause = content;
+      else if (field === 14) {
+        // The arrival, then the timestamp if it differs from field 5.
+        number();
+        if (at < next) record.timestampMs = number();
+      } else if (field === 7) {
+        // A name and a value, each with a tag and a length unless it is empty.
+        const name = at < next && frames[at] === 10 ? text((number(), number()) + at) : "";
+        if (at < next) number(), number();
+        if (name === ID_HEADER) record.id = text(next);
+        else if (name === ":source") record.source = text(next);
+        else if (name === ":seq") record.sequence = Number(text(next));
+        else if (!RESERVED.test(name)) record.headers.push({ name, value: frames.subarray(at, next) });
+      }
+      at = next;
+    }
+    at = end;
+    records.push(record);
+  }
+  return records;
+}
+
+/**
+ * Decodes UTF-8.
+ *
+ * @param {Uint8Array} bytes
+ * @param {number} [from]
+ * @param {number} [to]
+ */
+export function textOf(bytes, from = 0, to = bytes.length) {
+  let text = "";
+  for (let at = from; at < to; at++) {
+    const byte = /** @type {number} */ (bytes[at]);
+    if (byte > 127 || to - from > SHORT_BYTES) return DECODER.decode(bytes.subarray(from, to));
+    text += String.fromCharCode(byte);
+  }
+  return text;
+}
+
+/**
+ * Returns the position after a frame.
+ *
+ * @param {Uint8Array} frames
+ * @param {number} start
+ */
+function frameEnd(frames, start) {
+  let bytes = 0;
+  for (let at = start + 4; at < start + LENGTH_BYTES; at++) bytes = bytes * 256 + (frames[at] ?? 0);
+  return start + LENGTH_BYTES + bytes;
+}
+
+/** Decodes only the first frame. @param {Bytes} frames */
+export function firstIn(frames) {
+  return recordsIn(frames.subarray(0, frameEnd(frames, 0)))[0];
+}
+
+/**
+ * Returns the last frame that passes a test. Decodes only those from there on.
+ *
+ * @param {Bytes} frames
+ * @param {(record: Stored) => boolean} [passes]
+ */
+export function lastIn(frames, passes = () => true) {
+  const starts = [];
+  for (let at = 0; at < frames.length; at = frameEnd(frames, at)) starts.push(at);
+  for (const start of starts.reverse()) {
+    const record = /** @type {Stored} */ (firstIn(frames.subarray(start)));
+    if (passes(record)) return { offset: record.offset, end: start + record.frame.length };
+  }
+  return { offset: -1, end: 0 };
+}
+
+/** Copies parts into one array. @param {Uint8Array[]} parts */
+export function join(parts) {
+  const joined = new Uint8Array(parts.reduce((bytes, part) => bytes + part.length, 0));
+  parts.reduce((at, part) => (joined.set(part, at), at + part.length), 0);
+  return joined;
+}
+
+/** Returns the life and the offset of a cursor. @param {string} cursor */
+export function partsOf(cursor) {
+  const [life = "", offset] = cursor.split("_");
+  return { life, offset: Number(offset) };
+}
+
+/**
+ * @param {number} offset
+ * @param {string} [life] by default the one that matches any
+ */
+export function cursorOf(offset, life = "0") {
+  return `${life.padStart(16, "0")}_${`${offset}`.padStart(16, "0")}`;
+}

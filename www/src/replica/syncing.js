@@ -1,0 +1,490 @@
+// Decides what a replica asks of its server. This is a state machine without I/O, like ../pushing.js: `pull` and `push`
+// yield steps, and are resumed with each step's result or error. session.js performs them.
+
+import { Passing, isLoss } from "../answer.js";
+import { sendError } from "../error.js";
+import { Sending, retryMs } from "../sending.js";
+import { NONE } from "./copy.js";
+import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.js";
+
+/** @typedef {import("../answer.js").Answer} Answer */
+/** @typedef {import("./copy.js").Last} Last */
+/** @typedef {import("./records.js").Bytes} Bytes */
+
+/**
+ * An event of `/v1/follow`, with its frames decoded and the time of its arrival.
+ *
+ * @typedef {{ streamNextOffset: string, lowestOffset: number, revision: string, upToDate?: boolean, streamClosed?: boolean,
+ *   frames: Bytes, atMs: number, status?: number, kind?: string, error?: string, lowest_offset?: number,
+ *   next_offset?: number, resumeOffset?: string }} Notice
+ */
+
+/**
+ * What one connection has brought for the stream: notices to handle, and frames that are not stored yet.
+ *
+ * @typedef {{ notices: Notice[], carried: Bytes[], storedMs: number }} Feed
+ */
+
+/**
+ * - `request` pushes, and gives an {@link Answer}. `fetch` asks a route about the stream, and also gives `bytes`.
+ * - `call` calls a function of the application, and gives its result, or undefined if no tab has one.
+ * - `wait` waits for a change or a notice, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
+ * - `follow` has the connection made again, within `ms`.
+ * - `report` tells the tabs what has changed. `reload` first opens the logs again, after an error.
+ *
+ * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object }
+ *   | { do: "call", name: "rebase" | "resend", args: Bytes[] } | { do: "wait", ms?: number } | { do: "pause" | "follow", ms: number }
+ *   | { do: "report" } | { do: "reload", error: unknown }} Step
+ */
+
+/**
+ * @template [T=void]
+ * @typedef {Generator<Step, T, any>} Steps
+ */
+
+/** The size of a push. */
+const BATCH_BYTES = 1 << 20;
+/** While more frames are coming, they share a sync for this long. */
+const GATHERED_MS = 100;
+/** If acknowledged records are not pulled within this time, the server is asked whether it still has them. */
+const PULLED_WITHIN_MS = 5000;
+/** How often a closed stream is checked for removals. */
+const CLOSED_MS = 60_000;
+/** The kinds of errors after which the server would never take the same records. */
+const FOR_GOOD = ["bad_request", "invalid_argument", "content_type", "too_large", "closed"];
+const REPORT = /** @type {const} */ ({ do: "report" });
+
+export class Syncing {
+  #copy;
+  #create;
+  #sending = new Sending(BATCH_BYTES);
+  /** @type {Feed | undefined} */
+  #feed;
+  /**
+   * Set while the server's frames are compared with the confirmed log: where to go on, and up to where they are equal.
+   *
+   * @type {{ cursor: string, common: number, isLastOnly?: boolean } | undefined}
+   */
+  #comparison;
+  /** What the server has of this device, if that is known. @type {Last | undefined} */
+  #last;
+  #isLive = false;
+  #pullFailures = 0;
+  #pushFailures = 0;
+  /** @type {import("../error.js").SentError | undefined} */
+  #pullError;
+  /** @type {import("../error.js").SentError | undefined} */
+  #pushError;
+
+  /**
+   * @param {import("./copy.js").Copy} copy
+   * @param {() => Record<string, string> | undefined} create gives the headers that create the stream, if that is wanted
+   */
+  constructor(copy, create) {
+    this.#copy = copy;
+    this.#create = create;
+  }
+
+  get state() {
+    if (this.#pullError) return "offline";
+    return this.#isLive && (!this.#copy.state.isInDoubt || this.#pushError) ? "live" : "catching-up";
+  }
+
+  get error() {
+    return this.#pullError ?? this.#pushError;
+  }
+
+  /** Begins a connection. Returns where it reads from, and its queue of notices. */
+  connect() {
+    const { next, cursor, state } = this.#copy;
+    /** @type {Notice[]} */
+    const notices = [];
+    this.#drop();
+    this.#feed = { notices, carried: [], storedMs: -Infinity };
+    this.#last = undefined;
+    // Life 0 matches any, so only the last frame tells whether the server still has this history.
+    if (!Number(partsOf(cursor).life) && next > state.lowest) this.#comparison ??= { cursor: cursorOf(next - 1), common: 0, isLastOnly: true };
+    return { notices, cursor: this.#comparison?.cursor ?? (next > 0 ? cursor : "-1") };
+  }
+
+  /**
+   * Queues a notice, unless its connection was given up. Returns whether it did.
+   *
+   * @param {Notice[]} notices as `connect` returned them
+   * @param {Notice} notice
+   */
+  hear(notices, notice) {
+    return notices === this.#feed?.notices && notices.push(notice) > 0;
+  }
+
+  /** Notes that the stream cannot be followed. @param {unknown} error */
+  fail(error) {
+    this.#drop();
+    this.#isLive = false;
+    this.#pullError = reasonOf(error);
+  }
+
+  /** Forgets what it knew of the logs, because they were opened again. */
+  reload() {
+    this.#drop();
+    this.#isLive = false;
+    this.#comparison = this.#last = undefined;
+  }
+
+  /** Handles the notices, for ever. @returns {Steps} */
+  *pull() {
+    for (;;) {
+      const feed = this.#feed;
+      const notice = feed?.notices.shift();
+      try {
+        if (!feed || !notice) yield { do: "wait" };
+        else if (!(yield* (notice.status ? this.#refused(feed, notice) : this.#receive(feed, notice)))) {
+          this.#drop();
+          // A few new connections in a row are usual.
+          yield { do: "follow", ms: ++this.#pullFailures > 4 ? retryMs(this.#pullFailures - 5) : 0 };
+          yield REPORT;
+        }
+      } catch (error) {
+        this.fail(error);
+        yield* this.#recover(error);
+        yield { do: "follow", ms: Math.max(retryMs(this.#pullFailures++), error instanceof Passing ? error.waitMs : 0) };
+      }
+    }
+  }
+
+  /** Sends the pending records, for ever. @returns {Steps} */
+  *push() {
+    for (const copy = this.#copy; ; ) {
+      const isDone = copy.pending.length === 0 && !copy.state.isInDoubt;
+      try {
+        if (isDone && this.#pushError) yield* this.#succeed();
+        else if (isDone || !this.#isLive) yield { do: "wait" };
+        else yield* this.#advance();
+      } catch (error) {
+        this.#last = undefined;
+        this.#pushError = reasonOf(error);
+        yield* this.#recover(error);
+        yield { do: "pause", ms: Math.max(retryMs(this.#pushFailures++), error instanceof Passing ? error.waitMs : 0) };
+      }
+    }
+  }
+
+  #drop() {
+    this.#feed?.notices.splice(0);
+    this.#feed = undefined;
+  }
+
+  /** @param {unknown} error @returns {Steps} */
+  *#recover(error) {
+    yield error instanceof Passing ? REPORT : { do: "reload", error };
+  }
+
+  /**
+   * Handles a notice with frames. Returns false if the connection has to be made again.
+   *
+   * @param {Feed} feed
+   * @param {Notice} notice
+   * @returns {Steps<boolean>}
+   */
+  *#receive(feed, notice) {
+    const [copy, { streamNextOffset, revision, lowestOffset, atMs }] = [this.#copy, notice];
+    const isAtEnd = Boolean(notice.upToDate || notice.streamClosed);
+    if (this.#pullError) {
+      this.#pullError = undefined;
+      if (!isAtEnd) yield REPORT;
+    }
+    if (this.#comparison) {
+      const { isLastOnly } = this.#comparison;
+      const common = this.#compare(this.#comparison, notice, isAtEnd);
+      if (common === undefined) return true;
+      this.#comparison = undefined;
+      if (common < copy.next && isLastOnly) return this.#doubt(lowestOffset, Infinity);
+      if (common < copy.next) copy.diverge(common);
+    }
+    if (revision !== copy.state.revision || lowestOffset > copy.state.lowest) {
+      // Frames of an earlier revision may have a record that is removed now.
+      if (feed.carried.some(({ length }) => length > 0) || !(yield* this.#remove(revision))) return false;
+    }
+    if (feed !== this.#feed || partsOf(streamNextOffset).offset < copy.next) return false;
+    feed.carried.push(notice.frames);
+    if ((!isAtEnd || feed.notices.length > 0) && atMs - feed.storedMs < GATHERED_MS && !notice.streamClosed) return true;
+    feed.carried = [copy.store(join(feed.carried), streamNextOffset, isAtEnd)];
+    feed.storedMs = atMs;
+    if (isAtEnd) [this.#isLive, this.#pullFailures] = [true, 0];
+    yield REPORT;
+    if (isAtEnd) copy.tidy();
+    if (notice.streamClosed) yield { do: "follow", ms: CLOSED_MS };
+    return true;
+  }
+
+  /**
+   * Handles a notice with an error.
+   *
+   * @param {Feed} feed
+   * @param {Notice} notice
+   * @returns {Steps<boolean>}
+   */
+  *#refused(feed, notice) {
+    const [copy, { kind, resumeOffset, lowest_offset = 0, next_offset }] = [this.#copy, notice];
+    if (next_offset !== undefined) return this.#doubt(lowest_offset, next_offset);
+    if (resumeOffset && this.#comparison) {
+      this.#comparison.cursor = resumeOffset;
+      return false;
+    }
+    if (resumeOffset) {
+      const offset = partsOf(resumeOffset).offset - 1;
+      copy.report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
+      // This makes the report durable.
+      copy.state.life = undefined;
+      copy.store(join(feed.carried), resumeOffset, true);
+      this.#pullFailures = 0;
+      return false;
+    }
+    if (kind === "not_found" || kind === "deleted") {
+      const headers = this.#create();
+      this.#comparison = undefined;
+      copy.clear();
+      // A stream that was seen is created again only if it expires by itself.
+      if (headers && (!copy.state.isMissing || headers["stream-ttl"])) {
+        const answer = yield { do: "fetch", route: "stream", request: { method: "PUT", headers } };
+        if (kindOf(answer) !== "exists") checked(answer);
+        return false;
+      }
+    }
+    throw failure({ status: Number(notice.status), text: JSON.stringify({ error: notice.error }) });
+  }
+
+  /**
+   * Begins to compare all records, because the server may have others.
+   *
+   * @param {number} lowest the server's offsets
+   * @param {number} next
+   */
+  #doubt(lowest, next) {
+    const common = this.#copy.state.lowest;
+    this.#isLive = false;
+    this.#copy.doubt();
+    this.#comparison = { cursor: cursorOf(Math.min(Math.max(common, lowest), next)), common };
+    return false;
+  }
+
+  /**
+   * Compares a notice's records with the confirmed ones. Once that is known, returns the offset after the last equal one.
+   *
+   * @param {{ cursor: string, common: number }} comparison
+   * @param {Notice} notice
+   * @param {boolean} isAtEnd
+   */
+  #compare(comparison, { frames, streamNextOffset }, isAtEnd) {
+    const { next, state } = this.#copy;
+    const theirs = recordsIn(frames).filter(({ gap, offset }) => !gap && offset >= state.lowest && offset < next);
+    const ours = this.#copy.confirmed(theirs[0]?.offset ?? next);
+    for (const { offset, frame } of theirs) {
+      let own;
+      do own = ours.next().value;
+      while (own && own.offset < offset);
+      const bytes = own?.frame;
+      if (!frame.every((byte, at) => byte === bytes?.[at])) return comparison.common;
+      comparison.common = offset + 1;
+    }
+    comparison.cursor = streamNextOffset;
+    return isAtEnd || partsOf(streamNextOffset).offset >= next ? comparison.common : undefined;
+  }
+
+  /**
+   * Fetches and applies the server's removals and its summary. Returns false if the connection has to be made again.
+   *
+   * @param {string} revision of a notice that has shown the confirmed log to be of the server's history
+   * @returns {Steps<boolean>}
+   */
+  *#remove(revision) {
+    const copy = this.#copy;
+    const { epoch } = copy.state;
+    /** @type {import("./copy.js").Removals["gaps"]} */
+    let gaps = [];
+    let removals;
+    for (let from = 0; from !== undefined; from = removals.more ?? undefined) {
+      removals = JSON.parse(textOf(checked(yield { do: "fetch", route: "removals", query: `from=${from}` }).bytes));
+      // The stream may have been cut since the notice.
+      if (removals.revision !== revision) return false;
+      gaps = gaps.concat(removals.gaps);
+    }
+    const { summary } = removals;
+    if (summary && summary.id !== copy.state.summary?.id) {
+      const answer = yield { do: "fetch", route: "summary" };
+      if (answer.status === 404 || !checked(answer).etag?.includes(summary.id)) return false;
+      summary.bytes = answer.bytes;
+    }
+    const start = Math.max(summary?.offset ?? 0, removals.lowestOffset);
+    const passed = start > copy.next && copy.pending.length > 0 && copy.state.source ? yield* this.#lastBelow(start) : undefined;
+    if (copy.state.epoch !== epoch) return false;
+    this.#last = undefined;
+    const next = copy.next;
+    const isShort = copy.remove({ ...removals, gaps }, passed);
+    if (isShort || copy.next !== next) this.#isLive = false;
+    return !isShort;
+  }
+
+  /**
+   * Finds out which pending records lie below an offset on the server. A summary has them, so they must not be shown.
+   *
+   * @param {number} start
+   * @returns {Steps<Last>}
+   */
+  *#lastBelow(start) {
+    const last = yield* this.#ask();
+    for (let from = start; from <= last.offset; ) {
+      const records = recordsIn(checked(yield { do: "fetch", route: "records", query: `from=${from}` }).bytes);
+      const own = records.find(({ source }) => source === this.#copy.state.source);
+      if (own) return { sequence: own.sequence - 1, offset: 0 };
+      from = (records.at(-1)?.offset ?? last.offset) + 1;
+    }
+    return last;
+  }
+
+  /** Takes one step towards an empty outbox. @returns {Steps} */
+  *#advance() {
+    const [copy, last] = [this.#copy, this.#last];
+    const { state, next, pending } = copy;
+    const first = pending[0]?.offset ?? Infinity;
+    const isAhead = last !== undefined && last.sequence >= first;
+    const hasConflict = copy.conflict() !== undefined;
+    if (!last || state.isInDoubt || hasConflict || (isAhead && last.offset < next)) return yield* this.#settle(hasConflict);
+    // A copy goes only on top of all that was pulled, so that it is dropped if its original has arrived.
+    const cursor = state.basis !== undefined || first < state.guarded ? copy.cursor : undefined;
+    const shipment = copy.shipment(last.sequence + 1, this.#sending.bytesMax);
+    if (shipment.batches === 0 || (cursor && isAhead)) return yield* this.#waitForPull(next);
+    const { epoch } = state;
+    const answer = yield* this.#sending.send({ ...this.#receipt(last), cursor }, shipment);
+    if (!answer) return;
+    const kind = kindOf(answer);
+    if (copy.state.epoch !== epoch || isLoss(answer)) {
+      this.#last = undefined;
+    } else if (answer.status === 412 || kind === "offset_out_of_range") {
+      yield* this.#waitForPull(next);
+    } else if (FOR_GOOD.includes(kind)) {
+      // Only the first pending records can be set aside.
+      if (copy.pending[0] !== shipment.records[0]) return yield* this.#waitForPull(next);
+      copy.refuse(shipment.records.length, failure(answer).message);
+      this.#sending = new Sending(BATCH_BYTES);
+      yield* this.#succeed();
+    } else {
+      this.#last = this.#lastIn(answer);
+      if (this.#last.sequence < shipment.last) throw new Passing("the server has not taken all records");
+      if (this.#pushError) yield* this.#succeed();
+    }
+  }
+
+  /**
+   * Asks what the server has, so that no earlier request is left open. Then deals with lost records and conflicts.
+   *
+   * @param {boolean} hasConflict
+   * @returns {Steps}
+   */
+  *#settle(hasConflict) {
+    const copy = this.#copy;
+    const { next } = copy;
+    const { epoch, receipt, isInDoubt } = copy.state;
+    const isSame = () => this.#isLive && copy.state.epoch === epoch;
+    const last = yield* this.#ask();
+    if (!isSame()) return;
+    const hasLoss = isInDoubt || last.sequence < receipt.sequence;
+    if (last.offset >= next && (hasLoss || hasConflict)) return yield* this.#waitForPull(next);
+    if (last.offset < next) copy.settle(last);
+    if (!isSame()) return yield REPORT;
+    if (hasLoss) {
+      for (const { source, sequence } of last.sequence < receipt.sequence ? copy.confirmed(0) : []) {
+        if (source !== copy.state.source || sequence <= last.sequence) continue;
+        yield { do: "follow", ms: 0 };
+        throw new Passing("the server has lost records");
+      }
+      const [lost, known] = [copy.lost(last), copy.state.receipt];
+      const resent = lost.length > 0 && (yield { do: "call", name: "resend", args: [join(lost.map(({ bytes }) => bytes))] });
+      if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
+      this.#last = undefined;
+    } else {
+      this.#last = last;
+      const [frames, basis, { pending }] = [hasConflict && copy.conflict(), copy.next, copy];
+      const [first, count] = [pending[0], pending.length];
+      if (frames) {
+        const drafts = yield { do: "call", name: "rebase", args: [join(pending.map(({ frame }) => frame)), frames] };
+        if (!drafts) throw new Passing("the pending records have a conflict; open the replica with the option `rebase`");
+        if (isSame() && copy.pending[0] === first && copy.pending.length === count) copy.rebase(drafts, basis);
+      }
+    }
+    yield REPORT;
+  }
+
+  /** Returns the last record that the server has of this device. @returns {Steps<Last>} */
+  *#ask() {
+    const copy = this.#copy;
+    const { id, receipt } = copy.state;
+    let answer = yield { do: "request", request: { ...this.#receipt(receipt), body: NO_BYTES } };
+    if (isLoss(answer)) answer = yield { do: "request", request: { ...this.#receipt(NONE), body: NO_BYTES } };
+    if (`${copy.state.id}` !== `${id}`) throw new Passing("the device has a new source");
+    // A device that may only read now has to go by what it has seen.
+    return answer.status === 403 && copy.pending.length === 0 ? receipt : this.#lastIn(answer);
+  }
+
+  /** Returns the part of a request that makes the server refuse it if it has lost this record. @param {Last} last */
+  #receipt(last) {
+    const id = Uint8Array.from(this.#copy.state.id);
+    return { id, after: last.sequence < 0 ? undefined : { id, ...last } };
+  }
+
+  /** @param {Answer} answer */
+  #lastIn(answer) {
+    const { source, sequence = -1, offset = -1 } = JSON.parse(checked(answer).text);
+    if (typeof source !== "string") throw new Passing("the server is too old for replicas");
+    this.#copy.name(source);
+    return { sequence, offset };
+  }
+
+  /** Waits until the confirmed log has grown beyond `next`, or anything else has changed. @param {number} next @returns {Steps} */
+  *#waitForPull(next) {
+    if (this.#copy.next === next && (yield { do: "wait", ms: PULLED_WITHIN_MS })) this.#last = undefined;
+  }
+
+  /** @returns {Steps} */
+  *#succeed() {
+    [this.#pushError, this.#pushFailures] = [undefined, 0];
+    yield REPORT;
+  }
+}
+
+/**
+ * Returns an answer if it is a success.
+ *
+ * @template {Answer} A
+ * @param {A} answer
+ */
+export function checked(answer) {
+  if (answer.status >= 300) throw failure(answer);
+  return answer;
+}
+
+/** Returns the error for an answer. All are worth another try: a stream, a right or space may come. @param {Answer} answer */
+function failure(answer) {
+  const { status, waitMs = 0 } = answer;
+  const error = new Passing(`the server answers with ${status}: ${errorIn(answer).error ?? answer.text.slice(0, 200)}`);
+  return Object.assign(error, { waitMs, kind: status === 507 ? "StorageFull" : status < 408 || status === 410 ? "Refused" : "Unavailable" });
+}
+
+/** @param {Answer} answer @returns {{ error?: string, kind?: string }} */
+function errorIn({ text }) {
+  try {
+    return JSON.parse(text) ?? {};
+  } catch {
+    return {};
+  }
+}
+
+/** @param {Answer} answer */
+function kindOf(answer) {
+  return answer.status < 500 ? (errorIn(answer).kind ?? "") : "";
+}
+
+/** @param {any} error */
+function reasonOf(error) {
+  return sendError({ kind: error.kind ?? "Unavailable", message: error.message });
+}

@@ -1,0 +1,133 @@
+// Sends whole batches to a server, for a log (pushing.js) and for a replica (replica/syncing.js). Sends large ones in
+// parts, adapts the size of requests, and narrows a refusal down to one batch. Like its callers it does no I/O: it
+// yields each request.
+
+import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
+
+/** @typedef {import("./answer.js").Answer} Answer */
+
+/**
+ * Sends frames of a source. Without a body, asks for the source's last record.
+ *
+ * @typedef {object} Request
+ * @property {Uint8Array} id
+ * @property {Uint8Array} [body]
+ * @property {{ id: Uint8Array, sequence: bigint | number, offset: bigint | number } | undefined} [after] the newest receipt
+ * @property {string | undefined} [cursor] where the stream has to end
+ * @property {{ last: bigint | number, position: number, bytes: number }} [part] where the body is in frames of this size
+ */
+
+/** @typedef {{ frames: Uint8Array, batches: number, last: bigint | number }} Batches `last` is the last sequence */
+
+/**
+ * @template T
+ * @typedef {Generator<{ do: "request", request: Request }, T, any>} Requests
+ */
+
+/** The default of `batchBytes`, and the size of the parts of a larger batch. */
+export const REQUEST_BYTES = 512 << 10;
+/** Requests that the server finds too large shrink to this size, which is the least that it accepts for a part. */
+const REQUEST_BYTES_MIN = 1 << 10;
+/** Requests that get no answer shrink to this size. */
+const UNANSWERED_BYTES_MIN = 16 << 10;
+const RETRY_MS_MIN = 250;
+const RETRY_MS_MAX = 30_000;
+
+/** Returns how long to pause after a failure. @param {number} failures the number of those directly before it */
+export function retryMs(failures) {
+  return Math.min(RETRY_MS_MIN * 2 ** failures, RETRY_MS_MAX);
+}
+
+export class Sending {
+  #batchBytes;
+  /** `batchBytes`, or less while a refusal is narrowed down. */
+  #narrowedBytes;
+  /** The size of requests, and the limit to which it grows back after a failure. */
+  #requestBytes;
+  #requestBytesMax;
+
+  /** @param {number} batchBytes */
+  constructor(batchBytes) {
+    this.#batchBytes = this.#narrowedBytes = batchBytes;
+    this.#requestBytes = this.#requestBytesMax = Math.max(batchBytes, REQUEST_BYTES);
+  }
+
+  /** How many bytes of batches to send next, unless the first one is larger. */
+  get bytesMax() {
+    return Math.min(this.#narrowedBytes, this.#requestBytes);
+  }
+
+  /** Ends the narrowing down. */
+  widen() {
+    this.#narrowedBytes = this.#batchBytes;
+  }
+
+  /**
+   * @param {Request} request without its body
+   * @param {Batches} batches
+   * @returns {Requests<Answer | undefined>} undefined if fewer bytes have to be tried. An answer that refuses records is
+   *   about a single batch
+   */
+  *send(request, { frames, batches, last }) {
+    const answer = yield* this.#transmit(request, frames, last);
+    if (answer?.status === 200) this.#requestBytes = Math.min(2 * this.#requestBytes, this.#requestBytesMax);
+    if (!answer || isLoss(answer) || !refusesRecords(answer) || batches === 1) return answer;
+    // Narrow it down, so that the records before the refused one arrive.
+    this.#narrowedBytes = Math.max(Math.min(this.#narrowedBytes, frames.length) >> 1, 1);
+    return undefined;
+  }
+
+  /**
+   * Sends frames, in parts if they are too large for one request.
+   *
+   * @param {Request} request
+   * @param {Uint8Array} frames
+   * @param {Batches["last"]} last
+   * @returns {Requests<Answer | undefined>} undefined if smaller requests have to be tried
+   */
+  *#transmit(request, frames, last) {
+    const [bytes, partBytes] = [frames.length, this.#requestBytes];
+    if (bytes <= partBytes) return this.#unlessTooLarge(yield* this.#post({ ...request, body: frames }), bytes);
+    for (let position = 0; ; ) {
+      const body = frames.subarray(position, position + partBytes);
+      const answer = yield* this.#post({ ...request, body, part: { last, position, bytes } });
+      // An older server takes a part for frames that are cut short.
+      if (position === 0 && answer.status === 400) return yield* this.#post({ ...request, body: frames });
+      if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
+      // After a failure, the server may have later parts already.
+      const received = Number(numberIn(answer, "received"));
+      if (!(received > position && received < bytes)) throw new Passing("the server has dropped the first parts of a large batch");
+      position = received;
+    }
+  }
+
+  /**
+   * @param {Answer} answer
+   * @param {number} bytes the size of the request
+   */
+  #unlessTooLarge(answer, bytes) {
+    if (answer.status !== 413 || answer.waitMs !== undefined || bytes <= REQUEST_BYTES_MIN) return answer;
+    this.#requestBytes = this.#requestBytesMax = Math.max(bytes >> 1, REQUEST_BYTES_MIN);
+    return undefined;
+  }
+
+  /**
+   * Makes a request. If it gets no answer, later ones are smaller: the network may be too slow for it, and a browser
+   * hides a proxy's 413.
+   *
+   * @param {Request & { body: Uint8Array }} request
+   * @returns {Requests<Answer>}
+   */
+  *#post(request) {
+    let isAnswered = false;
+    try {
+      /** @type {Answer} */
+      const answer = yield { do: "request", request };
+      isAnswered = answer.status !== 408;
+      return answer;
+    } finally {
+      const half = request.body.length >> 1;
+      if (!isAnswered && half >= UNANSWERED_BYTES_MIN) this.#requestBytes = Math.min(half, this.#requestBytes);
+    }
+  }
+}
