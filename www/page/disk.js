@@ -201,7 +201,10 @@ export function open(parent, signal) {
   parent.append(root);
   if (session.allows("read", "/")) remote.follow();
   else remote.showState("failed", "This token may not read the log at /; log in with one that may.");
-  signal.addEventListener("abort", () => remote.stop());
+  signal.addEventListener("abort", () => {
+    remote.stop();
+    shipping.stop();
+  });
   return ({ name, query }) => {
     const offset = offsetOf(query.get("record") ?? "");
     if (name && offset !== undefined) void chooseOfStream(name, offset, signal);

@@ -18,6 +18,7 @@ import { nameText, reason } from "./text.js";
 
 /** The first one is shown for any other address. @type {[View, ...View[]]} */
 const VIEWS = [
+  { name: "demo", title: "Demo", load: () => import("./demo.js") },
   { name: "streams", title: "Streams", load: () => import("./streams.js") },
   { name: "disk", title: "On disk", load: () => import("./disk.js") },
 ];

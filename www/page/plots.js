@@ -4,7 +4,7 @@ import { describeIn, element, find, pause, setText, svg } from "./dom.js";
 import { request } from "./server.js";
 import { session } from "./session.js";
 import { Stored } from "./stored.js";
-import { count, duration, reason, size } from "./text.js";
+import { count, duration, reason, size, span } from "./text.js";
 
 /** @typedef {{ ms: number, metrics: Record<string, number> }} Sample the metrics without labels, by their names after `proglog_` */
 
@@ -18,7 +18,9 @@ import { count, duration, reason, size } from "./text.js";
  */
 
 const SAMPLED_MS = 2000;
-const SHOWN_MS = 5 * 60_000;
+const KEPT_MS = 5 * 60_000;
+/** The plots cover the shortest of these times that has all samples. */
+const SHOWN_SECONDS = [30, 60, 120, KEPT_MS / 1000];
 /** The line has a gap where samples are further apart than this. */
 const APART_MS_MAX = 70_000;
 const [WIDTH, HEIGHT] = [300, 100];
@@ -56,7 +58,7 @@ export async function showMetrics(root, signal) {
       const text = await (await request("metrics", { signal })).text();
       const metrics = Object.fromEntries([...text.matchAll(/^proglog_(\w+) (\S+)$/gm)].map(([, name, value]) => [name, Number(value)]));
       const ms = Date.now();
-      samples = [...samples.filter((it) => it.ms > ms - SHOWN_MS && it.ms < ms), { ms, metrics }];
+      samples = [...samples.filter((it) => it.ms > ms - KEPT_MS && it.ms < ms), { ms, metrics }];
       stored.set(samples);
       find(root, ".plots").replaceChildren(...PLOTS.map((plot) => figureOf(plot, samples, ms)));
       describeIn(find(root, ".facts"), [
@@ -80,6 +82,7 @@ export async function showMetrics(root, signal) {
  * @param {number} nowMs
  */
 function figureOf({ title, value, format, none }, samples, nowMs) {
+  const seconds = SHOWN_SECONDS.find((it) => samples.every(({ ms }) => nowMs - ms <= 1000 * it)) ?? 1;
   const points = samples.map(({ ms, metrics }, at) => {
     const before = samples[at - 1];
     const isJoined = before !== undefined && ms - before.ms < APART_MS_MAX;
@@ -89,7 +92,7 @@ function figureOf({ title, value, format, none }, samples, nowMs) {
       // A counter falls when the server starts again.
       return growth >= 0 ? growth : NaN;
     };
-    return { x: WIDTH * (1 - (nowMs - ms) / SHOWN_MS), y: value(now, grown, (ms - (before?.ms ?? 0)) / 1000), isJoined };
+    return { x: WIDTH * (1 - (nowMs - ms) / 1000 / seconds), y: value(now, grown, (ms - (before?.ms ?? 0)) / 1000), isJoined };
   });
   const values = points.map(({ y }) => y).filter(Number.isFinite);
   const [latest, highest] = [values.at(-1), Math.max(...values, 0)];
@@ -110,6 +113,6 @@ function figureOf({ title, value, format, none }, samples, nowMs) {
       svg("path", { class: "grid", d: `M0 0H${WIDTH}M0 ${HEIGHT / 2}H${WIDTH}M0 ${HEIGHT}H${WIDTH}` }),
       svg("path", { class: "line", d: line.join("") }),
     ),
-    element("p", { class: "scale", "aria-hidden": "true" }, element("span", {}, "5 min ago"), element("span", {}, "now")),
+    element("p", { class: "scale", "aria-hidden": "true" }, element("span", {}, `${span(seconds)} ago`), element("span", {}, "now")),
   );
 }

@@ -1,7 +1,7 @@
 // Converts bytes, numbers and errors to text for people, and hex digits to bytes.
 
 /** How many characters `describe` shows of a text. */
-const CHARACTERS_MAX = 60;
+const CHARACTERS_MAX = 100_000;
 
 /**
  * @param {Uint8Array} bytes

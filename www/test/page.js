@@ -2,6 +2,7 @@
 // comes from its files instead of the program. SCREENSHOTS names a directory for pictures of it.
 
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { join } from "node:path";
@@ -9,7 +10,7 @@ import { after, afterEach, before } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
 
-import { Scratch, Server } from "./program.js";
+import { PROGRAM, Scratch, Server } from "./program.js";
 import { launch } from "./site.js";
 
 /** @typedef {import("playwright-core").Locator} Locator */
@@ -17,6 +18,13 @@ import { launch } from "./site.js";
 const AXE = readFileSync(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 /** How long a test waits for something to appear on the page. */
 const SHOWN_MS_MAX = Number(process.env["SHOWN_MS_MAX"] ?? 120_000);
+
+/** Arguments with which a server starts soonest. */
+export const NATIVE = ["--engine", "native"];
+/** Chromium reports these statuses if the page asks about a stream during or after its deletion. */
+export const DELETED = [404, 410, 503];
+/** With a wrong password, the browser's own login is tried once and then cancelled. */
+export const CANCELS_LOGIN = { httpCredentials: { username: "anyone", password: "wrong" } };
 
 export const scratch = new Scratch();
 /** @type {import("playwright-core").Browser} */
@@ -65,6 +73,24 @@ export async function startServer(args = [], options = {}) {
 export async function serve(args) {
   server = await Server.start(directory, args);
   if (process.env["PAGE"] === "files") await server.serveFiles();
+}
+
+/** Makes a tokens file. Returns tokens with different rights, and the arguments of a server that checks them. */
+export function makeTokens() {
+  const file = join(scratch.path, `tokens-${servers}`);
+  const make = (/** @type {string[]} */ ...args) => execFileSync(PROGRAM, ["token", file, ...args], { encoding: "utf8", stdio: "pipe" }).trim();
+  return { admin: make("ops", "--admin", "*"), team: make("team", "--admin", "shop/*"), reader: make("reader", "--read", "shop/*"), args: [...NATIVE, "--tokens", file] };
+}
+
+/** Pastes a token into the form. @param {string} token */
+export async function logIn(token) {
+  await page.getByLabel("Token").fill(token);
+  await button("Log in").click();
+}
+
+/** @param {string} name */
+export function button(name) {
+  return page.getByRole("button", { name, exact: true });
 }
 
 /** Opens an address of the page. @param {string} hash */

@@ -1,17 +1,12 @@
 // Tests the page's view "Streams", and logging in.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
 
-import { becomes, checkLooks, complaints, complaintsBut, directory, focused, newTab, page, region, said, scratch, serve, server, startServer, tabTo } from "./page.js";
-import { PROGRAM } from "./program.js";
-
-const NATIVE = ["--engine", "native"];
-/** Chromium reports these statuses if the page asks about a stream during or after its deletion. */
-const DELETED = [404, 410, 503];
+import { CANCELS_LOGIN, DELETED, NATIVE, becomes, button, checkLooks, complaints, complaintsBut, directory, focused } from "./page.js";
+import { logIn, makeTokens, newTab, page, region, said, serve, server, startServer, tabTo } from "./page.js";
 
 test("a stream is created, appended to, followed, redacted, forked, closed and deleted", async () => {
   await startServer(NATIVE);
@@ -243,8 +238,7 @@ test("a value is shown whole as JSON, text or hex, is downloaded, and has a link
 
 test("a pasted token opens what it allows until it ends", async () => {
   const { args, admin, reader } = makeTokens();
-  // With a wrong password, the browser's login is tried once and then cancelled.
-  await startServer(args, { httpCredentials: { username: "anyone", password: "wrong" } });
+  await startServer(args, CANCELS_LOGIN);
   const asAdmin = { authorization: `Bearer ${admin}` };
   for (const name of ["shop/sales", "secret"]) await send("PUT", `stream/${name}`, "[1]", asAdmin);
   await newTab("#/streams/shop/sales?record=0");
@@ -298,18 +292,6 @@ test("the browser's own login works, also with a token for some streams", async 
   assert.deepEqual(complaintsBut(401), []);
 });
 
-function makeTokens() {
-  const file = join(scratch.path, `tokens-${Math.random()}`);
-  const make = (/** @type {string[]} */ ...args) => execFileSync(PROGRAM, ["token", file, ...args], { encoding: "utf8", stdio: "pipe" }).trim();
-  return { admin: make("ops", "--admin", "*"), team: make("team", "--admin", "shop/*"), reader: make("reader", "--read", "shop/*"), args: [...NATIVE, "--tokens", file] };
-}
-
-/** @param {string} token */
-async function logIn(token) {
-  await page.getByLabel("Token").fill(token);
-  await button("Log in").click();
-}
-
 /**
  * Sends a request that must succeed.
  *
@@ -322,11 +304,6 @@ async function send(method, path, body, headers) {
   const response = await fetch(`${server.url}v1/${path}`, { method, body: body ?? null, headers: { "content-type": "application/json", ...headers } });
   assert.ok(response.ok, `${method} ${path}: ${await response.text()}`);
   return response;
-}
-
-/** @param {string} name */
-function button(name) {
-  return page.getByRole("button", { name, exact: true });
 }
 
 function dialog() {

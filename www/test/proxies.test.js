@@ -249,7 +249,10 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       const outside = [];
       page.context().on("request", (it) => it.url().startsWith(url) || outside.push(it.url()));
       page.setDefaultTimeout(0);
-      await page.goto(`${url}#/streams`);
+      await page.goto(url);
+      await page.getByRole("button", { name: "Start the demo" }).click();
+      await page.getByRole("region", { name: "Phone" }).getByText("live", { exact: true }).waitFor();
+      await page.getByRole("link", { name: "Streams" }).click();
       await page.getByRole("button", { name: "New stream" }).click();
       await page.getByLabel("Name", { exact: true }).fill("below");
       await page.getByRole("button", { name: "Create" }).click();
