@@ -9,17 +9,28 @@ use crate::{
     server::{Server, sample_directory, sample_records, unsealed},
 };
 
-const FILES: [&str; 4] = [
+const FILES: [&str; 6] = [
     "streams/s/stream.json",
     "streams/s/state.json",
     "streams/s/readers.json",
     "clock.json",
+    "streams/s/summary",
+    "streams/s/gaps.json",
 ];
 /// With exactly these flags, damaged files are repaired first. That is slow.
 const REPAIR: u8 = b'R';
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let root = sample_directory();
+    let server = Server::start(root.path(), Default::default()).unwrap();
+    for request in [
+        "DELETE /v1/summary/s",
+        "POST /v1/effects/s\n\n[{\"offset\":2,\"summary\":\"YQ==\"}]",
+        "GET /v1/removals/s",
+    ] {
+        server.ask(request);
+    }
+    server.stop().unwrap();
     let files = FILES.map(|it| fs::read(root.path().join(it)).unwrap());
     let mut seeds = vec![
         join(0, &files),
@@ -32,7 +43,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ));
     }
     for members in [
-        r#""ttl_seconds":100,"retain_bytes":1000,"retain_seconds":100"#,
+        r#""ttl_seconds":100,"retain_bytes":1000,"retain_seconds":100,"compact_tombstone_seconds":0"#,
         r#""fork":{"from":"other","id":1,"offset":1,"sub_offset":0},"own_start":1"#,
         r#""cutting":{"offset":2,"record":null}"#,
         r#""redacting":{"offset":2,"record":null},"was_repaired":true"#,
@@ -69,6 +80,8 @@ pub(crate) fn check(input: &[u8]) {
         "GET /v1/stream/s?reader=r",
         "GET /v1/info/s",
         "GET /v1/effects/s",
+        "GET /v1/removals/s",
+        "GET /v1/summary/s",
         &format!(
             "{append}\nProducer-Id: p\nProducer-Epoch: 1\nProducer-Seq: 2\nStream-Seq: b\n\nthree"
         ),

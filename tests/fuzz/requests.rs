@@ -69,6 +69,21 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             "DELETE /v1/records/s?before=1",
         ],
         &[
+            &format!("PUT /v1/summary/s?offset={zero}&revision=1&history=keep\n\nstate"),
+            "POST /v1/effects/s\n\n[{\"offset\":2,\"summary\":\"YQ==\"}]",
+            "GET /v1/summary/s\nIf-None-Match: \"a\"",
+            "PUT /v1/stream/f\nStream-Forked-From: s",
+            "DELETE /v1/records/s?offset=1",
+            "GET /v1/removals/f?from=1",
+            "DELETE /v1/summary/s",
+        ],
+        &[
+            "PUT /v1/stream/c\nStream-Compact: key\nStream-Tombstone-Seconds: 0",
+            &format!("POST /v1/producers/YQ/c\nIf-Match: {zero}"),
+            "POST /v1/compact/c",
+            "GET /v1/streams?prefix=c&after=b&limit=1",
+        ],
+        &[
             "GET /v1/effects/s",
             "POST /v1/effects/s\n\n[{\"offset\":1,\"closes\":true}]",
         ],

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Frames, Offset, Options};
+use proglog::{Frames, GapCause, Offset, Options};
 use serde::Serialize;
 
 use self::changes::{Changes, Due};
@@ -17,7 +17,8 @@ use crate::{
     copy::{copy_portion, joined, read_portion},
     home::CONFIG_FILE,
     journal::{Backlog, created_streams},
-    streams::{Config, FILES, for_full_batches, home_of},
+    served::Summary,
+    streams::{Config, FILES, for_full_batches, home_of, summary},
 };
 
 /// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
@@ -67,7 +68,7 @@ pub struct Mirrored {
     pub lag: u64,
 }
 
-/// The names and contents of metadata files.
+/// The names and contents of metadata files. A withdrawn summary has no content.
 type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
 /// A log and its copy.
@@ -81,6 +82,8 @@ struct Pair {
     target: Option<Box<dyn Engine>>,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
+    /// The copy's summary.
+    summary: Option<Summary>,
 }
 
 impl Mirror {
@@ -284,6 +287,7 @@ impl Pair {
             source,
             target: None,
             files: BTreeMap::new(),
+            summary: None,
         };
         let exists = match (id, pair.to.backend.path()) {
             (Some(id), _) => match Config::read(&pair.to)? {
@@ -300,6 +304,8 @@ impl Pair {
         };
         if exists {
             pair.target = Some(pair.open_copy(&pair.to, options)?);
+            pair.summary = summary::describe(&pair.to)?;
+            pair.pass_summarized()?;
             pair.check_is_copy()?;
         }
         // Check a local original before copying. The check only costs reading the records twice.
@@ -336,6 +342,7 @@ impl Pair {
             self.create(id, options)?;
         }
         let end = self.source.next_offset()?;
+        self.pass_summarized()?;
         self.check_is_copy()?;
         while let Some(target) = &self.target
             && let before = target.next_offset()?
@@ -349,10 +356,33 @@ impl Pair {
             progress.lag = progress.lag.saturating_sub(copied);
         }
         for (file, content) in files {
+            if file == summary::FILE {
+                match content.is_empty() {
+                    true => self.to.backend.remove(file)?,
+                    false => self.to.backend.write(file, &content)?,
+                }
+                self.summary = summary::describe(&self.to)?;
+                continue;
+            }
             self.to.backend.write(file, &content)?;
             self.files.insert(file, content);
         }
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Empties the copy, and moves its end on, if a summary has replaced records that it lacks.
+    fn pass_summarized(&mut self) -> Result<()> {
+        let lowest = self.source.lowest_offset()?;
+        if let Some(target) = &self.target
+            && target.next_offset()? < lowest
+            && summary::describe(&self.from)?.is_some()
+        {
+            self.to.backend.remove(summary::FILE)?;
+            self.summary = None;
+            target.skip_to_because(lowest, GapCause::Skipped)?;
+            target.truncate_before(lowest)?;
+        }
+        Ok(())
     }
 
     fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
@@ -396,6 +426,12 @@ impl Pair {
             let content = self.from.backend.read(file)?;
             let content = content.filter(|it| self.files.get(file) != Some(it));
             changed.extend(content.map(|content| (file, content)));
+        }
+        if summary::describe(&self.from)? != self.summary {
+            changed.push((
+                summary::FILE,
+                self.from.backend.read(summary::FILE)?.unwrap_or_default(),
+            ));
         }
         Ok(changed)
     }

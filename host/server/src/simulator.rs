@@ -11,7 +11,7 @@
 //! |---|---|
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
-//! | [`simulation`], [`audit`], [`reading`] | compare the two |
+//! | [`simulation`], [`audit`], [`reading`], [`removals`] | compare the two |
 //! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`], [`journal`] | choose what happens |
 //! | [`cases`] | sequences that the random runs do not reach |
 //!
@@ -30,6 +30,7 @@ mod log;
 mod model;
 mod plan;
 mod reading;
+mod removals;
 mod request;
 mod server;
 mod simulation;
@@ -65,6 +66,8 @@ impl Run {
     fn new(seed: u64) -> Self {
         let mut run = Self::without_journal(seed);
         run.plan.draw_journal(&mut Rng::with_seed(!seed));
+        run.plan
+            .draw_replicas(&mut Rng::with_seed(seed.rotate_left(32) ^ 1));
         run
     }
 

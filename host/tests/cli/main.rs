@@ -45,6 +45,7 @@ mod serve_readers;
 mod serve_sockets;
 mod serve_state;
 mod serve_streams;
+mod serve_summaries;
 mod serve_tokens;
 mod serve_uploads;
 mod serve_users;

@@ -237,6 +237,34 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
 }
 
 #[test]
+fn the_right_to_summarize_comes_from_the_file_and_is_passed_on() {
+    let directory = tempdir().unwrap();
+    let file = directory.path().join("tokens");
+    let mut make = Command::new(env!("CARGO_BIN_EXE_proglog"));
+    make.arg("token")
+        .arg(&file)
+        .args(["editor", "--summarize", "mine/*"]);
+    let maker = String::from_utf8(make.output().unwrap().stdout).unwrap();
+    let server = Guarded::of(Tokens::open(file).unwrap(), directory, &[]);
+    let (bearer, rights) = (
+        format!("Bearer {}", maker.trim()),
+        r#"{"summarize":["mine/a"]}"#,
+    );
+    let issue = request("POST", "/v1/tokens", &[("authorization", &bearer)], rights);
+    let issued = server.server.call_json(issue).1;
+    for token in [maker.trim(), issued["token"].as_str().unwrap()] {
+        for (method, path, body, allowed) in routes() {
+            let status = server.ask(method, path, token, &[], body);
+            assert_eq!(
+                status != 403,
+                allowed.contains(&"summarize"),
+                "{method} {path}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_token_sees_and_copies_its_own_streams_only() {
     let tokens = [token("admin", &["mine/*"]), token("read", &["*"])];
     let server = Guarded::new(&tokens, &[]);

@@ -9,4 +9,5 @@ mod nodes;
 mod observer;
 mod refusals;
 mod served;
+mod summaries;
 mod vectors;

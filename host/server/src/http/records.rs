@@ -1,23 +1,30 @@
 //! Reads, appends and removes whole records of any log.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
 use proglog_engine::wire::without_bom;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::{LINES, RecordJson, call::Call, compress::Coding, durable, json, query::Query};
+use super::{
+    LINES, RecordJson,
+    call::{Call, append_memory},
+    compress::Coding,
+    durable, json,
+    query::Query,
+};
 use crate::{
     Copies, Engine, Outcome, ServerError,
     access::{Owner, Right, while_valid},
     budget::BUDGET,
     posted::PostedRecord,
     served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
-    streams::{is_reserved, without_state},
+    streams::{Effect, is_reserved, without_state},
     tenant,
 };
 
@@ -331,32 +338,76 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     json(&compacted.await?)
 }
 
+/// Something that a stream keeps of its removed records: the effect of one, or its summary.
+#[derive(Serialize, Deserialize)]
+struct Remnant {
+    #[serde(flatten)]
+    effect: Effect,
+    /// The bytes of the summary that ends at the effect's offset, in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    summary: Option<String>,
+}
+
 pub(super) async fn effects(call: Call) -> Outcome<Response> {
-    let stream = call.stream()?;
-    json(
-        &call
-            .log()?
-            .0
-            .call(move |_| Ok(stream.removed_effects()?))
-            .await?,
-    )
+    let (stream, (log, _)) = (call.stream()?, call.log()?);
+    let summary_bytes = log.bounds().await?.summary.map_or(0, |it| it.bytes);
+    let _memory = append_memory(summary_bytes.try_into().unwrap_or(usize::MAX), 0).await?;
+    log.call(move |_| {
+        let effects = stream.removed_effects()?.into_iter();
+        let mut all: Vec<_> = effects
+            .map(|effect| Remnant {
+                effect,
+                summary: None,
+            })
+            .collect();
+        if let Some((
+            Bounds {
+                summary: Some(summary),
+                ..
+            },
+            bytes,
+        )) = stream.read_summary()?
+        {
+            all.push(Remnant {
+                effect: Effect {
+                    offset: stream.summary_offset(&summary)?,
+                    ..Effect::default()
+                },
+                summary: Some(BASE64_STANDARD.encode(bytes)),
+            });
+        }
+        json(&all)
+    })
+    .await
 }
 
 pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (body, stream) = (call.records_body().await?, call.stream()?);
-    let invalid = |error| {
-        ServerError::invalid(format!(
-            "{error}; send the array that GET /v1/effects returns"
-        ))
+    let parse = |body: &[u8]| {
+        let invalid = |error: &dyn Display| {
+            ServerError::invalid(format!(
+                "{error}; send the array that GET /v1/effects returns"
+            ))
+        };
+        let mut all: Vec<Remnant> =
+            serde_json::from_slice(without_bom(body)).map_err(|it| invalid(&it))?;
+        let summary = all
+            .iter_mut()
+            .rev()
+            .find_map(|it| Some((it.effect.offset, it.summary.take()?)));
+        let summary =
+            summary.map(|(offset, text)| BASE64_STANDARD.decode(text).map(|it| (offset, it)));
+        let effects: Vec<_> = all.into_iter().map(|it| it.effect).collect();
+        Ok((effects, summary.transpose().map_err(|it| invalid(&it))?))
     };
-    let (effects, _memory) = call
-        .parse(body, true, move |body| {
-            serde_json::from_slice(without_bom(body)).map_err(invalid)
+    let ((effects, summary), _memory) = call.parse(body, true, parse).await?;
+    let (log, _) = call.log()?;
+    log.call(move |_| {
+        stream.adopt_effects(effects)?;
+        summary.map_or(Ok(()), |(offset, bytes)| {
+            stream.adopt_summary(offset, &bytes)
         })
-        .await?;
-    call.log()?
-        .0
-        .call(move |_| stream.adopt_effects(effects))
-        .await?;
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

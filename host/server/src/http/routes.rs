@@ -84,8 +84,8 @@ pub(super) const REST: &[Route] = routes! {
     GET    "/v1/summary/{*name}"             READ           summaries::read,   "Get a stream's summary";
     PUT    "/v1/summary/{*name}"             SUMMARIZE      summaries::store,  "Replace a stream's first records by a summary";
     DELETE "/v1/summary/{*name}"             SUMMARIZE      summaries::withdraw, "Withdraw a stream's summary";
-    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state of a stream's removed records";
-    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state";
+    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state and summary of removed records";
+    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state and summary";
     POST   "/v1/positions[/{*name}]"         APPEND         positions::exchange, "Store and get the positions of followed files";
     GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
     GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";

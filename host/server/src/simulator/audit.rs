@@ -8,6 +8,7 @@ use super::{
     log::{Condition, Log, Marks, PRODUCERS, READERS},
     model::{Model, NAMES, NEXT},
     reading::{LINES, records},
+    removals::{check_removals, removals},
     request::{Name, ROOT, SHIP, path},
     simulation::{Checked, Simulation, violation},
 };
@@ -189,6 +190,10 @@ impl Audit<'_> {
                 self.records(name, &mut log)?;
                 self.readers(name, &log)?;
             }
+            if depth == Depth::Records && name != ROOT && self.simulation.plan.has_replicas {
+                let summary = self.ask(Call::new("GET", path("summary", name)));
+                check_removals(&log, &self.ask(removals(name)).json(), &summary)?;
+            }
             Ok(())
         };
         match check() {
@@ -213,6 +218,7 @@ impl Audit<'_> {
         let has_settings = has("stream-ttl", settings.ttl_seconds)
             && has("stream-retain-bytes", settings.retain_bytes)
             && has("stream-retain-seconds", settings.retain_seconds)
+            && head.header("stream-compact").is_some() == settings.compacts
             && head.header("stream-expires-at").is_some() == settings.lifetime_seconds.is_some();
         require(has_settings, || "the stream has other settings")?;
         let is_closed = head.header("stream-closed").is_some();
@@ -284,6 +290,7 @@ impl Audit<'_> {
         }
         (log.lowest, log.removable, log.used_ms.1) = (lowest, lowest, time.now_ms);
         log.sync_to(lowest);
+        log.summary.take_if(|it| it.offset < lowest);
         Ok(())
     }
 

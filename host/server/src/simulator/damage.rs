@@ -69,6 +69,7 @@ impl Simulation {
             self.update(name, |log| {
                 log.slots[offset].condition = Condition::Damaged;
                 log.slots[offset].is_forgettable = true;
+                log.replay();
             });
         }
     }

@@ -160,7 +160,7 @@ impl Simulation {
         self.note("the disk works again; tidy");
         self.disk.volume().heal();
         self.time.undisturbed_ms = self.time.now_ms;
-        self.server().tidy();
+        self.tidy_server();
         for mut request in failed {
             let mut logs = self.models.iter().flat_map(|it| &it.logs[request.name]);
             let is_repeated = match &mut request.change {
@@ -277,7 +277,7 @@ impl Simulation {
             || self.models.len() > 1
             || self.model().logs.iter().flatten().any(may_expire)
         {
-            self.server().tidy();
+            self.tidy_server();
         }
         self.settle(Some(safe), |_, log| match log.settings.retains() {
             _ if log.may_forget() => Depth::Records,
@@ -304,6 +304,7 @@ impl Simulation {
             let kind = self.plan.journal.map_or(DiskFault::Crash, |_| fault.kind);
             self.inject(Some(Fault { kind, ..fault }));
             if let Ok(server) = Server::start(&self.disk, &self.plan) {
+                self.expect_compactions();
                 server.tidy();
                 for name in 0..NAMES {
                     server.finish(server.begin(&Call::new("GET", path("info", name))));

@@ -91,6 +91,7 @@ impl Simulation {
                 Marks::default()
             },
             is_forgettable: false,
+            is_overridden: false,
             durability,
             born_ms: self.time.now_ms,
         };
@@ -109,7 +110,11 @@ impl Simulation {
     pub(super) fn request(&mut self, random: &mut Rng, action: Action, name: Name) -> Request {
         let (action, name) = match action {
             Action::Create | Action::Fork => (action, self.stream(random, false)),
-            Action::Delete if name == ROOT => (Action::Append, name),
+            // After a fault, a redaction may be unfinished, and would withdraw a new summary later.
+            Action::Summarize if self.is_failing() => (Action::Append, name),
+            Action::Delete | Action::Summarize | Action::Withdraw if name == ROOT => {
+                (Action::Append, name)
+            }
             _ if self.model().logs[name].is_none() && !one_in(random, 4) => (Action::Create, name),
             _ => (action, name),
         };
@@ -124,6 +129,11 @@ impl Simulation {
             },
             Action::Redact => Change::Redact(self.offset(random, name).saturating_sub(1)),
             Action::Compact => Change::Compact,
+            Action::Summarize => {
+                let at = self.bookmark(random, name);
+                Change::Summarize(self.summarize(random, name, at))
+            }
+            Action::Withdraw => Change::Withdraw,
             Action::Position if one_in(random, 4) => Change::Follow(self.next_number()),
             Action::Position => Change::Position {
                 reader: random.usize(..READERS),
@@ -155,6 +165,7 @@ impl Simulation {
             }
             _ => {}
         }
+        settings.compacts = self.plan.has_replicas && random.bool();
         let fork = is_fork.then(|| {
             let source = self.stream(random, true);
             let at = Some(self.bookmark(random, source)).filter(|_| !one_in(random, 3));
@@ -251,7 +262,8 @@ impl Simulation {
         }
         Append {
             slots,
-            if_match: None,
+            if_match: (self.plan.has_replicas && one_in(random, 4))
+                .then(|| self.bookmark(random, name)),
             as_records: true,
             is_copied: false,
             after: next.checked_sub(pick(random, &[0, 1, 1, 1, 2, u64::MAX])),

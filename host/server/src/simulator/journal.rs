@@ -166,7 +166,7 @@ impl Simulation {
             return violation("damage to the journal is not reported", "");
         }
         // Streams that rely on the journal must not meet a second damage.
-        self.server().tidy();
+        self.tidy_server();
         self.settle(Some(|log| log.written), |_, _| Depth::Records)
     }
 

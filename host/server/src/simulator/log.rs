@@ -27,6 +27,8 @@ pub(super) struct Slot {
     pub(super) marks: Marks,
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
+    /// Whether a compaction allows that, once the later records of the same source are lost.
+    pub(super) is_overridden: bool,
     pub(super) durability: Durability,
     pub(super) born_ms: u64,
 }
@@ -65,6 +67,14 @@ pub(super) struct Settings {
     pub(super) lifetime_seconds: Option<u64>,
     pub(super) retain_bytes: Option<u64>,
     pub(super) retain_seconds: Option<u64>,
+    pub(super) compacts: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Summary {
+    pub(super) offset: usize,
+    /// A unique number, and the values of the messages that it was made of.
+    pub(super) content: String,
 }
 
 /// An offset that a client holds.
@@ -86,6 +96,7 @@ pub(super) struct Log {
     pub(super) source: Option<u32>,
     pub(super) settings: Settings,
     pub(super) slots: Vec<Slot>,
+    pub(super) summary: Option<Summary>,
     pub(super) lowest: usize,
     /// The highest offset below which a request may have removed records.
     pub(super) removable: usize,
@@ -220,6 +231,35 @@ impl Log {
         offset < self.removable || self.settings.retains() && offset < self.slots.len()
     }
 
+    /// Returns whether the summary was made of the record at this offset.
+    pub(super) fn is_summarized(&self, offset: usize) -> bool {
+        self.summary.as_ref().is_some_and(|it| offset < it.offset)
+    }
+
+    /// Returns whether the log has a summary that no removal can have passed, unknown to the model.
+    pub(super) fn has_sure_summary(&self) -> bool {
+        (self.summary.as_ref()).is_some_and(|it| !self.may_lack(it.offset))
+    }
+
+    /// Marks each record whose key has a later record.
+    pub(super) fn compact(&mut self) {
+        for offset in self.lowest..self.slots.len() {
+            let (slot, later) = self.slots[offset..].split_first_mut().unwrap();
+            let is_replaced = later
+                .iter()
+                .any(|it| it.key == slot.key && it.condition != Condition::Removed);
+            if slot.is_sound() && slot.key.is_some() && is_replaced {
+                slot.condition = Condition::Obsolete;
+                slot.is_overridden = slot.marks.shipped.is_some();
+            }
+        }
+    }
+
+    /// Notes that the server replays the log, in which compacted records have left no marks.
+    pub(super) fn replay(&mut self) {
+        (self.slots.iter_mut()).for_each(|it| it.is_forgettable |= it.is_overridden);
+    }
+
     /// Notes that an answer has confirmed the whole log.
     pub(super) fn confirm(&mut self, durability: Durability) {
         match durability {
@@ -237,6 +277,7 @@ impl Log {
     /// Frees the offsets from `end` on.
     pub(super) fn cut(&mut self, end: usize) {
         self.slots.truncate(end);
+        self.summary.take_if(|it| it.offset > end);
         for bound in [&mut self.removable, &mut self.written, &mut self.synced] {
             *bound = end.min(*bound);
         }
@@ -304,7 +345,13 @@ impl Log {
 
     /// Returns the slots in a short form, for the message of a failure.
     pub(super) fn describe(&self) -> String {
-        let mut text = format!("lowest {}, synced {}:", self.lowest, self.synced);
+        let Self {
+            lowest,
+            synced,
+            summary,
+            ..
+        } = self;
+        let mut text = format!("lowest {lowest}, synced {synced}, {summary:?}:");
         for (offset, slot) in self.slots.iter().enumerate() {
             write!(text, " {offset}={}", slot.value()).unwrap();
             if !slot.is_sound() {

@@ -3,8 +3,8 @@
 use proglog::Durability;
 
 use super::{
-    log::{Condition, Log, Marks, Producer, Slot},
-    request::{Append, Change, Create, Name, ROOT, Request},
+    log::{Condition, Log, Marks, Producer, Slot, Summary},
+    request::{Append, Change, Create, Name, ROOT, Request, Summarize},
 };
 
 /// The names of streams, and the log at `/`.
@@ -155,10 +155,22 @@ impl Model {
             Change::Cut { end } if end >= log.end() => outcomes.push(refused(status(&[200]))),
             Change::Cut { end } => {
                 if end >= log.lowest {
-                    outcomes.push(done(&[200], &|log| log.cut(end)));
+                    let mut cut = log.clone();
+                    cut.cut(end);
+                    cut.replay();
+                    let mut states = vec![cut.clone()];
+                    while cut.forget(|it| it.shipped.is_some(), |it| it.shipped = None) {
+                        states.push(cut.clone());
+                    }
+                    outcomes.extend(
+                        states
+                            .iter()
+                            .map(|state| done(&[200], &|log| log.clone_from(state))),
+                    );
                     // The replay after a cut cannot read the Stream-Seq of a damaged record.
                     outcomes.push(done(&[200], &|log| {
                         log.cut(end);
+                        log.replay();
                         while log.forget(|it| it.stream_seq.is_some(), |it| it.stream_seq = None) {}
                     }));
                 }
@@ -167,14 +179,19 @@ impl Model {
             Change::Redact(offset) => {
                 let slot = log.slots.get(offset).filter(|_| offset >= log.lowest);
                 let condition = slot.map_or(Condition::Removed, |slot| slot.condition);
-                if condition != Condition::Removed {
+                if condition != Condition::Removed || log.is_summarized(offset) {
                     outcomes = self.redact(name, offset, Log::has_damage);
                     outcomes.extend(log.has_damage().then(|| refused(corrupt())));
                 }
                 let may_lack = condition != Condition::Sound || log.may_lack(offset);
-                outcomes.extend(may_lack.then(outside));
+                let was_removed =
+                    (log.slots.get(offset)).is_none_or(|it| it.condition == Condition::Removed);
+                let is_held = log.is_summarized(offset) && log.has_sure_summary() && !was_removed;
+                outcomes.extend((may_lack && !is_held).then(outside));
             }
-            Change::Compact => outcomes.push(done(&[200], &compact)),
+            Change::Summarize(ref summarize) => return self.summarize(name, log, summarize),
+            Change::Withdraw => outcomes.push(done(&[204], &|log| log.summary = None)),
+            Change::Compact => outcomes.push(done(&[200], &Log::compact)),
 
             Change::Follow(number) => {
                 outcomes.push(done(&[200], &|log| log.followed = Some(number)))
@@ -194,9 +211,14 @@ impl Model {
         outcomes
     }
 
-    /// Returns the states in which a failure may leave a request half done. Only the log at `/` has any: it is a plain
-    /// log, whose cut goes segment by segment.
+    /// Returns the states in which a failure may leave a request half done. A redaction first withdraws the summary. The
+    /// log at `/` is a plain log, whose cut goes segment by segment.
     pub(super) fn partial_outcomes(&self, request: &Request) -> Vec<Self> {
+        if let (&Change::Redact(offset), Some(log)) = (&request.change, self.live(request.name))
+            && log.is_summarized(offset)
+        {
+            return vec![self.changed(request.name, |log| log.summary = None)];
+        }
         let (ROOT, &Change::Cut { end }, Some(log)) =
             (request.name, &request.change, self.live(ROOT))
         else {
@@ -218,6 +240,34 @@ impl Model {
         ends.map(cut_to).collect()
     }
 
+    fn summarize(&self, name: Name, log: &Log, request: &Summarize) -> Vec<Outcome> {
+        let refused = |expected| (expected, self.clone());
+        let (at, offset) = (&request.at, request.at.offset);
+        // The model does not know the revision, but only when it must have changed.
+        let mut outcomes = vec![refused(error(&[412], "conflict"))];
+        let (may, must) = log.accepts(at);
+        outcomes.extend((!must).then(|| refused(error(&[409], "offset_out_of_range"))));
+        let is_removed =
+            |it: &Slot| it.condition == Condition::Removed && request.made_of.contains(&it.message);
+        let is_outdated =
+            log.slots.iter().any(is_removed) || log.has_sure_summary() && log.is_summarized(offset);
+        if (may || offset == log.slots.len() && log.end() < offset)
+            && offset >= log.lowest
+            && !is_outdated
+        {
+            let stored = self.changed(name, |log| {
+                let content = request.content.clone();
+                log.summary = Some(Summary { offset, content });
+                log.confirm(Durability::Synced);
+                if !request.keeps_history {
+                    log.removable = log.removable.max(offset);
+                }
+            });
+            outcomes.push((status(&[200]).with("offset", offset), stored));
+        }
+        outcomes
+    }
+
     fn append(&self, name: Name, log: &Log, append: &Append) -> Vec<Outcome> {
         let refused = |expected| (expected, self.clone());
         if let Some(sequence) = append.marks().shipped {
@@ -228,22 +278,25 @@ impl Model {
             let shipped = status(&[200])
                 .with("sequence", highest)
                 .with("offset", offset);
-            return vec![match append.after > last {
-                true => refused(error(&[409], "producer_gap")),
-                false if log.is_closed() && Some(sequence) > last => {
-                    refused(error(&[409], "closed"))
-                }
-                false => (shipped, model),
-            }];
+            if append.after > last {
+                return vec![refused(error(&[409], "producer_gap"))];
+            } else if Some(sequence) <= last {
+                return vec![(shipped, model)];
+            } else if log.is_closed() {
+                return vec![refused(error(&[409], "closed"))];
+            }
+            let (may, must) = is_at_end(log, append);
+            let conflict = (!must).then(|| refused(error(&[412], "conflict")));
+            return may
+                .then_some((shipped, model))
+                .into_iter()
+                .chain(conflict)
+                .collect();
         }
         if let Some(expected) = verdict(log, append) {
             return vec![refused(expected)];
         }
-        let (may, must) = match &append.if_match {
-            Some(at) if at.offset != log.end() => (false, false),
-            Some(at) => log.accepts(at),
-            None => (true, true),
-        };
+        let (may, must) = is_at_end(log, append);
         let mut outcomes = Vec::new();
         if may {
             let mut model = self.changed(name, |log| log.slots.extend(&append.slots));
@@ -283,7 +336,7 @@ impl Model {
             used_ms: (create.at_ms, create.at_ms),
             ..Log::default()
         };
-        let mut outcomes = Vec::new();
+        let (mut outcomes, mut may_lack_summary) = (Vec::new(), false);
         if let Some(fork) = &create.fork {
             let source = match (self.live(fork.source), &self.logs[fork.source]) {
                 (Some(source), _) => source,
@@ -301,7 +354,11 @@ impl Model {
             };
             let part = part.filter(is_whole).filter(|_| may);
             let may_lack = offset < source.lowest || fork.messages > 0 && source.may_lack(offset);
-            if part.is_none() || !must || may_lack {
+            let lacks_history =
+                source.is_summarized(offset) && (source.lowest > 0 || source.may_lack(0));
+            let part =
+                part.filter(|_| !(lacks_history && source.lowest > 0 && source.has_sure_summary()));
+            if part.is_none() || !must || may_lack || lacks_history {
                 outcomes.push(refused(status(&[400, 404, 409, 410])));
             }
             let Some(part) = part else {
@@ -318,6 +375,8 @@ impl Model {
             }));
             (log.slots.iter_mut()).for_each(|slot| slot.marks = Marks::default());
             (log.source, log.vouches_from) = (Some(source.id), source.vouches_from);
+            log.summary = source.summary.clone().filter(|it| it.offset <= offset);
+            may_lack_summary = log.summary.is_some() && !source.has_sure_summary();
             log.lowest = source.lowest.min(offset);
             log.removable = (0..offset).filter(|&it| source.may_lack(it)).count();
             if !log.settings.expires() {
@@ -331,7 +390,13 @@ impl Model {
         log.confirm(Durability::Synced);
         let (expected, mut model) = (status(&[201]).with(NEXT, log.end()), self.clone());
         model.logs[name] = Some(log);
-        outcomes.push((expected, model));
+        let without = may_lack_summary.then(|| model.changed(name, |log| log.summary = None));
+        outcomes.extend(
+            [model]
+                .into_iter()
+                .chain(without)
+                .map(|it| (expected.clone(), it)),
+        );
         outcomes
     }
 
@@ -343,7 +408,10 @@ impl Model {
         may_fail: fn(&Log) -> bool,
     ) -> Vec<Outcome> {
         let log = self.logs[name].as_ref().unwrap();
-        let remove = |log: &mut Log| log.slots[offset].condition = Condition::Removed;
+        let remove = |log: &mut Log| {
+            log.slots[offset].condition = Condition::Removed;
+            log.summary.take_if(|it| offset < it.offset);
+        };
         let mut models = vec![self.changed(name, remove)];
         for (name, fork) in self.logs.iter().enumerate() {
             let has_it = |fork: &&Log| {
@@ -351,7 +419,13 @@ impl Model {
                 self.descends_from(fork, log.id) && message == Some(log.slots[offset].message)
             };
             if let Some(fork) = fork.as_ref().filter(has_it) {
-                let spared = if may_fail(fork) {
+                // A summary that was made after an earlier redaction in the fork stays.
+                let was_removed = fork.slots[offset].condition == Condition::Removed;
+                let is_unaffected =
+                    |it: &Summary| !it.content.contains(&fork.slots[offset].value());
+                let spared = if may_fail(fork)
+                    || was_removed && fork.summary.as_ref().is_some_and(is_unaffected)
+                {
                     models.clone()
                 } else {
                     Vec::new()
@@ -361,6 +435,15 @@ impl Model {
             }
         }
         models.into_iter().map(|it| (status(&[200]), it)).collect()
+    }
+}
+
+/// Returns whether an append's `If-Match` may hold, and whether it must.
+fn is_at_end(log: &Log, append: &Append) -> (bool, bool) {
+    match &append.if_match {
+        Some(at) if at.offset != log.end() => (false, false),
+        Some(at) => log.accepts(at),
+        None => (true, true),
     }
 }
 
@@ -398,17 +481,4 @@ fn verdict(log: &Log, append: &Append) -> Option<Expected> {
     }
     let is_old = marks.stream_seq.is_some() && marks.stream_seq <= log.stream_seq();
     is_old.then(|| error(&[409], "stream_seq"))
-}
-
-/// Marks each record whose key has a later record.
-fn compact(log: &mut Log) {
-    for offset in log.lowest..log.slots.len() {
-        let (slot, later) = log.slots[offset..].split_first_mut().unwrap();
-        let is_replaced = later
-            .iter()
-            .any(|it| it.key == slot.key && it.condition != Condition::Removed);
-        if slot.is_sound() && slot.key.is_some() && is_replaced {
-            slot.condition = Condition::Obsolete;
-        }
-    }
 }

@@ -45,6 +45,12 @@ pub(super) enum Action {
     /// One stream's directory fails for a while.
     BreakDirectory,
     DamageJournal,
+    Summarize,
+    Withdraw,
+    /// Looks at a stream's revision.
+    Sight,
+    /// Looks at it before and after a restart.
+    Reconnect,
 }
 
 /// How often each action is taken in a run that has it.
@@ -90,6 +96,17 @@ const JOURNAL_WEIGHTS: [(Action, usize); 8] = [
     (Action::DamageJournal, 1),
 ];
 
+/// Likewise for a run with replicas.
+const REPLICA_WEIGHTS: [(Action, usize); 7] = [
+    (Action::Summarize, 12),
+    (Action::Sight, 5),
+    (Action::Redact, 3),
+    (Action::Withdraw, 2),
+    (Action::Reconnect, 2),
+    (Action::Compact, 4),
+    (Action::Pass, 6),
+];
+
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) format: Format,
@@ -105,6 +122,8 @@ pub(super) struct Plan {
     pub(super) has_retention: bool,
     /// Whether half of the appends to streams are shipped from another log.
     pub(super) ships: bool,
+    /// Whether streams have summaries, compact themselves, and get conditional pushes.
+    pub(super) has_replicas: bool,
     /// `None` if the journal is never used.
     pub(super) journal: Option<JournalLimits>,
     /// Whether one call can sync the whole file system.
@@ -125,6 +144,7 @@ impl Plan {
             has_expiry: random.u8(..3) == 0,
             has_retention: random.u8(..3) == 0,
             ships: random.clone().fork().u8(..4) == 0,
+            has_replicas: false,
             journal: None,
             has_shared_sync: false,
             actions,
@@ -156,6 +176,14 @@ impl Plan {
             self.index_bytes = 100;
         }
         self.actions.extend(draw_actions(random, &JOURNAL_WEIGHTS));
+    }
+
+    /// Gives a third of the plans replicas.
+    pub(super) fn draw_replicas(&mut self, random: &mut Rng) {
+        if one_in(random, 3) {
+            (self.has_replicas, self.ships) = (true, !one_in(random, 4));
+            self.actions.extend(draw_actions(random, &REPLICA_WEIGHTS));
+        }
     }
 
     pub(super) fn action(&self, random: &mut Rng) -> Action {

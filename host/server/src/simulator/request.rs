@@ -43,6 +43,18 @@ pub(super) enum Change {
     },
     /// Stores the position of a followed file, with this number as its path.
     Follow(u32),
+    Summarize(Summarize),
+    Withdraw,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Summarize {
+    pub(super) at: Bookmark,
+    pub(super) revision: String,
+    pub(super) keeps_history: bool,
+    pub(super) content: String,
+    /// The messages in `content`.
+    pub(super) made_of: Vec<u32>,
 }
 
 #[derive(Clone, Debug)]
@@ -163,6 +175,16 @@ impl Request {
             Change::Cut { end } => to("DELETE", "records", &format!("?after={}", end - 1)),
             Change::Redact(offset) => to("DELETE", "records", &format!("?offset={offset}")),
             Change::Compact => to("POST", "compact", ""),
+            Change::Summarize(it) => {
+                let history = if it.keeps_history {
+                    "&history=keep"
+                } else {
+                    ""
+                };
+                let query = format!("?offset={}&revision={}{history}", it.at.text, it.revision);
+                to("PUT", "summary", &query).body(it.content.clone())
+            }
+            Change::Withdraw => to("DELETE", "summary", ""),
             Change::Follow(number) => {
                 let file =
                     json!({"id": "f#0123456789ab", "origin": "", "path": number.to_string()});
@@ -195,6 +217,7 @@ impl Create {
             .post(call, &self.slots)
             .header("stream-ttl", self.settings.ttl_seconds)
             .header("stream-expires-at", expires_at)
+            .header("stream-compact", self.settings.compacts.then_some("key"))
             .header("stream-retain-bytes", self.settings.retain_bytes)
             .header("stream-retain-seconds", self.settings.retain_seconds)
             .header(
@@ -222,6 +245,7 @@ impl Append {
         let content_type = (self.after).map(|it| format!("a/b; after=YQ.{it}.99999"));
         Call::new("POST", path(SHIP, name))
             .header("content-type", content_type)
+            .header("if-match", self.if_match.as_ref().map(|it| &it.text))
             .bytes(frames.as_bytes().to_vec())
     }
 

@@ -13,6 +13,7 @@ use super::{
     model::{Model, NAMES, NEXT},
     plan::Plan,
     reading::Reader,
+    removals::Sight,
     request::{Change, Name, Request},
     server::Server,
 };
@@ -43,6 +44,8 @@ pub(super) struct Simulation {
     pub(super) snapshot: Option<Model>,
     /// The offsets that answers have given, the latest last.
     pub(super) bookmarks: [Vec<Bookmark>; NAMES],
+    /// What replicas have seen, the latest last.
+    pub(super) sights: [Vec<Sight>; NAMES],
     pub(super) readers: Vec<Reader>,
     /// The last number that a message or a stream has got.
     pub(super) number: u32,
@@ -69,6 +72,7 @@ impl Simulation {
             models: vec![Model::new()],
             snapshot: None,
             bookmarks: Default::default(),
+            sights: Default::default(),
             readers: Vec::new(),
             number: 0,
             started_at: 0,
@@ -82,6 +86,12 @@ impl Simulation {
 
     pub(super) fn server(&self) -> &Server {
         self.server.as_ref().unwrap()
+    }
+
+    /// Runs the server's background work.
+    pub(super) fn tidy_server(&mut self) {
+        self.expect_compactions();
+        self.server().tidy();
     }
 
     pub(super) fn model(&self) -> &Model {
@@ -305,7 +315,7 @@ impl Simulation {
                 _ if is_cut && log.may_forget() => Depth::Records,
                 [
                     Request {
-                        change: Change::Append(_) | Change::RemoveBefore(_),
+                        change: Change::Append(_) | Change::RemoveBefore(_) | Change::Summarize(_),
                         ..
                     },
                 ] if is_used && (log.settings.retains() || log.removable > log.lowest) => {

@@ -10,10 +10,11 @@ use super::{
     client::{Answer, Call},
     clock::{DAY_MS, HOUR_MS, TICK_MS},
     faults::{Fault, Outage},
-    log::{Condition, Log},
+    log::{Condition, Log, Summary},
     model::NAMES,
     plan::{Action, one_in, pick},
     reading::{LINES, Route},
+    removals::content_of,
     request::{Change, Name, ROOT, Request, path},
     server::{DIRECTORY, home},
     simulation::{Checked, Simulation, violation},
@@ -78,6 +79,12 @@ impl Simulation {
             Action::Crowd if self.plan.fault_percent > 0 && one_in(random, 4) => {
                 let fault = Fault::of_commit(random);
                 self.change(random, action, name, Some(fault))?;
+            }
+            Action::Sight => drop(self.sight(name)?),
+            Action::Reconnect => self.reconnect(random, name)?,
+            Action::Summarize if !one_in(random, 4) => {
+                self.sight(name)?;
+                self.change(random, action, name, fault)?;
             }
             Action::CloseLogs => self.close_logs(),
             Action::Checkpoint => self.checkpoint(random, name)?,
@@ -210,7 +217,7 @@ impl Simulation {
             self.update(name, |log| log.used_ms.1 = now_ms);
         }
         self.inject(fault);
-        self.server().tidy();
+        self.tidy_server();
         if !self.recover(random, fault, &[])? {
             self.settle(None, |_, log| match log.settings.retains() {
                 _ if log.may_forget() => Depth::Records,
@@ -333,6 +340,7 @@ impl Simulation {
                 }
                 None => {
                     slot.condition = Condition::Removed;
+                    slot.is_overridden = slot.marks.shipped.is_some();
                     if offset + 1 == next
                         || lines.peek().is_some_and(|it| it["offset"] == offset + 1)
                     {
@@ -342,8 +350,17 @@ impl Simulation {
             }
         }
         if from != ROOT {
-            let effects = self.succeed(Call::new("GET", path("effects", from)))?;
-            self.succeed(Call::new("POST", path("effects", to)).body(effects.body))?;
+            let mut effects = self.succeed(Call::new("GET", path("effects", from)))?.body;
+            if let Some(Summary { offset, content }) = source.summary {
+                let renumbered = format!("{}:{}", copy.id, content_of(&copy.slots[..offset]));
+                let [old, new] = [&content, &renumbered].map(|it| BASE64_STANDARD.encode(it));
+                effects = effects.replace(&old, &new);
+                copy.summary = Some(Summary {
+                    offset,
+                    content: renumbered,
+                });
+            }
+            self.succeed(Call::new("POST", path("effects", to)).body(effects))?;
         }
         copy.confirm(Durability::Synced);
         self.models[0].logs[to] = Some(copy);

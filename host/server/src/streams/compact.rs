@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use proglog::{Compacted, Compaction, Offset, Retention};
+use proglog::{Compacted, Compaction, Offset, Options, Retention};
 
 use super::Stream;
 use crate::{Engine, Outcome, Result, served::Change};
@@ -19,8 +19,9 @@ const MEMORY_BYTES: u64 = 32 << 20;
 const FOR_EVER_MS: u64 = 1 << 50;
 
 /// Returns by how much a stream must grow until it compacts itself again. `bytes` is its size after the last time.
-pub(super) fn step_bytes(bytes: u64, segments: usize) -> u64 {
-    (bytes.max(STEP_BYTES_MIN)).max(segments as u64 * STEP_BYTES_PER_SEGMENT)
+pub(super) fn step_bytes(bytes: u64, segments: usize, options: &Options) -> u64 {
+    let least = STEP_BYTES_MIN.max(segments as u64 * STEP_BYTES_PER_SEGMENT);
+    bytes.max(least.min(options.segment_bytes_max))
 }
 
 /// Ends the active segment unless it is empty, so that its records can be compacted or removed.

@@ -234,6 +234,9 @@ pub(crate) struct Fork {
     /// How much the fork inherits beyond `offset`: a number of bytes of the next message or, for a JSON stream, a
     /// number of values.
     pub(crate) sub_offset: u64,
+    /// The life of the messages that `sub_offset` selects: in the fork, and in its source.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sub_offset_lives: Option<(u64, u64)>,
 }
 
 impl Config {

@@ -233,10 +233,11 @@ impl Streams {
             inherited_part = inherit(&mut config, source, from)?;
         }
         config.content_type = create.content_type.unwrap_or(config.content_type);
-        config.lives.begin(
-            self.settings.clock.next_life(config.lives.latest()),
-            config.own_start(),
-        );
+        let life = self.settings.clock.next_life(config.lives.latest());
+        if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
+            fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
+        }
+        config.lives.begin(life, config.own_start());
         let requests = [
             first_request(inherited_part, false),
             first_request(create.messages, create.is_closed),
@@ -414,6 +415,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
         id: source.config.id,
         offset: cursor.offset,
         sub_offset,
+        sub_offset_lives: None,
     }));
     config.content_type.clone_from(&source.config.content_type);
     config.lives.clone_from(&bounds.lives);

@@ -57,7 +57,6 @@ pub(super) struct StreamPolicy {
 impl StreamPolicy {
     pub(super) fn new(settings: Arc<Settings>, file: Arc<ConfigFile>) -> Self {
         Self {
-            settings,
             config: file.get(),
             file,
             lives: Arc::default(),
@@ -66,11 +65,12 @@ impl StreamPolicy {
             summary: None,
             store_bytes: 0,
             compacted_bytes: 0,
-            compaction_step_bytes: step_bytes(0, 0),
+            compaction_step_bytes: step_bytes(0, 0, &settings.options),
             removed_bytes: 0,
             bytes_since_checkpoint: 0,
             bytes_since_retention: 0,
             is_disk_full: false,
+            settings,
         }
     }
 
@@ -150,7 +150,7 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
-    /// Updates the sizes after a removal, and drops a summary whose next records were removed.
+    /// Updates the sizes after a removal, and drops a summary that it has separated from the records.
     fn changed(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let (segments, lowest) = (engine.segments()?, engine.lowest_offset()?);
         if self.summary_offset().is_some_and(|it| it < lowest) {
@@ -159,12 +159,18 @@ impl StreamPolicy {
             let _ = self.file.home.backend.remove(summary::FILE);
         }
         self.next = engine.next_offset()?;
+        if self.config.cutting.is_some() && self.summary_offset() > Some(self.next) {
+            // After an error, `begin_life` tries again before the offsets are reused.
+            self.summary
+                .take_if(|_| self.file.home.backend.remove(summary::FILE).is_ok());
+        }
         self.removed_bytes = self.checkpoint.removed_bytes();
         let sizes = segments.iter().map(|it| it.store_bytes);
         self.set_store_bytes(sizes.chain(self.summary.as_ref().map(|it| it.bytes)).sum());
         self.compacted_bytes = self.checkpoint.compacted_bytes.min(self.store_bytes);
         self.checkpoint.compacted_bytes = self.compacted_bytes;
-        self.compaction_step_bytes = step_bytes(self.compacted_bytes, segments.len());
+        self.compaction_step_bytes =
+            step_bytes(self.compacted_bytes, segments.len(), &self.settings.options);
         Ok(())
     }
 
@@ -279,6 +285,8 @@ impl Policy for StreamPolicy {
                 &Error::new(ErrorKind::Corrupt, message),
             );
         }
+        // Ignore errors: a redaction tries again.
+        let _ = summary::remove_leftover(&self.file.home);
         self.read_summary()?;
         self.changed(engine)?;
         self.note_state_size();
@@ -290,6 +298,9 @@ impl Policy for StreamPolicy {
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
         if self.summary_offset() > Some(end) {
+            if self.config.cutting.is_none() {
+                summary::set_aside(&self.file.home)?;
+            }
             self.file.home.backend.remove(summary::FILE)?;
             self.summary = None;
             self.changed(engine)?;
@@ -457,8 +468,9 @@ impl Policy for StreamPolicy {
                 self.begin_cut(engine, offset.next())?
             }
             Change::ReplaceState => self.store_checkpoint(engine)?,
-            // No crash may bring back a revision from before the summary, in which a device could store it again.
-            Change::WithdrawSummary => {
+            // No crash may bring back an earlier revision, in which a replica could store what is removed now.
+            Change::WithdrawSummary | Change::Redact(_) => {
+                (self.checkpoint).note_change(engine, self.config.own_start(), change)?;
                 self.checkpoint.revise();
                 self.store_checkpoint(engine)?;
             }

@@ -6,10 +6,8 @@ use proglog::{Offset, Record};
 
 use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent, summary};
 use crate::{
-    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    access::sha256,
-    lock,
-    served::{Change, sound_records},
+    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError, lock,
+    served::{Bounds, Change, sound_records},
 };
 
 impl Streams {
@@ -55,15 +53,15 @@ impl Streams {
             match self.copy_in(member, stream, offset, record.as_ref()) {
                 Ok(None) => {}
                 Ok(Some(copy)) if is_dependent => dependents.push((member, copy)),
+                Ok(Some(None)) if matches!(is_summarized(member, offset), Ok(false)) => {}
                 Ok(Some(_)) | Err(_) => holders.push(member),
             }
         }
-        if let Some(record) = record.as_ref().filter(|_| !dependents.is_empty()) {
-            (stream.log()).inspect(|engine, _| Ok(check_segment(engine, offset)?))?;
-            let intent = Intent {
-                offset,
-                record: Some(sha256(record.frame())),
-            };
+        if !dependents.is_empty() {
+            let intent = stream.log().inspect(|engine, bounds| {
+                (record.as_ref()).map_or(Ok(()), |_| check_segment(engine, offset))?;
+                intent_at(engine, &bounds, offset)
+            })?;
             stream
                 .file
                 .update(|config| config.redacting = Some(Box::new(intent)))?;
@@ -96,8 +94,8 @@ impl Streams {
         Ok(copies)
     }
 
-    /// Returns the copy that `member` has of a stream's record, or `Some(None)` if only its summary may have one.
-    /// `record` is `None` if that is so in the stream itself.
+    /// Returns the copy that `member` has of a stream's record, or `Some(None)` if the member once had one. `record` is
+    /// `None` if only the stream's summary has it.
     fn copy_in(
         &self,
         member: &Arc<Stream>,
@@ -108,31 +106,21 @@ impl Streams {
         let other = record_at(member, offset)?;
         let is_copy = match record.zip(other.as_ref()) {
             Some((record, other)) => self.is_copy((stream, record), (member, other)),
-            None => {
-                self.life_of(stream, offset) == self.life_of(member, offset)
-                    && (other.is_some() || is_summarized(member, offset)?)
-            }
+            None => self.life_of(stream, offset) == self.life_of(member, offset),
         };
         Ok(is_copy.then_some(other))
     }
 
     /// Returns the life in which a message was first appended. All its copies have the same.
     fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> u64 {
+        let line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+        let parts = line.filter(|it| it.config.sub_offsets().contains(&offset));
+        let lives = parts.filter_map(|it| it.config.fork.as_ref()?.sub_offset_lives);
         let life = stream.file.get().lives.cursor(offset.next()).life;
-        let source = self
-            .with_sub_offset(stream, offset)
-            .and_then(|it| self.source_of(&it));
-        // A later life of the source has another message.
-        source.map_or(life, |it| self.life_of(&it, offset).min(life))
-    }
-
-    /// Returns the fork that appended a stream's record as a part of its source's, if it is such a record.
-    fn with_sub_offset(&self, stream: &Arc<Stream>, offset: Offset) -> Option<Arc<Stream>> {
-        // Find the stream that appended the record: the first one that did not inherit this offset.
-        let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
-        let origin = line.find(|it| it.config.sub_offsets().start <= offset)?;
-        let is_uncut = stream.file.get().own_start.is_none_or(|cut| offset < cut);
-        (origin.config.sub_offsets().contains(&offset) && is_uncut).then_some(origin)
+        lives.fold(
+            life,
+            |life, (own, source)| if life == own { source } else { life },
+        )
     }
 
     /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
@@ -142,11 +130,9 @@ impl Streams {
         };
         // Hold the lock, so that no new stream takes this name while `stream.json` is written.
         let changing = self.changing();
-        if stream
-            .log()
-            .inspect(|engine, _| Ok(fingerprint(engine, intent.offset)?))?
-            == intent.record
-        {
+        let now =
+            (stream.log()).inspect(|engine, bounds| intent_at(engine, &bounds, intent.offset))?;
+        if now.record.is_some() && now == *intent {
             drop(changing);
             return self.redact(stream, intent.offset, |_| false).map(drop);
         }
@@ -159,7 +145,12 @@ impl Streams {
     fn is_copy(&self, a: (&Arc<Stream>, &Record), b: (&Arc<Stream>, &Record)) -> bool {
         // A fork with a sub-offset has appended the inherited part as new records, so compare values, not frames.
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
-            self.with_sub_offset(stream, part.offset()).is_some()
+            let offset = part.offset();
+            // Find the stream that appended the record: the first one that did not inherit this offset.
+            let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+            let origin = line.find(|it| it.config.sub_offsets().start <= offset);
+            origin.is_some_and(|it| it.config.sub_offsets().contains(&offset))
+                && stream.file.get().own_start.is_none_or(|cut| offset < cut)
                 && !part.value().is_empty()
                 && whole.value().starts_with(part.value())
         };
@@ -269,6 +260,16 @@ impl Streams {
     }
 }
 
+/// Returns the intent to redact what a stream has at an offset: the record, or else the summary.
+fn intent_at(engine: &dyn Engine, bounds: &Bounds, offset: Offset) -> Outcome<Intent> {
+    let summary = bounds
+        .summary
+        .as_ref()
+        .map(|it| format!("summary {:x}", it.id));
+    let record = fingerprint(engine, offset)?.or(summary);
+    Ok(Intent { offset, record })
+}
+
 /// Moves an error's message to the server's log, because it may name a stream that the client must not know.
 fn of_another_stream(error: ServerError) -> ServerError {
     let Some(kind) = error.log_kind() else {
@@ -354,12 +355,10 @@ fn redact_in(
         copies.is_history_gone |= is_history_gone;
     }
     summary::remove_leftover(home)?;
-    let Some(record) = record else {
-        return Ok(false);
-    };
-    // Since the record was read, a truncation may have removed it and its offset may have been reused.
+    // Since the record was read, a truncation may have removed it and its offset may have been reused. Without a record
+    // this only begins a revision, so that a replica which still has the record cannot store it in a summary.
     let redact = |engine: &dyn Engine| match read_if_present(engine, offset)? {
-        Some(now) if now.frame() == record.frame() => engine.redact(offset),
+        Some(now) if record.is_some_and(|it| it.frame() == now.frame()) => engine.redact(offset),
         _ => Ok(false),
     };
     Ok(log.mutate_alone(&alone, Change::Redact(offset), redact)? == Some(true))

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Stream, accounts::store_bytes, compact::begin_segment};
 use crate::{
-    Engine, Home, Outcome, Result, ServerError,
+    Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     access::sha256,
     home::sealed,
     metrics::METRICS,
@@ -115,10 +115,19 @@ pub(super) fn is_redacted(log: &dyn Engine, offset: Offset) -> bool {
 
 /// Removes what an interrupted write has left of a summary that was never stored.
 pub(super) fn remove_leftover(home: &Home) -> Result<()> {
-    match home.backend.path() {
-        Some(_) => home.backend.remove(&format!("{FILE}.new")),
-        None => Ok(()),
+    const LEFTOVER: &str = "summary.new";
+    match home.backend.path().is_some() && home.backend.read_start(LEFTOVER, 0)?.is_some() {
+        true => home.backend.remove(LEFTOVER),
+        false => Ok(()),
     }
+}
+
+/// Keeps a copy of a summary whose records the log has lost, because it may be all that is left of them.
+pub(super) fn set_aside(home: &Home) -> Result<()> {
+    const COPY: &str = "summary.damaged-0";
+    let message = format!("the log ends before the offset of its summary, which is kept in {COPY}");
+    METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
+    (home.backend.read(FILE)?).map_or(Ok(()), |it| home.backend.write(COPY, &it))
 }
 
 impl Stream {
@@ -177,6 +186,21 @@ impl Stream {
             }
         }
         Ok((summary, cursor))
+    }
+
+    /// Stores the summary of the stream that this one is a copy of, unless the copy lacks the records around it.
+    pub(crate) fn adopt_summary(&self, offset: Offset, bytes: &[u8]) -> Outcome<()> {
+        let bounds = self.log().inspect(|_, bounds| Ok(bounds))?;
+        let is_newer = (bounds.summary.as_ref()).is_none_or(|it| it.offset < Some(offset));
+        if is_newer && (bounds.lowest..=bounds.next).contains(&offset) {
+            let request = Summarize {
+                end: offset.into(),
+                revision: Some(bounds.revision),
+                keeps_history: true,
+            };
+            self.store_summary(&request, bytes)?;
+        }
+        Ok(())
     }
 
     /// Fails unless the stream, its owner and the disk have room for what a summary adds. One that frees as much as it

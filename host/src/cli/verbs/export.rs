@@ -111,14 +111,14 @@ impl Export {
         let effects = log.removed_effects()?;
         if effects.is_some() && matches!(self.format, Format::Binary) {
             note(
-                "the binary format omits the stream's producer state and closed state that came from removed records; \
-                 use JSON for an exact copy",
+                "the binary format omits the stream's summary, and the producer state and closed state that came from \
+                 removed records; use JSON for an exact copy",
             );
         }
         if self.dir.join("stream.json").exists() {
             note(
-                "an export from a stream's directory may not match the stream's producer state and closed state; \
-                 give the stream's URL instead",
+                "an export from a stream's directory lacks its summary, and may not match its producer state and closed \
+                 state; give the stream's URL instead",
             );
         }
         let out = Output::open(self.file.as_deref())?;

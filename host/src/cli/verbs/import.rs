@@ -407,12 +407,19 @@ impl Importer<'_> {
         self.pass(|overlap, _| overlap.finish())?;
         self.end_gap()?;
         self.sync()?;
+        let (effects, is_adopted) = (&self.decoder.effects, !self.import.renumber);
         if let Some(log) = self
             .log
             .as_ref()
-            .filter(|_| !self.import.renumber && !self.decoder.effects.is_empty())
+            .filter(|_| is_adopted && !effects.is_empty())
         {
-            log.adopt_effects(&serde_json::json!(self.decoder.effects).to_string())?;
+            log.adopt_effects(&serde_json::json!(effects).to_string())?;
+        }
+        let is_stream = self.import.dir.to_string_lossy().contains("/v1/stream/");
+        if !(is_adopted && is_stream) && effects.iter().any(|it| it.get("summary").is_some()) {
+            note(
+                "the export's summary was left out; to keep it, import to a stream's URL, without --renumber",
+            );
         }
         self.check_end()
     }

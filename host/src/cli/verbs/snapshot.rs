@@ -7,12 +7,13 @@ use std::{
 };
 
 use clap::Args;
-use proglog_host::{journal, positions, snapshot_streams};
+use proglog_host::{journal, metadata::has_summary, positions, snapshot_streams};
 use serde_json::json;
 
 use crate::cli::{
     failure::Done,
     open::{engine::EngineArgs, open_to_read, require_files, require_log, snapshot},
+    output::note,
     text::{bytes, count, offsets},
 };
 
@@ -57,6 +58,11 @@ impl Snapshot {
         journal::check_server(&self.dir)?;
         let (from, to) = (self.engine.home(&self.dir)?, self.engine.home(&self.dest)?);
         positions::copy_with(&from, &to, || snapshot(&self.dir, &self.dest))?;
+        if has_summary(&self.dir) {
+            note(
+                "the copy lacks the stream's summary; to keep it, take a snapshot of the server's directory",
+            );
+        }
         let streams = snapshot_streams(&self.dir, &self.dest)?;
         let copy = open_to_read(&self.engine, &self.dest)?;
         let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);

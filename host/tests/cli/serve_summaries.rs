@@ -1,0 +1,111 @@
+//! What the command line does with a stream that has a summary.
+
+use std::{ops::ControlFlow, path::Path};
+
+use proglog::Options;
+use proglog_host::{EngineKind, Home, Mirror, Mode};
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::{
+    program::on_both_engines,
+    served::{Site, at},
+};
+
+on_both_engines!(
+    copies_of_a_stream_have_its_summary,
+    removals_in_a_streams_directory_withdraw_its_summary,
+);
+
+fn summarize(site: &Site, stream: &str, offset: u64, rest: &str, body: &str) {
+    let removals = site.ok(&format!("GET /v1/removals/{stream}"), "");
+    let (offset, revision) = (at(offset), removals["revision"].as_str().unwrap());
+    site.ok(
+        &format!("PUT /v1/summary/{stream}?offset={offset}&revision={revision}{rest}"),
+        body,
+    );
+}
+
+fn summary(site: &Site, stream: &str) -> Option<String> {
+    let answer = site.send(&format!("GET /v1/summary/{stream}"), &[], "");
+    (answer.status() != 404).then(|| answer.0.body().clone())
+}
+
+fn summary_in(server: &Path) -> Option<String> {
+    let file = std::fs::read_to_string(server.join("streams/a/summary")).ok()?;
+    Some(file.split_once('\n').unwrap().1.to_owned())
+}
+
+fn copies_of_a_stream_have_its_summary(engine: &str) {
+    let site = Site::new(engine, &[]);
+    site.create("a", &[], "[0,1]");
+    let [mirrored, snapshot] = ["mirrored", "snapshot"].map(|it| site.beside(it));
+    let [from, to] = [&site.dir, &mirrored].map(|it| Home::directory(EngineKind::Native, it));
+    let mut mirror = Mirror::new(from, to, Options::new());
+    let mut catch_up = || mirror.catch_up(&mut |_| ControlFlow::Continue(())).unwrap();
+    catch_up();
+    // The summary replaces a record that the mirror has not copied.
+    site.append("a", "2");
+    summarize(&site, "a", 3, "", "sum 3");
+    for (name, messages) in [("empty", "[]"), ("later", "[3]")] {
+        let file = site.beside(name);
+        assert_eq!(site.run("export", &[&site.url("a"), &file]).0, 0);
+        site.create(name, &[], "");
+        let (code, said) = site.run(
+            "import",
+            &[&site.url(name), &file, &"--append", &"--keep-gaps"],
+        );
+        assert!(code == 0 && !said.contains("summary"), "{said}");
+        assert_eq!(
+            (summary(&site, name).as_deref(), &*site.read(name)),
+            (Some("sum 3"), messages)
+        );
+        let (_, said) = site.run("import", &[&file.with_extension("log"), &file]);
+        assert!(said.contains("summary was left out"), "{said}");
+        site.append("a", "3");
+    }
+    catch_up();
+    assert_eq!(site.run("snapshot", &[&site.dir, &snapshot]).0, 0);
+    for copy in [&mirrored, &snapshot] {
+        let home = Home::directory(EngineKind::Native, copy.join("streams/a"));
+        let log = home.open(Mode::Read, Options::new()).unwrap();
+        assert_eq!(
+            (log.lowest_offset().unwrap().0, log.next_offset().unwrap().0),
+            (3, 5)
+        );
+        assert_eq!(summary_in(copy).as_deref(), Some("sum 3"));
+    }
+    site.ok("DELETE /v1/summary/a", "");
+    catch_up();
+    assert_eq!(summary_in(&mirrored), None);
+}
+
+fn removals_in_a_streams_directory_withdraw_its_summary(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    for (stream, rest) in [("gone", ""), ("cut", "&history=keep"), ("spared", "")] {
+        site.create(stream, &[], "[0,1]");
+        summarize(&site, stream, 2, rest, "sum");
+        site.append(stream, "2");
+    }
+    site.end(Signal::TERM);
+    let directory = |stream| site.dir.join("streams").join(stream);
+    let (code, said) = site.run("redact", &[&directory("gone"), &"1", &"--json"]);
+    assert!(
+        code == 0 && said.contains(r#""history_gone":true"#),
+        "{said}"
+    );
+    assert_eq!(
+        site.run("truncate", &[&directory("cut"), &"--after", &"0"])
+            .0,
+        0
+    );
+    assert_eq!(site.run("redact", &[&directory("spared"), &"2"]).0, 0);
+    site.start();
+    site.append("cut", "[1,2]");
+    let summaries = ["gone", "cut", "spared"].map(|it| summary(&site, it));
+    assert_eq!(summaries, [None, None, Some("sum".to_owned())]);
+    assert_eq!(
+        site.ok("GET /v1/removals/spared", "")["gaps"],
+        json!([[2, 2, 4]])
+    );
+}

@@ -1,0 +1,47 @@
+//! Summaries of streams on NATS.
+
+use serde_json::Value;
+
+use crate::{
+    nodes::{Nodes, SYNCED},
+    served::Served,
+};
+
+#[test]
+fn a_summary_replaces_history_and_survives_a_kill() {
+    let nodes = Nodes::start(1, SYNCED);
+    let mut server = Served::start(&nodes, "--dir shop");
+    let removals = |server: &Served| -> Value {
+        serde_json::from_str(&server.ok("GET /v1/removals/a", "")).unwrap()
+    };
+    assert_eq!(
+        server
+            .ask("PUT /v1/stream/a", &[("stream-compact", "key")], "")
+            .0,
+        501
+    );
+    server.ok("PUT /v1/stream/a", "");
+    assert_eq!(server.produce("a", "p", 0, "0"), 200);
+    server.ok("POST /v1/stream/a", "1");
+    // This takes several messages of NATS.
+    let (state, revision) = ("s".repeat(3 << 20), removals(&server)["revision"].clone());
+    let revision = revision.as_str().unwrap();
+    server.ok(
+        &format!("PUT /v1/summary/a?offset=0_1&revision={revision}"),
+        &state,
+    );
+    let before = removals(&server);
+    assert_eq!(before["lowestOffset"], 1);
+    drop(server);
+    server = Served::start(&nodes, "--dir shop");
+    assert_eq!(removals(&server), before);
+    assert!(server.ok("GET /v1/summary/a", "") == state);
+    assert_eq!(server.produce("a", "p", 0, "0"), 204);
+    assert_eq!(server.ask("DELETE /v1/records/a?offset=1", &[], "").0, 501);
+    assert!(
+        server
+            .ok("DELETE /v1/records/a?offset=0", "")
+            .contains("summary_withdrawn")
+    );
+    assert_eq!(server.ask("GET /v1/summary/a", &[], "").0, 404);
+}
