@@ -119,9 +119,10 @@ QUICK ?=
 LONG ?= 1
 ROUNDS ?=
 
-bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, on an idle machine
+bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, and the replica with its peers (ROWS=replica)
+	@cargo build --release --package proglog-host
 	@npm --prefix www run --silent build
-	@npm --prefix www run --silent bench
+	@PROGLOG_BIN="$$(.ci/target)/release/proglog" npm --prefix www run --silent bench -- $(if $(ROWS),--only '$(ROWS)')
 
 # `make bench-server` and `make bench-nats` take ROWS and ROUNDS too, and:
 # SUBJECTS=wasm,peer measures only these.

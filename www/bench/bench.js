@@ -6,7 +6,8 @@
 //   --records 1000,100000,1000000   sizes of the logs that are opened
 //   --starts 7                      how often each log is opened
 //   --firsts 7                      how often each database is created in a new profile of the browser
-//   --only REGEXP                   measures only the rows whose title matches
+//   --only REGEXP                   measures only the rows whose title matches; `replica` selects the replica's, which
+//                                   need the program in PROGLOG_BIN, and are measured `--starts` times
 //   --directory DIR                 directory for the browser's profile; it has to be on a disk
 //   --json FILE                     also writes the results to this file
 //   --plot FILE                     also draws them in this SVG file
@@ -59,7 +60,10 @@ try {
   };
   const isShown = process.stderr.isTTY;
   const tell = (/** @type {string} */ what) => isShown && process.stderr.write(`\x1b[2K\r${what}`);
-  const { version, rows } = await measureAll(profile, plan, tell);
+  const replica = plan.only?.test("replica") === false ? undefined : await import("./replica.js");
+  tell("the replica");
+  const synced = await replica?.measureReplica(profile, { ...replica.SIZES, rounds: plan.starts });
+  const { version, rows } = synced && values.only === "replica" ? { ...synced, rows: [] } : await measureAll(profile, plan, tell);
   const first = plan.only?.test("first write") === false ? undefined : await measureFirst(profile, Number(values.firsts), tell);
   if (isShown) process.stderr.write("\x1b[2K\r");
   const machine = {
@@ -81,7 +85,8 @@ try {
     const sizes = Object.entries(first.gzippedBytes).map(([subject, bytes]) => `${subject} ${whole(bytes / 1000)}`);
     console.log(`\nKB loaded for it, minified and gzipped: ${sizes.join(", ")}`);
   }
-  if (values.json) writeFileSync(values.json, JSON.stringify({ machine, rows, first }, null, 1) + "\n");
+  if (replica && synced) printReplica(synced.rows, await replica.addedBytes());
+  if (values.json) writeFileSync(values.json, JSON.stringify({ machine, rows, first, replica: synced?.rows }, null, 1) + "\n");
   if (values.plot) writeFileSync(values.plot, plot(first ? [...rows, first.row] : rows));
 } finally {
   rmSync(profile, { recursive: true, force: true, maxRetries: 20, retryDelay: 100 });
@@ -98,6 +103,18 @@ function printGoals(rows) {
   });
   if (lines.length === 0) return;
   console.log(["\n| workload | goal | a second | ratio, median (min–max) | met |", "|-|-|-:|-|-|", ...lines].join("\n"));
+}
+
+/** @param {import("./replica.js").Row[]} rows @param {Record<string, number>} addedBytes */
+function printReplica(rows, addedBytes) {
+  console.log("\n| milliseconds | proglog | peer | | ratio, median (min–max) | goal | met |\n|-|-:|-:|-|-|-|-|");
+  for (const { title, peer, ratioMax, ours, theirs } of rows) {
+    const ratios = ours.map((ms, round) => ms / (theirs[round] ?? NaN));
+    const goal = ratioMax ? `≤ ${ratioMax} | ${median(ratios) <= ratioMax ? "yes" : "**no**"}` : "|";
+    console.log(`| ${title} | ${whole(median(ours))} | ${whole(median(theirs))} | ${peer} | ${ratio(ratios)} | ${goal} |`);
+  }
+  const sizes = Object.entries(addedBytes).map(([entry, bytes]) => `proglog/${entry} ${whole(bytes / 1000)}`);
+  console.log(`\nKB added, minified and gzipped (the replica's goal is at most 10): ${sizes.join(", ")}`);
 }
 
 /**

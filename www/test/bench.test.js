@@ -4,6 +4,7 @@
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
 
+import { measureReplica } from "../bench/replica.js";
 import { APPENDERS, STARTERS, measureAll } from "../bench/rounds.js";
 import { Scratch } from "./program.js";
 
@@ -25,4 +26,10 @@ test("each subject of the benchmark appends, reads back and opens again", async 
       assert.ok(Number(measured[0]) > 0, `${title}, ${subject}: ${measured}`);
     }
   }
+});
+
+test("the replica and each of its peers do the benchmark's work", async () => {
+  const { rows } = await measureReplica(scratch.path, { rounds: 1, backlog: 20, records: 50, edits: 2, keystrokes: 100 });
+  assert.equal(rows.length, 6);
+  for (const { title, ours, theirs } of rows) assert.ok([...ours, ...theirs].every(Number.isFinite), title);
 });

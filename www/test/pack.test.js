@@ -20,7 +20,7 @@ const HTML = '<!doctype html><title>app</title><script type="module" src="main.j
 
 const README = readFileSync(join(WWW, "README.md"), "utf8");
 /** The programs in README.md: the first steps, more examples, one for Node.js, and one that sets its own URLs. */
-const SHOWN = [...README.matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
+const SHOWN = [...README.replace(/^## Adapters.*?(?=^## )/ms, "").matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
 
 const scratch = new Scratch();
 /** The directory in which the package is installed. */
@@ -46,8 +46,9 @@ after(async () => {
 });
 
 test("it has what is needed and no more: no dependency, nothing that runs when it is installed", () => {
-  const { scripts, dependencies, peerDependencies, optionalDependencies } = readPackage();
-  assert.deepEqual([dependencies, peerDependencies, optionalDependencies], [undefined, undefined, undefined]);
+  const { scripts, dependencies, peerDependencies, peerDependenciesMeta, optionalDependencies } = readPackage();
+  assert.deepEqual([dependencies, optionalDependencies], [undefined, undefined]);
+  assert.deepEqual(Object.keys(peerDependencies).filter((name) => !peerDependenciesMeta[name]?.optional), []);
   assert.deepEqual(Object.keys(scripts).filter((name) => /install|prepare/.test(name)), []);
   assert.deepEqual(readdirSync(join(installed, "node_modules")).filter((name) => !name.startsWith(".")), ["proglog"]);
   const paths = packed.files.map(({ path }) => path);

@@ -84,7 +84,7 @@ export async function startProxy(kind, config, serverUrl) {
   return { origin, stop };
 }
 
-async function freePort() {
+export async function freePort() {
   const server = createServer().listen(0, "127.0.0.1");
   await once(server, "listening");
   const { port } = /** @type {import("node:net").AddressInfo} */ (server.address());

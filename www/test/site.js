@@ -106,9 +106,7 @@ export class Site {
 
   /** Opens a tab with an empty page. */
   async newEmptyPage() {
-    const page = await this.#newPage();
-    page.setDefaultTimeout(120_000);
-    page.on("pageerror", (/** @type {Error} */ error) => console.error(error));
+    const page = await this.#newBlankPage(this.#context);
     await page.goto(this.origin);
     return page;
   }
@@ -123,11 +121,29 @@ export class Site {
     return page;
   }
 
+  /** Opens a blank tab that shares no storage with any other. */
+  async newProfile() {
+    return this.#newBlankPage(await (IS_FIREFOX ? /** @type {any} */ (this.#browser).createBrowserContext() : this.#browser.newContext()));
+  }
+
+  /** Opens a blank tab that shares the storage of another. @param {import("playwright-core").Page} page */
+  newTabBeside(page) {
+    return this.#newBlankPage(IS_FIREFOX ? /** @type {any} */ (page).browserContext() : page.context());
+  }
+
+  /** @param {import("playwright-core").BrowserContext} context */
+  async #newBlankPage(context) {
+    const page = await this.#newPage(context);
+    page.setDefaultTimeout(120_000);
+    page.on("pageerror", (/** @type {Error} */ error) => console.error(error));
+    return page;
+  }
+
   /** @returns {Promise<import("playwright-core").Page>} */
-  #newPage() {
+  #newPage(context = this.#context) {
     // In a window of its own, so that Firefox does not hide the other pages. Playwright's browser shows them all.
     const options = /** @type {any} */ ({ type: "window" });
-    return IS_FIREFOX ? /** @type {any} */ (this.#context).newPage(options) : this.#context.newPage();
+    return IS_FIREFOX ? /** @type {any} */ (context).newPage(options) : context.newPage();
   }
 
   /** Returns the browser's name and version. */

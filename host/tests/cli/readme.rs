@@ -127,6 +127,8 @@ fn every_block_is_tried() {
                 "text" | "sh" | "toml" | "rust" | "console" => true,
                 // www/test/users.test.js runs these blocks.
                 "js" | "nginx" if page.name == "docs/tokens.md" => true,
+                // www/test/offline.test.js runs these blocks.
+                "js" | "html" | "nginx" if page.name == "docs/offline.md" => true,
                 // www/test/proxies.test.js runs these blocks.
                 "nginx" | "haproxy" | "vcl" => page.name == "docs/proxies.md",
                 // www/test/package.test.js runs these blocks in a browser.

@@ -1,0 +1,131 @@
+// Compares the replica with plain requests, @durable-streams/client, y-websocket and y-indexeddb, in one Chromium. The
+// servers run on this machine. Each measurement has a new page.
+
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdirSync, readFileSync } from "node:fs";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+import { gzipSync } from "node:zlib";
+
+import { build } from "esbuild";
+
+import { Server } from "../test/program.js";
+import { freePort } from "../test/proxy.js";
+import { Site, originOf, serve } from "../test/site.js";
+
+/** @typedef {{ rounds: number, backlog: number, records: number, edits: number, keystrokes: number }} Plan */
+/** @typedef {{ title: string, peer: string, ratioMax?: number, ours: number[], theirs: number[] }} Row times in ms */
+
+/** @type {Omit<Plan, "rounds">} */
+export const SIZES = { backlog: 10_000, records: 100_000, edits: 30, keystrokes: 250_000 };
+
+const WWW = fileURLToPath(new URL("..", import.meta.url));
+
+/**
+ * @param {string} directory for the browser's profile and the server's logs; it has to be on a disk
+ * @param {Plan} plan
+ * @returns {Promise<{ version: string, rows: Row[] }>}
+ */
+export async function measureReplica(directory, plan) {
+  /** @type {(() => unknown)[]} */
+  const stops = [];
+  try {
+    const files = join(directory, "replica-site");
+    mkdirSync(files);
+    await build({ entryPoints: [join(WWW, "bench/replica_page.js")], outdir: files, bundle: true, minify: true, format: "esm", tsconfigRaw: {} });
+    const web = await serve(files);
+    const site = await Site.startPlain(join(directory, "replica-profile"), web);
+    stops.push(() => site.stop());
+    const server = await Server.start(join(directory, "replica-logs"), ["--allow-origin", originOf(web), "--disk-reserve", "1M"]);
+    stops.push(() => server.kill());
+    const port = await freePort();
+    const program = join(WWW, "node_modules/@y/websocket-server/src/server.js");
+    const sockets = spawn(process.execPath, [program], { env: { HOST: "127.0.0.1", PORT: `${port}` }, stdio: ["ignore", "pipe", "inherit"] });
+    stops.push(() => sockets.kill());
+    await once(sockets.stdout, "data");
+
+    /** @type {Call} */
+    const call = async (name, stream, count, subject = "") => {
+      const work = { url: `${server.url}v1/stream/${stream}`, socketUrl: `ws://127.0.0.1:${port}`, name: stream, count };
+      const page = await site.newEmptyPage();
+      try {
+        const path = "/replica_page.js";
+        return await page.evaluate(async ({ path, name, work, subject }) => (await import(path))[name](work, subject), { path, name, work, subject });
+      } finally {
+        await page.close();
+      }
+    };
+    return { version: site.version, rows: await measureRows(call, plan) };
+  } finally {
+    for (const stop of stops) await stop();
+  }
+}
+
+/** Calls a function of replica_page.js. @typedef {(name: string, stream: string, count: number, subject?: string) => Promise<any>} Call */
+
+/** @param {Call} call @param {Plan} plan */
+async function measureRows(call, { rounds, backlog, records, edits, keystrokes }) {
+  await call("post", "full", records);
+  const letters = await call("makeDocument", "large", keystrokes);
+  const count = (/** @type {number} */ number) => number.toLocaleString("en");
+  /** The subject `proglog` returns a time for each title. The goal is for the first. */
+  const comparisons = [
+    {
+      titles: [`a backlog of ${count(backlog)} records reaches the server`, "… and is confirmed on the device"],
+      peer: "large requests",
+      ratioMax: 2,
+      ours: (/** @type {number} */ round) => call("backlog", `backlog-${round}`, backlog),
+      theirs: (/** @type {number} */ round) => call("post", `posted-${round}`, backlog),
+    },
+    {
+      titles: [`a new device stores ${count(records)} records`, "… and has read them"],
+      peer: "@durable-streams/client",
+      ratioMax: 2,
+      ours: () => call("newReplica", "full", records),
+      theirs: () => call("newClient", "full", records),
+    },
+    {
+      titles: ["an edit shows on another device"],
+      peer: "y-websocket",
+      ratioMax: 1,
+      ours: (/** @type {number} */ round) => call("edit", `edit-${round}`, edits, "proglog"),
+      theirs: (/** @type {number} */ round) => call("edit", `edit-${round}`, edits, "peer"),
+    },
+    {
+      titles: [`a document of ${count(keystrokes)} keystrokes opens offline`],
+      peer: "y-indexeddb",
+      ratioMax: 1,
+      ours: () => call("openDocument", "large", letters, "proglog"),
+      theirs: () => call("openDocument", "large", letters, "peer"),
+    },
+  ];
+  /** @type {Row[]} */
+  const rows = [];
+  for (const { titles, peer, ratioMax, ...subjects } of comparisons) {
+    const times = { ours: /** @type {any[]} */ ([]), theirs: /** @type {any[]} */ ([]) };
+    for (let round = 0; round < rounds; round++) {
+      const order = /** @type {("ours" | "theirs")[]} */ (round % 2 ? ["theirs", "ours"] : ["ours", "theirs"]);
+      for (const subject of order) times[subject].push(await subjects[subject](round));
+    }
+    for (const [n, title] of titles.entries()) {
+      rows.push({ title, peer, ...(n === 0 && { ratioMax }), ours: times.ours.map((ms) => [ms].flat()[n]), theirs: times.theirs });
+    }
+  }
+  return rows;
+}
+
+/** Returns how many bytes each entry adds to an app that has the one before it, minified and gzipped, without its peers. */
+export async function addedBytes() {
+  const { peerDependencies } = JSON.parse(readFileSync(join(WWW, "package.json"), "utf8"));
+  const sizeOf = async (/** @type {string[]} */ ...entries) => {
+    const contents = entries.map((entry) => `export * from "${entry}";`).join("");
+    const options = { conditions: ["production"], external: Object.keys(peerDependencies), tsconfigRaw: {} };
+    const { outputFiles } = await build({ stdin: { contents, resolveDir: WWW }, bundle: true, minify: true, format: "esm", write: false, ...options });
+    return gzipSync(outputFiles[0]?.contents ?? "", { level: 9 }).length;
+  };
+  const replica = await sizeOf("proglog", "proglog/replica");
+  const added = { replica: replica - (await sizeOf("proglog")) };
+  for (const name of ["yjs", "tanstack-db", "react"]) Object.assign(added, { [name]: (await sizeOf("proglog", "proglog/replica", `proglog/${name}`)) - replica });
+  return added;
+}

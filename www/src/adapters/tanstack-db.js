@@ -1,0 +1,176 @@
+// The entry `proglog/tanstack-db`: a TanStack DB collection whose rows are the latest records of a replica's keys.
+//
+// The collection's synced state is the confirmed records with the pending ones on top. So a mutation is persisted once
+// it is durable on the device, and no optimistic state has to outlast a reload or hold up the changes of others.
+
+import { ProglogError } from "../error.js";
+
+/** @typedef {import("proglog/replica").Replica} Replica */
+/** @typedef {import("proglog/replica").Entry} Entry */
+/** @typedef {import("proglog/replica").Change} Change */
+
+/**
+ * @typedef {{ acceptMutations: (transaction: { mutations: import("@tanstack/db").PendingMutation<any>[] }) => Promise<void> }} Utils
+ *   `acceptMutations` stores this collection's mutations of a manual transaction, all or none
+ */
+
+/**
+ * @template {object} Row
+ * @typedef {object} Source
+ * @property {Replica | Promise<Replica>} replica a replica of a JSON stream, best one that compacts itself by key
+ * @property {(json: any) => Row} [parse] turns a record's value into a row, for example its texts into dates
+ */
+
+/**
+ * @template {object} Row
+ * @template {string | number} Key
+ * @template {import("@tanstack/db").StandardSchema<any>} Schema
+ * @typedef {Source<Row> & Omit<import("@tanstack/db").BaseCollectionConfig<Row, Key, Schema>, "onInsert" | "onUpdate" | "onDelete" | "utils" | "syncMode">} Options
+ */
+
+/**
+ * @template {import("@tanstack/db").StandardSchema<any>} Schema
+ * @template {string | number} [Key=string | number]
+ * @overload
+ * @param {Options<import("@tanstack/db").InferSchemaOutput<Schema>, Key, Schema> & { schema: Schema }} options
+ * @returns {import("@tanstack/db").CollectionConfig<import("@tanstack/db").InferSchemaOutput<Schema>, Key, Schema, Utils> & { schema: Schema, utils: Utils }}
+ */
+/**
+ * @template {object} Row
+ * @template {string | number} [Key=string | number]
+ * @overload
+ * @param {Options<Row, Key, never> & { schema?: never }} options
+ * @returns {import("@tanstack/db").CollectionConfig<Row, Key, never, Utils> & { schema?: never, utils: Utils }}
+ */
+/**
+ * Returns the options for `createCollection`.
+ *
+ * @param {Options<any, any, any>} options
+ * @returns {import("@tanstack/db").CollectionConfig<any, any, any, Utils>}
+ */
+export function proglogCollectionOptions({ replica, parse = (json) => json, ...config }) {
+  if (!replica) throw new ProglogError("InvalidArgument", "the option `replica` is missing; give it the result of Replica.open");
+  const id = config.id ?? crypto.randomUUID();
+
+  /** @type {Utils["acceptMutations"]} */
+  const acceptMutations = async ({ mutations }) => {
+    const own = mutations.filter(({ collection }) => collection.id === id);
+    if (own.length === 0) return;
+    const records = own.map(({ type, key, modified, collection }) => {
+      // A record's key is text, and an empty one is no key.
+      const twin = typeof key === "number" ? `${key}` : `${Number(key)}` === key ? Number(key) : undefined;
+      if (key === "" || (twin !== undefined && collection.has(twin))) {
+        throw new ProglogError("InvalidArgument", `invalid key ${JSON.stringify(key)}: keys must differ as texts, and not be empty`);
+      }
+      return { key: `${key}`, value: type === "delete" ? undefined : modified };
+    });
+    await (await replica).appendBatch(records);
+    // The optimistic state is dropped after this, so the synced rows must be there.
+    await own[0]?.collection.preload();
+  };
+  const persist = (/** @type {{ transaction: Parameters<typeof acceptMutations>[0] }} */ { transaction }) => acceptMutations(transaction);
+
+  /** @type {import("@tanstack/db").SyncConfig<any, any>["sync"]} */
+  const sync = ({ begin, write, commit, markReady, markError }) => {
+    const rows = new Rows(config.getKey, parse);
+    let isReady = false;
+    const onChange = (/** @type {Change} */ change) => {
+      if (change.summary) {
+        isReady = false;
+        return markError(new ProglogError("Unsupported", "a collection cannot read the stream's summary; use a stream that compacts itself by key"));
+      }
+      const messages = rows.apply(change);
+      if (messages.length > 0) {
+        begin();
+        for (const message of messages) write(message);
+        void commit();
+      }
+      if (!isReady) markReady();
+      isReady = true;
+    };
+    let isStopped = false;
+    let stop = () => {};
+    Promise.resolve(replica).then((opened) => void (isStopped || (stop = opened.subscribe(onChange)))).catch(markError);
+    return () => {
+      isStopped = true;
+      stop();
+    };
+  };
+
+  return { ...config, id, sync: { sync, rowUpdateMode: "full" }, onInsert: persist, onUpdate: persist, onDelete: persist, utils: { acceptMutations } };
+}
+
+/** Turns the changes of a replica into those of rows. All maps are by the record's key. */
+class Rows {
+  #getKey;
+  #parse;
+  /** @type {Map<string, Entry>} */
+  #confirmed = new Map();
+  /** @type {Map<string, Entry>} */
+  #pending = new Map();
+  /** The rows that the collection has: the id of each one's record, and its key there. @type {Map<string, { id: string, key: unknown }>} */
+  #shown = new Map();
+
+  /** @param {(row: any) => unknown} getKey @param {(json: any) => object} parse */
+  constructor(getKey, parse) {
+    this.#getKey = getKey;
+    this.#parse = parse;
+  }
+
+  /** @param {Change} change */
+  apply({ reset, confirmed, pending }) {
+    const touched = new Set(reset ? this.#shown.keys() : this.#pending.keys());
+    if (reset) this.#confirmed.clear();
+    this.#pending.clear();
+    for (const entry of confirmed) {
+      if (entry.key === undefined) continue;
+      touched.add(entry.key);
+      if (entry.value === undefined) this.#confirmed.delete(entry.key);
+      else this.#confirmed.set(entry.key, entry);
+    }
+    for (const entry of pending) {
+      if (entry.key === undefined) continue;
+      touched.add(entry.key);
+      this.#pending.set(entry.key, entry);
+    }
+    return [...touched].flatMap((name) => this.#show(name));
+  }
+
+  /**
+   * Returns the messages that bring one row up to date.
+   *
+   * @param {string} name
+   * @returns {import("@tanstack/db").ChangeMessageOrDeleteKeyMessage<any, any>[]}
+   */
+  #show(name) {
+    const entry = this.#pending.get(name) ?? this.#confirmed.get(name);
+    const shown = this.#shown.get(name);
+    if (entry?.id === shown?.id) return [];
+    const row = entry && this.#rowOf(entry);
+    if (entry && row) this.#shown.set(name, { id: entry.id, key: row.key });
+    else this.#shown.delete(name);
+    if (row && shown?.key === row.key) return [{ type: "update", value: row.value }];
+    return [
+      ...(shown ? [/** @type {const} */ ({ type: "delete", key: shown.key })] : []),
+      ...(row ? [/** @type {const} */ ({ type: "insert", value: row.value })] : []),
+    ];
+  }
+
+  /**
+   * Returns undefined for a tombstone, and for a value that is no row with the record's key. Anybody who may append can
+   * write one, and it must not stop the collection.
+   *
+   * @param {Entry} entry
+   */
+  #rowOf(entry) {
+    if (entry.value === undefined) return undefined;
+    try {
+      const value = this.#parse(entry.value);
+      const key = this.#getKey(value);
+      const isRow = typeof value === "object" && (typeof key === "string" || typeof key === "number") && `${key}` === entry.key;
+      return isRow ? { key, value } : undefined;
+    } catch {
+      return undefined;
+    }
+  }
+}

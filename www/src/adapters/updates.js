@@ -1,0 +1,112 @@
+// Computations on Yjs updates, without I/O. A record is an update in Yjs's first encoding, and a summary is one in its
+// second, which is smaller for whole documents.
+
+import * as Y from "yjs";
+
+/** A merged update stays below this size unless one of its parts is larger. */
+const MERGED_BYTES_MAX = 256 << 10;
+/** How many updates are merged in one call. The time of a call grows with the square of this number. */
+const MERGED_AT_ONCE = 16;
+
+/**
+ * Merges updates into as few as fit the size limit, in the same order.
+ *
+ * @param {Uint8Array[]} updates
+ * @returns {Uint8Array[]}
+ */
+export function merge(updates) {
+  /** @type {Uint8Array[][]} */
+  const groups = [];
+  let bytes = 0;
+  for (const update of updates) {
+    const group = groups.at(-1);
+    bytes += update.length;
+    if (group && group.length < MERGED_AT_ONCE && bytes <= MERGED_BYTES_MAX) {
+      group.push(update);
+    } else {
+      groups.push([update]);
+      bytes = update.length;
+    }
+  }
+  return groups.length === updates.length ? updates : merge(groups.map((group) => Y.mergeUpdates(group)));
+}
+
+/**
+ * Applies a summary and records to a document, in one transaction. Skips records that are no updates.
+ *
+ * @param {Y.Doc} doc
+ * @param {{ bytes: Uint8Array } | undefined} summary
+ * @param {{ value?: any }[]} entries
+ * @param {unknown} [origin]
+ * @returns {unknown[]} an error for each one that was skipped
+ */
+export function apply(doc, summary, entries, origin) {
+  /** @type {unknown[]} */
+  const errors = [];
+  const attempt = (/** @type {typeof Y.applyUpdate} */ read, /** @type {Uint8Array | undefined} */ update) => {
+    try {
+      if (update) read(doc, update, origin);
+    } catch (error) {
+      errors.push(error);
+    }
+  };
+  const applyAll = () => {
+    attempt(Y.applyUpdateV2, summary?.bytes);
+    for (const { value } of entries) attempt(Y.applyUpdate, value);
+  };
+  if (summary || entries.length > 0) Y.transact(doc, applyAll, origin, false);
+  return errors;
+}
+
+/**
+ * Returns a new summary of a summary and the records after it.
+ *
+ * @param {{ bytes: Uint8Array } | undefined} summary
+ * @param {{ value?: any }[]} entries
+ * @param {boolean} gc whether to leave out deleted content
+ */
+export function summarize(summary, entries, gc) {
+  const doc = new Y.Doc({ gc });
+  apply(doc, summary, entries);
+  return Y.encodeStateAsUpdateV2(doc);
+}
+
+/**
+ * Returns an update with what a document has beyond a summary and records, or undefined if it has nothing more.
+ *
+ * @param {Y.Doc} doc
+ * @param {{ bytes: Uint8Array } | undefined} summary
+ * @param {{ value?: any }[]} entries
+ */
+export function missing(doc, summary, entries) {
+  const stored = new Y.Doc();
+  apply(stored, summary, entries);
+  if (Y.equalSnapshots(Y.snapshot(doc), Y.snapshot(stored))) return undefined;
+  // The document itself may still hold deleted content, for its undo stack or its snapshots. A copy drops it.
+  const copy = new Y.Doc();
+  Y.applyUpdate(copy, Y.encodeStateAsUpdate(doc));
+  return Y.encodeStateAsUpdate(copy, Y.encodeStateVector(stored));
+}
+
+/**
+ * Returns an update that deletes everything that this one inserts.
+ *
+ * @param {Uint8Array | undefined} update
+ * @returns {Uint8Array | undefined} undefined if the bytes are no update
+ */
+export function erasure(update) {
+  let structs;
+  try {
+    structs = Y.decodeUpdate(/** @type {Uint8Array} */ (update)).structs.filter((struct) => struct instanceof Y.Item);
+  } catch {
+    return undefined;
+  }
+  // No structs, then a delete set with one range for each item. All numbers are in LEB128.
+  const numbers = [0, structs.length, ...structs.flatMap(({ id, length }) => [id.client, 1, id.clock, length])];
+  const bytes = [];
+  for (let number of numbers) {
+    for (; number >= 128; number = Math.floor(number / 128)) bytes.push(128 + (number % 128));
+    bytes.push(number);
+  }
+  return Uint8Array.from(bytes);
+}

@@ -1,0 +1,347 @@
+// The entry `proglog/yjs`: keeps a Y.Doc on the device and in a stream. Each record is an update.
+//
+// A Y.Doc cannot forget an update, and later ones depend on it. So whatever the stream loses, an open document appends
+// again. What a redacted record had inserted is deleted from the document first, so only its positions go back.
+
+import { Replica } from "proglog/replica";
+import { Awareness } from "y-protocols/awareness";
+import * as Y from "yjs";
+
+import { Presence } from "./presence.js";
+import { apply, erasure, merge, missing, summarize } from "./updates.js";
+
+/** @typedef {import("proglog/replica").Entry} Entry */
+/** @typedef {import("proglog/replica").Change} Change */
+
+/**
+ * @typedef {object} ProviderOptions
+ * @property {Awareness} [awareness] by default a new one
+ * @property {string | false} [presence] the URL of the stream for the awareness; by default the document's URL followed
+ *   by `/presence`. With false, the awareness is not shared
+ * @property {boolean} [summaries] false keeps this provider from replacing the stream's history by summaries
+ */
+
+/** @typedef {Omit<import("proglog/replica").Options, "type" | "rebase" | "resend"> & ProviderOptions} Options */
+
+/**
+ * @typedef {{
+ *   status: (event: { status: "connected" | "connecting" | "disconnected" }) => void,
+ *   sync: (isSynced: boolean) => void,
+ *   synced: (isSynced: boolean) => void,
+ *   "connection-error": (error: Error) => void,
+ *   error: (error: unknown) => void,
+ * }} Events
+ */
+
+/**
+ * @typedef {{
+ *   doc: Y.Doc,
+ *   awareness: Awareness,
+ *   on<Name extends keyof Events>(name: Name, listener: Events[Name]): void,
+ *   once<Name extends keyof Events>(name: Name, listener: Events[Name]): void,
+ *   off<Name extends keyof Events>(name: Name, listener: Events[Name]): void,
+ *   emit<Name extends keyof Events>(name: Name, args: Parameters<Events[Name]>): void,
+ *   destroy(): void,
+ * }} Connector
+ */
+
+/** @type {new (doc: Y.Doc, awareness: Awareness) => Connector} */
+const Connector = Y.AbstractConnector;
+
+const STATUSES = /** @type {const} */ ({ offline: "disconnected", "catching-up": "connecting", live: "connected" });
+/** About how many bytes a record takes beside its value. */
+const RECORD_BYTES = 100;
+/** A summary is due when the records after the last one have this many bytes, and half as many as that summary. */
+const SUMMARY_DUE_BYTES_MIN = 64 << 10;
+/** The author of the record that makes a summary due stores it. The others wait between one and ten times this long. */
+const SUMMARY_WAIT_MS = 5000;
+
+/** Stores a document on this device, and shares it and its awareness through a stream. */
+export class ProglogProvider extends Connector {
+  /** Whether the document has everything that the server has. */
+  synced = false;
+  /** Resolves to the replica once the document has what is on this device. Needs no network. @type {Promise<Replica>} */
+  whenLoaded;
+
+  #url;
+  #presenceUrl;
+  #access;
+  #isOnline;
+  #ownsAwareness;
+  /** Set once the document is loaded. @type {Replica | undefined} */
+  #replica;
+  /** @type {Presence | undefined} */
+  #presence;
+  /** @type {Promise<unknown> | undefined} */
+  #destroyed;
+  /** @type {Replica["status"] | undefined} */
+  #status;
+
+  /** What the replica has. @type {Pick<Change, "summary" | "pending"> & { confirmed: Entry[] }} */
+  #stored = { summary: undefined, confirmed: [], pending: [] };
+  /** Whether the stream may lack something that the document has. */
+  #mayLack = false;
+  /** Whether the replica has been offline since it was last live. */
+  #wasOffline = true;
+  /** Updates that wait for the append before them. @type {Uint8Array[]} */
+  #waiting = [];
+  /** Resolves when no update waits, or an append has failed. @type {Promise<void> | undefined} */
+  #appending;
+
+  #hasSummaries;
+  #hasWritten = false;
+  /** The size of the confirmed records, and the size at which a summary is due. */
+  #bytes = 0;
+  #dueBytes = Infinity;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #summaryTimer;
+
+  /**
+   * @param {string | URL} url the stream, such as `https://logs.example/v1/stream/docs/7`. It is created if it is new
+   * @param {Y.Doc} doc
+   * @param {Options} [options]
+   */
+  constructor(url, doc, { awareness, presence, summaries = true, ...options } = {}) {
+    if (!(doc instanceof Y.Doc)) throw new TypeError("the second argument must be a Y.Doc, of the same copy of yjs that proglog/yjs imports");
+    super(doc, awareness ?? new Awareness(doc));
+    this.#url = `${url}`;
+    this.#presenceUrl = presence ?? `${url}/presence`;
+    this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", "user", "directory"].includes(name)));
+    this.#isOnline = options.online ?? true;
+    this.#ownsAwareness = !awareness;
+    this.#hasSummaries = summaries;
+    doc.on("update", this.#onUpdate);
+    doc.on("destroy", this.#onDestroy);
+    globalThis.addEventListener?.("pagehide", this.#onPageHide);
+    this.whenLoaded = this.#load(options, doc.store.clients.size > 0);
+    this.whenLoaded.catch(this.#fail);
+  }
+
+  connect() {
+    this.#isOnline = true;
+    this.#replica?.connect();
+  }
+
+  /** Stops using the network. Changes are still stored on this device. */
+  disconnect() {
+    this.#isOnline = false;
+    this.#replica?.disconnect();
+    this.#closePresence().catch(this.#fail);
+  }
+
+  /** Resolves when all changes so far are durable on this device. */
+  async saved() {
+    await this.whenLoaded;
+    await this.#appending;
+    // A failed append has left its updates there.
+    await this.#appendWaiting();
+  }
+
+  /** Resolves when the server has all changes so far, and the document has everything that the server has. */
+  async settled() {
+    const replica = await this.whenLoaded;
+    do {
+      await this.saved();
+      await replica.settled();
+    } while (this.#appending);
+  }
+
+  /**
+   * Replaces the stream's history by a summary now, so that deleted content leaves the server and the devices.
+   *
+   * @returns {Promise<boolean>} false if another device or a removal came first
+   */
+  async summarize() {
+    await this.settled();
+    return this.#summarize();
+  }
+
+  /** Stores the last changes, and closes the replica. @override */
+  async destroy() {
+    await (this.#destroyed ??= this.#destroy());
+  }
+
+  /** Destroys the provider, and removes the document from this device, with any changes that were not sent. */
+  async clearData() {
+    await this.destroy();
+    const { token, ...whose } = this.#access;
+    for (const url of [this.#url, this.#presenceUrl]) if (url) await Replica.remove(url, whose);
+  }
+
+  /**
+   * @param {Omit<Options, keyof ProviderOptions>} options
+   * @param {boolean} hasContent whether the document had content before this provider
+   */
+  async #load(options, hasContent) {
+    const replica = await Replica.open(this.#url, { create: true, ...options, type: "application/octet-stream", resend: true });
+    await new Promise((resolve) => {
+      replica.subscribe((change) => {
+        resolve(undefined);
+        this.#onChange(change);
+      });
+    });
+    // Later updates depend on refused ones, so these get another attempt.
+    const refused = await replica.refused();
+    apply(this.doc, undefined, refused, this);
+    this.#replica = replica;
+    if (hasContent || refused.length > 0) this.#queueMissing();
+    await this.#appendWaiting();
+    for (const { id } of refused) await replica.dismiss(id);
+    if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
+    this.doc.emit("load", [this.doc]);
+    replica.onStatus(() => this.#onStatus(replica.status));
+    this.#onStatus(replica.status);
+    return replica;
+  }
+
+  async #destroy() {
+    clearTimeout(this.#summaryTimer);
+    this.doc.off("update", this.#onUpdate);
+    this.doc.off("destroy", this.#onDestroy);
+    const left = this.#closePresence();
+    if (this.#ownsAwareness) this.awareness.destroy();
+    await Promise.all([left, this.saved()]).catch(this.#fail);
+    await this.#replica?.close().catch(this.#fail);
+    globalThis.removeEventListener?.("pagehide", this.#onPageHide);
+    this.synced = false;
+    super.destroy();
+  }
+
+  #onDestroy = () => void this.destroy();
+
+  #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
+
+  /** @param {Uint8Array} update @param {unknown} origin */
+  #onUpdate = (update, origin) => {
+    if (origin === this) return;
+    this.#hasWritten = true;
+    this.#waiting.push(update);
+    this.#startAppending();
+  };
+
+  /** A page that is being closed does not get the answer to the running append. */
+  #onPageHide = () => void this.#appendWaiting().catch(this.#fail);
+
+  /** Keeps one append running, so the updates of a burst are merged and a single one is not delayed. */
+  #startAppending() {
+    if (!this.#replica) return;
+    this.#appending ??= Promise.resolve().then(async () => {
+      try {
+        while (this.#waiting.length > 0) await this.#appendWaiting();
+      } catch (error) {
+        this.#fail(error);
+      } finally {
+        this.#appending = undefined;
+      }
+    });
+  }
+
+  async #appendWaiting() {
+    if (!this.#replica || this.#waiting.length === 0) return;
+    const updates = merge(this.#waiting.splice(0));
+    try {
+      await this.#replica.appendBatch(updates.map((value) => ({ value })));
+    } catch (error) {
+      this.#waiting.unshift(...updates);
+      throw error;
+    }
+  }
+
+  /** @param {Change} change */
+  #onChange(change) {
+    if (this.#destroyed) return;
+    const { reset, summary, confirmed, added, pending } = change;
+    const isRedacted = (/** @type {Entry} */ { offset = 0n }) => change.redacted.some(([first, last]) => first <= offset && offset <= last);
+    const erasures = reset ? this.#stored.confirmed.filter(isRedacted).map(({ value }) => ({ value: erasure(value) })) : [];
+    const isNew = reset && (erasures.length > 0 || !this.#isOnlySummarized(change));
+    if (reset) {
+      this.#mayLack ||= isNew && (this.#stored.summary !== undefined || this.#stored.confirmed.length > 0);
+      this.#stored = { summary, confirmed: [], pending };
+      this.#bytes = 0;
+      this.#dueBytes = Math.max(SUMMARY_DUE_BYTES_MIN, (summary?.bytes.length ?? 0) / 2);
+      this.#summaryTimer = void clearTimeout(this.#summaryTimer);
+    }
+    this.#stored.pending = pending;
+    let isAuthor = false;
+    for (const entry of confirmed) {
+      this.#stored.confirmed.push(entry);
+      if (this.#bytes < this.#dueBytes) isAuthor = entry.isMine && this.#hasWritten;
+      this.#bytes += RECORD_BYTES + (entry.value?.length ?? 0);
+    }
+    const errors = apply(this.doc, isNew ? summary : undefined, [...erasures, ...confirmed, ...(reset ? pending : added)], this);
+    for (const cause of errors) this.#fail(new Error(`skipped a record of ${this.#url} that is no Yjs update`, { cause }));
+    this.#maintain(isAuthor);
+  }
+
+  /**
+   * Returns whether a reset only replaces records that the document has by their summary. That spares reading it.
+   *
+   * @param {Change} change
+   */
+  #isOnlySummarized({ summary, confirmed }) {
+    const last = this.#stored.confirmed.at(-1);
+    const next = last?.offset === undefined ? this.#stored.summary?.offset : last.offset + 1n;
+    if (!summary || this.#wasOffline) return false;
+    return summary.offset === next || confirmed.some(({ id, offset }) => id === last?.id && offset === last.offset);
+  }
+
+  /** @param {Replica["status"]} status */
+  #onStatus(status) {
+    if (this.#destroyed) return;
+    const { state, error } = status;
+    const before = this.#status;
+    this.#status = status;
+    if (state !== "catching-up") this.#wasOffline = state === "offline";
+    this.#maintain(this.#hasWritten && before?.state !== "live");
+    if (state === "live" && this.#isOnline && this.#presenceUrl) {
+      this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail);
+    }
+    if (error && error.message !== before?.error?.message) this.emit("connection-error", [error]);
+    if (state !== before?.state) this.emit("status", [{ status: STATUSES[state] }]);
+    if (this.synced === (state === "live")) return;
+    this.synced = state === "live";
+    this.doc.emit("sync", [this.synced, this.doc]);
+    this.emit("synced", [this.synced]);
+    this.emit("sync", [this.synced]);
+  }
+
+  /**
+   * Appends what the stream has lost, and plans a summary if one is due. Both need the whole stream.
+   *
+   * @param {boolean} isAuthor whether this provider has made the summary due
+   */
+  #maintain(isAuthor) {
+    if (this.#replica?.status.state !== "live") return;
+    if (this.#mayLack) {
+      this.#mayLack = false;
+      this.#queueMissing();
+      this.#startAppending();
+    }
+    if (!this.#hasSummaries || this.#bytes < this.#dueBytes || this.#summaryTimer) return;
+    const attempt = () => {
+      this.#summaryTimer = undefined;
+      if (!this.synced) return;
+      // Without the right to summarize, this makes attempts rare. A stored summary sets the size again.
+      this.#dueBytes = 2 * this.#bytes;
+      this.#summarize().catch(() => {});
+    };
+    this.#summaryTimer = setTimeout(attempt, isAuthor ? 0 : SUMMARY_WAIT_MS * (1 + 9 * Math.random()));
+  }
+
+  #queueMissing() {
+    const { summary, confirmed, pending } = this.#stored;
+    const update = missing(this.doc, summary, [...confirmed, ...pending, ...this.#waiting.map((value) => ({ value }))]);
+    if (update) this.#waiting.push(update);
+  }
+
+  async #summarize() {
+    const replica = await this.whenLoaded;
+    return replica.summarize(({ summary, confirmed }) => summarize(summary, confirmed, this.doc.gc));
+  }
+
+  async #closePresence() {
+    const presence = this.#presence;
+    this.#presence = undefined;
+    await presence?.close();
+  }
+}

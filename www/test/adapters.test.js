@@ -1,0 +1,342 @@
+// Tests the adapters for Yjs and TanStack DB with the real libraries and a real server. Each device is a directory.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, readFileSync, readdirSync, rmSync } from "node:fs";
+import { join } from "node:path";
+import { after, afterEach, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+
+import { createCollection, createLiveQueryCollection, createTransaction, eq } from "@tanstack/db";
+import { Replica } from "proglog/replica";
+import * as Y from "yjs";
+
+import { proglogCollectionOptions } from "../src/adapters/tanstack-db.js";
+import { merge } from "../src/adapters/updates.js";
+import { ProglogProvider } from "../src/adapters/yjs.js";
+import { PROGRAM, Scratch, Server } from "./program.js";
+
+const scratch = new Scratch();
+const [logs, tokens] = [join(scratch.path, "logs"), join(scratch.path, "tokens")];
+const newToken = (/** @type {string} */ name, /** @type {string[]} */ ...rights) =>
+  execFileSync(PROGRAM, ["token", tokens, name, ...rights.flatMap((right) => [`--${right}`, "*"])], { encoding: "utf8" }).trim();
+const admin = newToken("admin", "admin");
+const writer = newToken("writer", "create", "append", "read");
+const ARGS = ["--engine", "native", "--tokens", tokens, "--disk-reserve", "1M", "--record-bytes-max", "200K"];
+/** @type {Server} */
+let server;
+/** Closes what a test has opened. @type {(() => Promise<unknown>)[]} */
+const closers = [];
+
+before(async () => {
+  server = await Server.start(logs, ARGS);
+});
+
+afterEach(async () => {
+  for (const close of closers.splice(0).reverse()) await close();
+});
+
+after(async () => {
+  await server?.kill();
+  await scratch.remove();
+});
+
+test("Yjs: offline edits survive a reload, merge on both devices, and a burst is one record", async () => {
+  const [ann, bob] = [await openDoc("merge", "ann"), await openDoc("merge", "bob")];
+  ann.text.insert(0, "shared");
+  await becomes(() => `${bob.text}`, "shared");
+  assert.ok(ann.doc.isLoaded);
+
+  /** @type {string[]} */
+  const statuses = [];
+  bob.provider.on("status", ({ status }) => statuses.push(status));
+  await bob.provider.settled();
+  for (const { provider } of [ann, bob]) provider.disconnect();
+  for (const letter of " by Ann".repeat(100)) ann.text.insert(ann.text.length, letter);
+  bob.text.insert(0, "Bob ");
+  await ann.provider.destroy();
+  const again = await openDoc("merge", "ann", { online: false });
+  assert.equal(`${again.text}`, `shared${" by Ann".repeat(100)}`);
+  await becomes(() => [statuses.at(-1), bob.provider.synced], ["disconnected", false]);
+
+  for (const { provider } of [again, bob]) provider.connect();
+  for (const { text } of [again, bob]) await becomes(() => `${text}`, `Bob shared${" by Ann".repeat(100)}`);
+  await becomes(() => [statuses.at(-1), bob.provider.synced, bob.doc.isSynced], ["connected", true, true]);
+  assert.equal((await removals("merge")).nextOffset, 3);
+});
+
+test("Yjs: earlier content is stored, and a record that is no update is skipped", async () => {
+  const doc = new Y.Doc();
+  doc.getText().insert(0, "earlier");
+  const ann = await openDoc("earlier", "ann", {}, doc);
+  await ann.provider.settled();
+  await request("POST", "stream/earlier", { body: "no update", headers: { "content-type": "application/octet-stream" } });
+  await becomes(() => ann.errors.length, 1);
+  ann.text.insert(7, " and later");
+  const bob = await openDoc("earlier", "bob");
+  await becomes(() => `${bob.text}`, "earlier and later");
+  assert.match(`${bob.errors[0]}`, /no Yjs update/);
+});
+
+test("Yjs: merged updates keep their content and stay small", () => {
+  const [doc, copy] = [new Y.Doc(), new Y.Doc()];
+  /** @type {Uint8Array[]} */
+  const updates = [];
+  doc.on("update", (update) => updates.push(update));
+  for (let n = 0; n < 1000; n++) doc.getText().insert(n % 7 && n, `${n} `.repeat(200));
+  const merged = merge(updates);
+  assert.ok(merged.length < 10 && merged.every(({ length }) => length <= 256 << 10));
+  for (const update of merged) Y.applyUpdate(copy, update);
+  assert.equal(`${copy.getText()}`, `${doc.getText()}`);
+});
+
+test("Yjs: summaries come by themselves, and a token without that right still works", async () => {
+  const churn = async (/** @type {Awaited<ReturnType<typeof openDoc>>} */ { text, provider }) => {
+    for (let n = 0; n < 5; n++) {
+      text.insert(0, "x".repeat(20_000));
+      await provider.saved();
+      text.delete(1, 19_999);
+      await provider.settled();
+    }
+  };
+  const ann = await openDoc("summary", "ann", { token: writer });
+  await churn(ann);
+  assert.deepEqual([(await removals("summary")).summary, ann.errors], [null, []]);
+  const bob = await openDoc("summary", "bob");
+  await churn(bob);
+  await becomes(async () => (await removals("summary")).summary?.bytes < 25_000, true);
+  const eve = await openDoc("summary", "eve", { token: writer });
+  for (const { text } of [ann, bob, eve]) await becomes(() => `${text}`, "x".repeat(10));
+
+  assert.ok(await bob.provider.summarize() || await bob.provider.summarize());
+  const { summary, nextOffset } = await removals("summary");
+  assert.ok(summary.bytes < 1000);
+  // No device has taken a summary for a loss.
+  assert.deepEqual([summary.offset, nextOffset], [20, 20]);
+});
+
+for (const [where, offset, left] of /** @type {const} */ ([["in the middle", 1, "one three"], ["at the end", 2, "one SECRET "]])) {
+  test(`Yjs: a redaction ${where} leaves every document and the server, and keeps what was typed after it`, async () => {
+    const name = `redacted${offset}`;
+    const [ann, bob] = [await openDoc(name, "ann"), await openDoc(name, "bob")];
+    // Its stack keeps deleted content in the document.
+    new Y.UndoManager(bob.text, { trackedOrigins: new Set([bob.provider]) });
+    const words = ["one ", "SECRET ", "three"].map((word, n) => (n === offset ? `${name}-private ` : word));
+    for (const word of words) {
+      ann.text.insert(ann.text.length, word);
+      await ann.provider.settled();
+    }
+    await becomes(() => `${bob.text}`, words.join(""));
+    await ann.provider.destroy();
+    await request("DELETE", `records/${name}?offset=${offset}`);
+    await becomes(() => `${bob.text}`, left);
+    bob.text.insert(bob.text.length, "!");
+
+    for (const device of ["eve", "ann"]) {
+      const { text, provider } = await openDoc(name, device);
+      await becomes(() => `${text}`, `${left}!`);
+      await provider.settled();
+    }
+    const records = await (await request("GET", `records/${name}?from=0`)).text();
+    assert.ok(records.includes("one ") && !records.includes("-private"));
+    await becomes(() => filesWith(`${name}-private`, ["ann", "bob", "eve"]), []);
+  });
+}
+
+test("Yjs: what a cut or a restore takes comes back from a device that is not its author", async () => {
+  const [ann, bob] = [await openDoc("lost", "ann"), await openDoc("lost", "bob")];
+  ann.text.insert(0, "kept, gone");
+  await ann.provider.settled();
+  const backup = join(scratch.path, "backup");
+  await restart(() => cpSync(logs, backup, { recursive: true }));
+  ann.text.insert(10, ", lost");
+  await ann.provider.settled();
+  ann.text.delete(4, 6);
+  await becomes(() => `${bob.text}`, "kept, lost");
+  await ann.provider.destroy();
+
+  // This cut takes only a deletion, which no state vector shows.
+  await request("DELETE", "records/lost?after=1");
+  await becomes(async () => (await removals("lost")).nextOffset, 3);
+  const eve = await openDoc("lost", "eve");
+  await becomes(() => `${eve.text}`, "kept, lost");
+  for (const { provider } of [bob, eve]) await provider.destroy();
+
+  await restart(() => (rmSync(logs, { recursive: true }), cpSync(backup, logs, { recursive: true })));
+  const joe = await openDoc("lost", "joe");
+  await becomes(() => `${joe.text}`, "kept, gone");
+  joe.text.insert(0, "Joe ");
+  const back = await openDoc("lost", "bob");
+  for (const { text } of [joe, back]) await becomes(() => `${text}`, "Joe kept, lost");
+});
+
+test("Yjs: after a refused update, deleting its content lets the later ones through", async () => {
+  const [ann, bob] = [await openDoc("refused", "ann"), await openDoc("refused", "bob")];
+  ann.text.insert(0, "x".repeat(300_000));
+  await becomes(async () => (await ann.replica.refused()).length, 1);
+  ann.text.insert(300_000, "after");
+  ann.text.delete(0, 300_000);
+  await ann.provider.destroy();
+  const again = await openDoc("refused", "ann");
+  for (const { text } of [again, bob]) await becomes(() => `${text}`, "after");
+  assert.deepEqual(await again.replica.refused(), []);
+});
+
+test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its provider", async () => {
+  const names = (/** @type {{ provider: ProglogProvider }} */ { provider }) =>
+    [...provider.awareness.getStates().values()].map((state) => state["name"]).sort();
+  const enter = async (/** @type {string} */ name) => {
+    const device = await openDoc("present", name, { presence: `${server.url}v1/stream/present/presence`, token: () => writer });
+    device.provider.awareness.setLocalStateField("name", name);
+    return device;
+  };
+  const [ann, bob] = [await enter("ann"), await enter("bob")];
+  for (const device of [ann, bob]) await becomes(() => names(device), ["ann", "bob"]);
+
+  bob.provider.disconnect();
+  assert.deepEqual(names(bob), ["bob"]);
+  await becomes(() => names(ann), ["ann"]);
+  for (const name of ["offline", "bob again"]) bob.provider.awareness.setLocalStateField("name", name);
+  bob.provider.connect();
+  for (const device of [ann, bob]) await becomes(() => names(device), ["ann", "bob again"]);
+
+  await bob.provider.destroy();
+  const eve = await enter("eve");
+  for (const device of [ann, eve]) await becomes(() => names(device), ["ann", "eve"]);
+  const stored = await request("GET", "stream/present/presence?offset=-1");
+  assert.ok(!(await stored.text()).includes("offline"));
+  assert.equal((await request("HEAD", "stream/present/presence")).headers.get("stream-retain-seconds"), "60");
+  assert.equal((await removals("present")).nextOffset, 0);
+});
+
+test("TanStack DB: a live query through offline changes on two devices and a reload, without a flicker", async () => {
+  const [ann, bob] = [await openTodos("todos", "ann"), await openTodos("todos", "bob")];
+  await ann.todos.insert([todo(1, "milk"), todo(2, "eggs"), todo(3, "salt")]).isPersisted.promise;
+  await becomes(bob.open, ["milk", "eggs", "salt"]);
+  await ann.replica.settled();
+  assert.deepEqual(ann.shown, ["milk,eggs,salt"]);
+
+  for (const { replica } of [ann, bob]) replica.disconnect();
+  const changes = [
+    ann.todos.update(1, (draft) => void (draft.isDone = true)),
+    ann.todos.insert(todo(4, "tea")),
+    bob.todos.delete(2),
+    bob.todos.update(3, (draft) => void (draft.text = "sea salt")),
+  ];
+  await Promise.all(changes.map(({ isPersisted }) => isPersisted.promise));
+  assert.deepEqual(ann.shown, ["milk,eggs,salt", "eggs,salt", "eggs,salt,tea"]);
+  await ann.close();
+  const again = await openTodos("todos", "ann", false);
+  assert.deepEqual(again.open(), ["eggs", "salt", "tea"]);
+
+  again.replica.connect();
+  await again.replica.settled();
+  assert.deepEqual(again.shown, []);
+  bob.replica.connect();
+  for (const { open } of [again, bob]) await becomes(open, ["sea salt", "tea"]);
+  assert.deepEqual(bob.shown, ["milk,eggs,salt", "milk,salt", "milk,sea salt", "sea salt,tea"]);
+
+  const both = createTransaction({ mutationFn: ({ transaction }) => bob.todos.utils.acceptMutations(transaction) });
+  both.mutate(() => (bob.todos.delete(3), bob.todos.insert(todo(5, "rice"))));
+  await both.isPersisted.promise;
+  await becomes(again.open, ["tea", "rice"]);
+  const lines = await (await request("GET", "records/todos?last=1", { headers: { accept: "application/x-ndjson" } })).json();
+  assert.deepEqual([atob(lines.key), JSON.parse(atob(lines.value))], ["5", todo(5, "rice")]);
+});
+
+test("TanStack DB: refused and redacted records roll back, and foreign ones are left out", async () => {
+  const ann = await openTodos("back", "ann");
+  await ann.todos.insert([todo(1, "milk"), todo(2, "eggs")]).isPersisted.promise;
+  await ann.replica.settled();
+  ann.replica.disconnect();
+  await ann.todos.update(1, (draft) => void (draft.text = "x".repeat(300_000))).isPersisted.promise;
+  await ann.todos.insert(todo(3, "salt")).isPersisted.promise;
+  assert.equal(ann.open()[0]?.length, 300_000);
+  ann.replica.connect();
+  await becomes(ann.open, ["milk", "eggs", "salt"]);
+  assert.equal((await ann.replica.refused()).length, 1);
+
+  await ann.replica.appendBatch([{ value: null, key: "7" }, { value: todo(9, "under another key"), key: "8" }, { value: todo(6, "no key") }]);
+  await request("DELETE", "records/back?offset=1");
+  await becomes(ann.open, ["milk", "salt"]);
+  await assert.rejects(ann.todos.insert(todo(/** @type {any} */ ("1"), "twin")).isPersisted.promise, /differ as texts/);
+  assert.deepEqual(ann.open(), ["milk", "salt"]);
+});
+
+/**
+ * @param {string} name the stream
+ * @param {string} device
+ * @param {import("../src/adapters/yjs.js").Options} [options]
+ */
+async function openDoc(name, device, options = {}, doc = new Y.Doc()) {
+  const all = { token: admin, directory: join(scratch.path, device), presence: /** @type {const} */ (false), ...options };
+  const provider = new ProglogProvider(`${server.url}v1/stream/${name}`, doc, all);
+  /** @type {unknown[]} */
+  const errors = [];
+  provider.on("error", (error) => errors.push(error));
+  closers.push(() => provider.destroy());
+  return { doc, text: doc.getText(), provider, errors, replica: await provider.whenLoaded };
+}
+
+/** @param {number} id @param {string} text */
+function todo(id, text) {
+  return { id, text, isDone: false };
+}
+
+/**
+ * Opens a collection, and a live query of its open rows. `shown` gets each new result of the query.
+ *
+ * @param {string} name the stream
+ * @param {string} device
+ */
+async function openTodos(name, device, online = true) {
+  const options = { token: admin, directory: join(scratch.path, device), create: { compact: true }, online };
+  const opened = Replica.open(`${server.url}v1/stream/${name}`, options);
+  const todos = createCollection(proglogCollectionOptions({ replica: opened, getKey: (/** @type {ReturnType<typeof todo>} */ row) => row.id }));
+  const query = createLiveQueryCollection((q) => q.from({ todos }).where(({ todos }) => eq(todos.isDone, false)).orderBy(({ todos }) => todos.id));
+  await query.preload();
+  const open = () => query.toArray.map(({ text }) => text);
+  /** @type {string[]} */
+  const shown = [];
+  let last = `${open()}`;
+  query.subscribeChanges(() => `${open()}` === last || shown.push((last = `${open()}`)));
+  const replica = await opened;
+  const close = () => query.cleanup().then(() => todos.cleanup()).then(() => replica.close());
+  closers.push(close);
+  return { replica, todos, open, shown, close };
+}
+
+/** @param {string} method @param {string} path below /v1/ @param {{ body?: string, headers?: object }} [more] */
+async function request(method, path, more = {}) {
+  const answer = await fetch(`${server.url}v1/${path}`, { method, ...more, headers: { authorization: `Bearer ${admin}`, ...more.headers } });
+  if (!answer.ok) assert.fail(await answer.text());
+  return answer;
+}
+
+/** @param {string} name */
+async function removals(name) {
+  return (await request("GET", `removals/${name}`)).json();
+}
+
+/** Stops the server, and starts it again at the same address. @param {() => unknown} meanwhile */
+async function restart(meanwhile) {
+  await server.stop();
+  meanwhile();
+  server = await Server.start(logs, ARGS, new URL(server.url).host);
+}
+
+/** @param {string} text @param {string[]} devices */
+function filesWith(text, devices) {
+  const entries = devices.flatMap((device) => readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }));
+  return entries.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name)).filter((path) => readFileSync(path).includes(text));
+}
+
+/** Waits until a function returns this value. @param {() => unknown} actual @param {unknown} expected */
+async function becomes(actual, expected) {
+  const deadline = Date.now() + 90_000;
+  while (!isDeepStrictEqual(await actual(), expected)) {
+    if (Date.now() > deadline) return assert.deepEqual(await actual(), expected);
+    await sleep(10);
+  }
+}

@@ -1,0 +1,192 @@
+// Runs the app of docs/offline.md, the README's shared list, and the adapters in real browsers, through bundlers.
+
+import assert from "node:assert/strict";
+import { execFileSync, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { after, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
+
+import { build } from "esbuild";
+
+import { PROGRAM, Scratch, Server } from "./program.js";
+import { freePort, startProxy } from "./proxy.js";
+import { IN_CHROMIUM, Site, originOf, serve } from "./site.js";
+
+/** @typedef {import("playwright-core").Page} Page */
+
+const WWW = fileURLToPath(new URL("..", import.meta.url));
+const VITE = join(WWW, "node_modules/vite/bin/vite.js");
+const MANUAL = readFileSync(join(WWW, "../docs/offline.md"), "utf8");
+
+const scratch = new Scratch();
+const tokens = join(scratch.path, "tokens");
+/** A token with the rights that the manual gives to the backend. */
+const backendToken = newToken("backend", MANUAL.match(/^proglog token \S+ backend (.*) >/m)?.[1]?.replaceAll("'", "") ?? "");
+const admin = newToken("admin", "--admin *");
+const files = join(scratch.path, "files");
+/** @type {import("node:http").Server} */
+let web;
+/** @type {Server} */
+let server;
+/** @type {Site} */
+let site;
+
+before(async () => {
+  mkdirSync(files);
+  web = await serve(files);
+  const args = ["--engine", "native", "--tokens", tokens, "--disk-reserve", "1M", "--allow-origin", originOf(web)];
+  [server, site] = await Promise.all([Server.start(join(scratch.path, "logs"), args), Site.start()]);
+});
+
+after(async () => {
+  await site?.stop();
+  await server?.kill();
+  web?.close();
+  await scratch.remove();
+});
+
+test("the manual's app opens and changes offline, agrees afterwards, logs out, and works behind nginx", IN_CHROMIUM, async (t) => {
+  const app = join(scratch.path, "shopping");
+  mkdirSync(join(app, "node_modules"), { recursive: true });
+  symlinkSync(WWW, join(app, "node_modules/proglog"));
+  writeFileSync(join(app, "package.json"), '{ "type": "module" }');
+  const [backendPort, port] = [await freePort(), await freePort()];
+  const withPorts = (/** @type {string} */ text) => text.replace(/\b(8080|3000)\b/g, (old) => (old === "8080" ? new URL(server.url).port : `${backendPort}`));
+  const blocks = [...MANUAL.matchAll(/^```(?:js|html)\n(.*?)^```/gms)].map(([, block = ""]) => withPorts(block));
+  const names = ["backend.js", "index.html", "main.js", "sw.js", "vite.config.js"];
+  assert.equal(blocks.length, names.length);
+  names.forEach((name, n) => writeFileSync(join(app, name), blocks[n] ?? ""));
+  execFileSync(process.execPath, [VITE, "build", "--logLevel", "error"], { cwd: app });
+
+  /** @param {number} port @param {string[]} args */
+  const start = async (port, ...args) => {
+    const child = spawn(process.execPath, args, { cwd: app, env: { ...process.env, PROGLOG_TOKEN: backendToken }, stdio: "ignore" });
+    t.after(() => child.kill("SIGKILL"));
+    while (!(await fetch(`http://127.0.0.1:${port}`).catch(() => false))) await sleep(50), assert.equal(child.exitCode, null);
+    return child;
+  };
+  const preview = () => start(port, VITE, "preview", "--host", "127.0.0.1", "--port", `${port}`, "--strictPort");
+  const [vite] = await Promise.all([preview(), start(backendPort, "backend.js")]);
+
+  const visit = async (/** @type {string} */ user, origin = `http://127.0.0.1:${port}`) => {
+    const page = await site.newProfile();
+    page.on("dialog", (dialog) => dialog.accept(user));
+    await page.goto(origin);
+    await shows(page, "[role=status]", "live, 0 to send");
+    await page.evaluate(() => navigator.serviceWorker.ready);
+    return page;
+  };
+  const add = async (/** @type {Page} */ page, /** @type {string} */ item) => {
+    await page.fill("input", item);
+    await page.click("text=Add");
+    await page.waitForFunction(() => document.querySelector("input")?.value === "");
+  };
+  const [ann, bob] = [await visit("ann"), await visit("bob")];
+  await add(ann, "milk");
+  for (const page of [ann, bob]) await shows(page, "ul", "milk (ann)");
+
+  vite.kill("SIGKILL");
+  await once(vite, "exit");
+  for (const page of [ann, bob]) await page.reload(), await shows(page, "ul", "milk (ann)");
+  await add(ann, "tea");
+  await bob.click("li");
+  await ann.reload();
+  await shows(ann, "ul", "milk (ann)tea (not sent yet)");
+  await ann.waitForSelector("text=offline, 1 to send");
+  await shows(bob, "ul", "");
+
+  await preview();
+  for (const page of [ann, bob]) await shows(page, "ul", "tea (ann)");
+
+  const config = withPorts(MANUAL.split("```nginx\n")[1]?.split("```")[0] ?? "");
+  const plain = config.replace(/listen 443.*?\.key;/s, "listen 80;").replace("root /var/www/shopping;", `root ${app}/dist; include /etc/nginx/mime.types;`);
+  const nginx = await startProxy("nginx", plain, server.url);
+  t.after(() => nginx.stop());
+  const eve = await visit("eve", nginx.origin);
+  await add(eve, "rice");
+  await shows(bob, "ul", "tea (ann)rice (eve)");
+
+  // After logging out, this browser opens an empty list: the server's answers do not reach it any more.
+  await bob.evaluate(() => navigator.serviceWorker.ready);
+  await bob.context().setOffline(true);
+  await Promise.all([bob.waitForEvent("load"), bob.click("#out")]);
+  await bob.waitForSelector("text=offline, 0 to send");
+  await shows(bob, "ul", "");
+});
+
+test("React renders a store, and a Yjs document and its presence reach another tab and another device", async () => {
+  await bundle("adapters", `
+    import { createElement, StrictMode, useSyncExternalStore } from "react";
+    import { createRoot } from "react-dom/client";
+    import { createStore } from "proglog/react";
+    import { Replica } from "proglog/replica";
+    import { ProglogProvider } from "proglog/yjs";
+    import * as Y from "yjs";
+
+    const url = "${server.url}v1/stream/", token = "${admin}";
+    document.body.innerHTML = "<main></main><p id=text></p><p id=people></p><p id=errors></p>";
+    console.error = (message) => errors.append(message);
+    const opened = Replica.open(url + "react", { token, create: true });
+    const store = createStore(opened, (items, { value, isPending }) => [...items, value + (isPending ? "?" : "")], []);
+    function List() {
+      const { state, status, isLoaded } = useSyncExternalStore(store.subscribe, store.getSnapshot, store.getServerSnapshot);
+      return isLoaded ? state + " " + status.state + " " + status.pending : "loading";
+    }
+    const root = createRoot(document.querySelector("main"));
+    const render = (element) => root.render(createElement(StrictMode, null, element ?? createElement(List)));
+    render();
+
+    const doc = new Y.Doc(), provider = new ProglogProvider(url + "yjs", doc, { token });
+    provider.on("error", console.error);
+    doc.on("update", () => (text.textContent = doc.getText()));
+    provider.awareness.on("change", () => (people.textContent = provider.awareness.getStates().size));
+    globalThis.app = { replica: await opened, store, render, doc, provider };`);
+  const [ann, bob] = [await site.newProfile(), await site.newProfile()];
+  const tab = await site.newTabBeside(ann);
+  for (const page of [ann, tab, bob]) await open(page, "adapters"), await shows(page, "main", " live 0");
+  for (const page of [ann, tab, bob]) await shows(page, "#people", "3");
+
+  await bob.evaluate("app.replica.disconnect(), app.replica.append('milk')");
+  await shows(bob, "main", "milk? offline 1");
+  assert.ok(await bob.evaluate("app.store.getSnapshot() === app.store.getSnapshot()"));
+  await tab.evaluate("app.render('unmounted')");
+  await shows(tab, "main", "unmounted");
+  await bob.evaluate("app.replica.connect()");
+  await shows(ann, "main", "milk live 0");
+  await tab.evaluate("app.render()");
+  for (const page of [tab, bob]) await shows(page, "main", "milk live 0");
+
+  await tab.evaluate("app.doc.getText().insert(0, 'typed')");
+  for (const page of [ann, bob]) await shows(page, "#text", "typed");
+  await tab.evaluate("app.doc.getText().insert(5, ' last'), app.provider.destroy()");
+  for (const page of [ann, bob]) await shows(page, "#text", "typed last"), await shows(page, "#people", "2");
+  for (const page of [ann, tab, bob]) await shows(page, "#errors", "");
+});
+
+/** @param {string} name @param {string} rights */
+function newToken(name, rights) {
+  return execFileSync(PROGRAM, ["token", tokens, name, ...rights.split(" ")], { encoding: "utf8" }).trim();
+}
+
+/** Bundles a program, and writes a page for it. @param {string} name @param {string} contents */
+async function bundle(name, contents) {
+  // Without tsconfig.json, whose paths would replace the package's exports.
+  await build({ stdin: { contents, resolveDir: WWW }, outfile: join(files, `${name}.js`), bundle: true, format: "esm", tsconfigRaw: {} });
+  writeFileSync(join(files, `${name}.html`), `<!doctype html><body><script type="module" src="${name}.js"></script>`);
+}
+
+/** @param {Page} page @param {string} name */
+function open(page, name) {
+  return page.goto(`${originOf(web)}/${name}.html`);
+}
+
+/** Waits until an element has this text. @param {Page} page @param {string} selector @param {string} expected */
+async function shows(page, selector, expected) {
+  const read = () => page.evaluate((selector) => document.querySelector(selector)?.textContent, selector);
+  for (const deadline = Date.now() + 90_000; (await read()) !== expected; await sleep(25)) {
+    if (Date.now() > deadline) return assert.equal(await read(), expected);
+  }
+}
