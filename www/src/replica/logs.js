@@ -115,18 +115,36 @@ class Base {
 
 /** The server's frames, byte for byte, at the server's offsets. */
 export class Confirmed extends Base {
-  /** Appends whole batches durably. Leaves out those that it has, and fills a hole before them. @param {Bytes} frames */
+  /** Appends whole batches durably. Leaves out those that it has, and fills the holes. @param {Bytes} frames */
   append(frames) {
-    for (let first; (first = firstIn(frames)); frames = frames.subarray(first.frame.length)) {
+    for (let first; (first = firstIn(frames)); ) {
       const from = first.offset + 1 - (first.gap || 1);
-      if (from >= this.next) {
-        this.skipTo(from, SKIPPED);
-        this.log.appendFrames(frames);
-        break;
-      }
-      this.skipTo(first.offset + 1, first.cause);
+      const isNew = from >= this.next;
+      this.skipTo(isNew ? from : first.offset + 1, isNew ? SKIPPED : first.cause);
+      frames = frames.subarray(isNew ? this.#appendRun(frames) : first.frame.length);
+      this.moved();
     }
-    this.moved();
+  }
+
+  /**
+   * Appends frames up to the first hole, and returns their size. The server leaves out a gap at which one of its reads begins.
+   *
+   * @param {Bytes} frames
+   * @returns {number}
+   */
+  #appendRun(frames) {
+    try {
+      this.log.appendFrames(frames);
+      return frames.length;
+    } catch (error) {
+      let [next, bytes] = [this.next, 0];
+      for (const { offset, gap, frame } of /** @type {ProglogError} */ (error).kind === "Conflict" ? recordsIn(frames) : []) {
+        if (offset + 1 - (gap || 1) !== next) break;
+        [next, bytes] = [offset + 1, bytes + frame.length];
+      }
+      if (bytes === 0 || bytes === frames.length) throw error;
+      return this.#appendRun(frames.subarray(0, bytes));
+    }
   }
 }
 
