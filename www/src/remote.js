@@ -114,7 +114,9 @@ export class Remote {
     let response;
     try {
       return await within({ signals: [ended], ms }, async (signal, renew) => {
-        response = await fetch(url, { ...request, cache: "no-store", redirect: "manual", signal });
+        // After a replica's token has expired, a browser would ask its user for a password.
+        const credentials = this.#option === "token" && new Headers(request.headers).has("authorization") ? "omit" : "same-origin";
+        response = await fetch(url, { ...request, credentials, cache: "no-store", redirect: "manual", signal });
         if (take && response.ok) {
           const reader = response.body?.getReader();
           for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);

@@ -42,9 +42,10 @@ export class Server {
    * @param {string} directory the log's directory
    * @param {string[]} [args] further arguments
    * @param {string} [listen] the address to listen on
+   * @param {"inherit" | "ignore"} [stderr]
    */
-  static async start(directory, args = [], listen = "127.0.0.1:0") {
-    const server = new Server(directory, args, listen);
+  static async start(directory, args = [], listen = "127.0.0.1:0", stderr = "inherit") {
+    const server = new Server(directory, args, listen, stderr);
     for await (const line of createInterface({ input: server.#process.stdout })) {
       const url = line.match(/http:\/\/127\.0\.0\.1:\d+/);
       if (!url) continue;
@@ -58,10 +59,11 @@ export class Server {
    * @param {string} directory
    * @param {string[]} args
    * @param {string} listen
+   * @param {"inherit" | "ignore"} stderr
    */
-  constructor(directory, args, listen) {
+  constructor(directory, args, listen, stderr) {
     this.#process = spawn(PROGRAM, ["serve", "--dir", directory, "--listen", listen, ...args], {
-      stdio: ["ignore", "pipe", "inherit"],
+      stdio: ["ignore", "pipe", stderr],
     });
     this.#exited = once(this.#process, "exit");
   }

@@ -6,7 +6,7 @@
 // is up to date, and those that did not come again are then lost.
 
 import { Confirmed, Outbox } from "./logs.js";
-import { LOST, NO_BYTES, REDACTED, cursorOf, join, lastIn, partsOf, recordsIn } from "./records.js";
+import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, lastIn, partsOf, recordsIn } from "./records.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./logs.js").Kept} Kept */
@@ -222,8 +222,9 @@ export class Copy {
    * @param {Bytes} frames
    * @param {string} cursor after them
    * @param {boolean} isAtEnd whether no more of the last batch can follow
+   * @param {number} [cause] why the offsets between the frames and the cursor have no records
    */
-  store(frames, cursor, isAtEnd) {
+  store(frames, cursor, isAtEnd, cause = SKIPPED) {
     const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
     const end = isAtEnd ? frames.length : lastIn(frames, ({ gap, remaining }) => !gap && !remaining).end;
     if (life !== state.life) {
@@ -232,7 +233,7 @@ export class Copy {
     }
     const whole = frames.subarray(0, end);
     this.#confirmed.append(whole);
-    if (isAtEnd) this.#confirmed.skipTo(offset, LOST);
+    if (isAtEnd) this.#confirmed.skipTo(offset, cause);
     // A device that has never pushed has no records there.
     this.#recognize(state.source ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
     return frames.subarray(end);
@@ -311,14 +312,16 @@ export class Copy {
   }
 
   /**
-   * Reports something that has no record.
+   * Steps over a record that is damaged on the server, and reports it.
    *
-   * @param {string} id
-   * @param {import("../error.js").Kind} kind
-   * @param {string} message
+   * @param {Bytes} frames those before it that are not stored yet
+   * @param {string} cursor after it
    */
-  report(id, kind, message) {
-    this.state.aside = [...this.state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
+  skip(frames, cursor) {
+    const offset = partsOf(cursor).offset - 1;
+    this.#report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
+    this.#save();
+    this.store(frames, cursor, true, LOST);
   }
 
   // What the answers to pushes say.
@@ -395,7 +398,7 @@ export class Copy {
     for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
-      this.report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
+      this.#report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
     }
     const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
     Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
@@ -437,6 +440,17 @@ export class Copy {
     let n = this.pending.length;
     while (Number(this.pending[n - 1]?.offset) >= sequence) n--;
     return n;
+  }
+
+  /**
+   * Reports something that has no record.
+   *
+   * @param {string} id
+   * @param {import("../error.js").Kind} kind
+   * @param {string} message
+   */
+  #report(id, kind, message) {
+    this.state.aside = [...this.state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
   }
 
   /** Adds records of the outbox to the pending ones. @param {Iterable<Stored>} records */
@@ -543,7 +557,7 @@ export class Copy {
   #repair({ message }, hasState) {
     const { state } = this;
     if (state.summary?.bytes.length === 0) state.summary = state.revision = undefined;
-    this.report(`damage-${this.#outbox.next}`, "Corrupt", `records may be lost, because the outbox is damaged: ${message}`);
+    this.#report(`damage-${this.#outbox.next}`, "Corrupt", `records may be lost, because the outbox is damaged: ${message}`);
     if (!hasState) this.refuse(Infinity, "the outbox is damaged, so it is unknown whether the server has this record");
     state.epoch++;
     this.#outbox.damage = undefined;
@@ -574,9 +588,9 @@ export class Copy {
   #purge(gaps = []) {
     const { trimmed, lowest } = this.state;
     const needed = [...this.pending.map(({ offset }) => offset).filter((offset) => offset < trimmed), trimmed];
-    const between = needed.slice(1).map((offset, n) => [Number(needed[n]) + 1, offset - 1, LOST]);
+    const between = needed.slice(1).map((offset, n) => [Number(needed[n]) + 1, offset - 1, SKIPPED]);
     this.#outbox.remove(Number(needed[0]), between.filter(([first = 0, last = 0]) => first <= last));
-    this.#confirmed.skipTo(lowest, LOST);
+    this.#confirmed.skipTo(lowest, SKIPPED);
     this.#confirmed.remove(lowest, gaps);
   }
 }

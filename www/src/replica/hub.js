@@ -57,7 +57,7 @@ export class Hub {
         case "attach": {
           const known = handles.get(first.id);
           // The hub knows better than the tab what it has sent to a subscriber.
-          handles.set(first.id, { ...first, ...(known?.post === post && { view: known.view, told: known.told }), post });
+          handles.set(first.id, { ...first, view: known?.post === post ? known.view : first.view, post });
           return session.update(first.isOnline && (second === "network" || session.isFailing));
         }
         case "refused": {

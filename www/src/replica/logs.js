@@ -2,7 +2,7 @@
 
 import { encodeBatch } from "../../frame.js";
 import { ProglogError } from "../error.js";
-import { LOST, NO_BYTES, SKIPPED, encode, firstIn, lastIn, recordsIn, textOf } from "./records.js";
+import { LOST, NO_BYTES, SKIPPED, encode, lastIn, recordsIn, textOf } from "./records.js";
 
 /** @typedef {import("./records.js").Bytes} Bytes */
 /** @typedef {import("./records.js").Stored} Stored */
@@ -115,36 +115,26 @@ class Base {
 
 /** The server's frames, byte for byte, at the server's offsets. */
 export class Confirmed extends Base {
-  /** Appends whole batches durably. Leaves out those that it has, and fills the holes. @param {Bytes} frames */
+  /** Appends whole batches durably. Leaves out those that it has, and fills holes with gaps. @param {Bytes} frames */
   append(frames) {
-    for (let first; (first = firstIn(frames)); ) {
-      const from = first.offset + 1 - (first.gap || 1);
-      const isNew = from >= this.next;
-      this.skipTo(isNew ? from : first.offset + 1, isNew ? SKIPPED : first.cause);
-      frames = frames.subarray(isNew ? this.#appendRun(frames) : first.frame.length);
-      this.moved();
-    }
-  }
-
-  /**
-   * Appends frames up to the first hole, and returns their size. The server leaves out a gap at which one of its reads begins.
-   *
-   * @param {Bytes} frames
-   * @returns {number}
-   */
-  #appendRun(frames) {
     try {
-      this.log.appendFrames(frames);
-      return frames.length;
+      if (frames.length > 0) this.log.appendFrames(frames);
+      return this.moved();
     } catch (error) {
-      let [next, bytes] = [this.next, 0];
-      for (const { offset, gap, frame } of /** @type {ProglogError} */ (error).kind === "Conflict" ? recordsIn(frames) : []) {
-        if (offset + 1 - (gap || 1) !== next) break;
-        [next, bytes] = [offset + 1, bytes + frame.length];
-      }
-      if (bytes === 0 || bytes === frames.length) throw error;
-      return this.#appendRun(frames.subarray(0, bytes));
+      // Only then does it pay to decode the frames.
+      if (!(error instanceof ProglogError && error.kind === "Conflict")) throw error;
     }
+    let [start, end, next] = [0, 0, this.next];
+    for (const { frame, offset, gap, cause } of recordsIn(frames)) {
+      const first = offset + 1 - (gap || 1);
+      if (first !== next) {
+        this.append(frames.subarray(start, end));
+        this.skipTo(first < next ? offset + 1 : first, first < next ? cause : SKIPPED);
+        start = first < next ? end + frame.length : end;
+      }
+      [end, next] = [end + frame.length, Math.max(next, offset + 1)];
+    }
+    this.append(frames.subarray(start));
   }
 }
 

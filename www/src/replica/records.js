@@ -132,13 +132,8 @@ function frameEnd(frames, start) {
   return start + LENGTH_BYTES + bytes;
 }
 
-/** Decodes only the first frame. @param {Bytes} frames */
-export function firstIn(frames) {
-  return recordsIn(frames.subarray(0, frameEnd(frames, 0)))[0];
-}
-
 /**
- * Returns the last frame that passes a test. Decodes only those from there on.
+ * Returns the offset and the end of the last frame that passes a test. Decodes only those from there on.
  *
  * @param {Bytes} frames
  * @param {(record: Stored) => boolean} [passes]
@@ -147,7 +142,7 @@ export function lastIn(frames, passes = () => true) {
   const starts = [];
   for (let at = 0; at < frames.length; at = frameEnd(frames, at)) starts.push(at);
   for (const start of starts.reverse()) {
-    const record = /** @type {Stored} */ (firstIn(frames.subarray(start)));
+    const record = /** @type {Stored} */ (recordsIn(frames.subarray(start, frameEnd(frames, start)))[0]);
     if (passes(record)) return { offset: record.offset, end: start + record.frame.length };
   }
   return { offset: -1, end: 0 };

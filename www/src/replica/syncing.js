@@ -232,11 +232,7 @@ export class Syncing {
       return false;
     }
     if (resumeOffset) {
-      const offset = partsOf(resumeOffset).offset - 1;
-      copy.report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
-      // This makes the report durable.
-      copy.state.life = undefined;
-      copy.store(join(feed.carried), resumeOffset, true);
+      copy.skip(join(feed.carried), resumeOffset);
       this.#pullFailures = 0;
       return false;
     }
