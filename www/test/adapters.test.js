@@ -2,10 +2,11 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { cpSync, readFileSync, readdirSync, rmSync } from "node:fs";
+import { cpSync, mkdirSync, readFileSync, readdirSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { after, afterEach, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { fileURLToPath } from "node:url";
 import { isDeepStrictEqual } from "node:util";
 
 import { createCollection, createLiveQueryCollection, createTransaction, eq } from "@tanstack/db";
@@ -17,6 +18,7 @@ import { merge } from "../src/adapters/updates.js";
 import { ProglogProvider } from "../src/adapters/yjs.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
 
+const WWW = fileURLToPath(new URL("..", import.meta.url));
 const scratch = new Scratch();
 const [logs, tokens] = [join(scratch.path, "logs"), join(scratch.path, "tokens")];
 const newToken = (/** @type {string} */ name, /** @type {string[]} */ ...rights) =>
@@ -171,6 +173,36 @@ test("Yjs: what a cut or a restore takes comes back from a device that is not it
   for (const { text } of [joe, back]) await becomes(() => `${text}`, "Joe kept, lost");
 });
 
+test("Yjs: devices converge after random edits, partitions, reloads, summaries, cuts and redactions", async () => {
+  for (let seed = 1; seed <= Number(process.env["PROGLOG_YJS_SEEDS"] ?? 2); seed++) {
+    let state = seed * 2654435761;
+    const below = (/** @type {number} */ end) => Math.floor(((state = (Math.imul(state, 1664525) + 1013904223) >>> 0) / 2 ** 32) * end);
+    const name = `random${seed}`;
+    const devices = await Promise.all(["ann", "bob", "eve"].map((device) => openDoc(name, device)));
+    for (const { provider } of devices) await provider.settled();
+    for (let step = 0; step < 60; step++) {
+      const [n, action] = [below(3), below(20)];
+      const { text, provider, replica } = devices[n] ?? assert.fail();
+      const { lowestOffset, nextOffset } = await removals(name);
+      const offset = lowestOffset + below(nextOffset - lowestOffset);
+      // A summary and a removal may make each other fail.
+      if (action < 8) text.insert(below(text.length + 1), `<${step}>`);
+      else if (action < 11) text.length > 2 && text.delete(below(text.length - 2), 2);
+      else if (action < 12) provider.disconnect();
+      else if (action < 15) provider.connect(), await provider.settled();
+      else if (action < 16) await provider.destroy(), (devices[n] = await openDoc(name, ["ann", "bob", "eve"][n] ?? ""));
+      else if (action < 17) replica.status.state === "live" && (await provider.summarize().catch(() => {}));
+      else if (offset < nextOffset) await request("DELETE", `records/${name}?${action < 19 ? "offset" : "after"}=${offset}`).catch(() => {});
+    }
+    for (const { provider } of devices) provider.connect();
+    for (const [n, { text }] of devices.entries()) text.insert(0, `[${n}]`);
+    const all = [...devices, await openDoc(name, "joe")];
+    const texts = () => [...new Set(all.map(({ text }) => `${text}`))];
+    await becomes(() => texts().length === 1 && texts()[0]?.match(/\[\d\]/g)?.length === 3 ? "equal" : { seed, texts: texts() }, "equal");
+    for (const { provider } of all) await provider.destroy();
+  }
+});
+
 test("Yjs: after a refused update, deleting its content lets the later ones through", async () => {
   const [ann, bob] = [await openDoc("refused", "ann"), await openDoc("refused", "bob")];
   ann.text.insert(0, "x".repeat(300_000));
@@ -262,6 +294,50 @@ test("TanStack DB: refused and redacted records roll back, and foreign ones are 
   await becomes(ann.open, ["milk", "salt"]);
   await assert.rejects(ann.todos.insert(todo(/** @type {any} */ ("1"), "twin")).isPersisted.promise, /differ as texts/);
   assert.deepEqual(ann.open(), ["milk", "salt"]);
+});
+
+test("the README's examples run, and the published types accept what is right and nothing else", async () => {
+  const app = join(scratch.path, "app");
+  mkdirSync(join(app, "node_modules"), { recursive: true });
+  symlinkSync(WWW, join(app, "node_modules/proglog"));
+  for (const peer of ["yjs", "@tanstack", "react", "@types"]) symlinkSync(join(WWW, "node_modules", peer), join(app, "node_modules", peer));
+  const section = readFileSync(join(WWW, "README.md"), "utf8").match(/^## Adapters.*?^## /ms)?.[0] ?? "";
+  const blocks = [...section.matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
+  const uses = ["await provider.settled()", "await todos.insert({ id: 1 }).isPersisted.promise", "await replica"];
+  assert.equal(blocks.length, uses.length);
+  for (const [n, block] of blocks.entries()) {
+    const code = block.replace("https://logs.example/v1/stream/", `${server.url}v1/stream/shown/`).replace('"…"', `"${admin}", directory: "${n}"`);
+    writeFileSync(join(app, "shown.mjs"), `${code}${uses[n]};\nprocess.exit();`);
+    execFileSync(process.execPath, ["shown.mjs"], { cwd: app });
+  }
+
+  writeFileSync(join(app, "typed.mts"), `
+    import { createCollection, type StandardSchema } from "@tanstack/db";
+    import { createStore } from "proglog/react";
+    import { Replica } from "proglog/replica";
+    import { proglogCollectionOptions } from "proglog/tanstack-db";
+    import { ProglogProvider } from "proglog/yjs";
+    import { useSyncExternalStore } from "react";
+    import * as Y from "yjs";
+
+    type Todo = { id: number; text: string };
+    declare const schema: StandardSchema<Todo>;
+    const replica = Replica.open<Todo>("url");
+    const provider = new ProglogProvider("url", new Y.Doc(), { token: async () => "", presence: false });
+    provider.on("status", ({ status }) => provider.awareness.setLocalStateField("status", status.length));
+    const plain = createCollection(proglogCollectionOptions({ replica, getKey: (todo: Todo) => todo.id }));
+    const checked = createCollection(proglogCollectionOptions({ replica, schema, getKey: (todo) => todo.id }));
+    const texts: (string | undefined)[] = [plain.get(1)?.text, checked.get(1)?.text];
+    const store = createStore(replica, (count) => count + texts.length, 0);
+    useSyncExternalStore(store.subscribe, store.getSnapshot).state.toFixed();
+    // @ts-expect-error there is no such event
+    provider.on("nothing", () => {});
+    // @ts-expect-error a row has a text
+    plain.insert({ id: 1 });
+    // @ts-expect-error the state is a number
+    store.getSnapshot().state.length;`);
+  const options = ["--strict", "--noEmit", "--skipLibCheck", "--module", "nodenext", "--target", "es2022", "typed.mts"];
+  execFileSync(process.execPath, [join(WWW, "node_modules/typescript/bin/tsc"), ...options], { cwd: app, stdio: "inherit" });
 });
 
 /**

@@ -28,9 +28,8 @@ import { apply, erasure, merge, missing, summarize } from "./updates.js";
  *   status: (event: { status: "connected" | "connecting" | "disconnected" }) => void,
  *   sync: (isSynced: boolean) => void,
  *   synced: (isSynced: boolean) => void,
- *   "connection-error": (error: Error) => void,
  *   error: (error: unknown) => void,
- * }} Events
+ * } & Record<"connection-error", (error: Error) => void>} Events
  */
 
 /**
