@@ -475,7 +475,7 @@ export class LogBase {
    * If the server loses records, because it was restored from a backup for example, they are sent again.
    *
    * On the server a record loses its `producer`, and is marked with its origin. If it arrives more than a second after
-   * its timestamp, it also gets the header `source-timestamp-ms`.
+   * its timestamp, a record in the log at `/` also gets the header `source-timestamp-ms`.
    *
    * @param {string | URL} url the URL of a stream, or the server's own for its log at `/`
    * @param {ShipOptions} [options]

@@ -34,7 +34,7 @@ import { hold, newId, scope } from "./scope.js";
 /**
  * @typedef {object} Listener
  * @property {(news: any) => void} hear gets a message of the leader that answers no call
- * @property {() => void} rejoin is called when there is a new leader
+ * @property {() => void} rejoin is called when there is a new leader. Its calls go before the unanswered ones
  * @property {(reason: ProglogError) => void} end
  */
 
@@ -514,7 +514,9 @@ export class Tab {
     // Only now do missing files mean that the site's data was deleted.
     if (!this.#wasOpen) this.#worker?.postMessage({ call: "watch", args: [this.name] });
     this.#wasOpen = true;
-    for (const [id, waiting] of this.#waiting) {
+    const unanswered = [...this.#waiting];
+    this.listener?.rejoin();
+    for (const [id, waiting] of unanswered) {
       const isNew = waiting.sentTo === undefined;
       if (!isNew && waiting.call === "append") {
         for (const append of waiting.args[0]) {
@@ -525,7 +527,6 @@ export class Tab {
       if (isNew || !ONCE.includes(waiting.call)) this.#send(id, waiting);
       else this.#giveUp(id, waiting, "the tab that had the log open ended before it answered");
     }
-    this.listener?.rejoin();
     this.#opened();
   }
 

@@ -176,10 +176,9 @@ export class ReplicaBase {
       client.listeners.delete(wish.id);
       client.call("detach", this.#target, wish.id).catch(() => {});
     };
-    const rejoin = () => this.#attach(wish);
-    client.listeners.set(wish.id, { hear, rejoin, end: stop });
+    client.listeners.set(wish.id, { hear, rejoin: () => this.#attach(wish, "leader"), end: stop });
     this.#stops.add(stop);
-    rejoin();
+    this.#attach(wish);
     return stop;
   }
 
@@ -324,7 +323,6 @@ export class ReplicaBase {
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
     [this.#target, wish.id] = [target, client.newId()];
-    const rejoin = () => this.#attach(wish);
     const listener = { hear: (/** @type {any} */ news) => this.#hear(news), rejoin() {}, end: (/** @type {ProglogError} */ reason) => this.#end(reason) };
     client.listeners.set(wish.id, listener);
     try {
@@ -333,13 +331,13 @@ export class ReplicaBase {
       await this.close();
       throw error;
     }
-    listener.rejoin = rejoin;
+    listener.rejoin = () => this.#attach(wish, "leader");
     for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
     if (!isOnline) return this;
     if (this.#status.state === "offline") this.#status = { ...this.#status, state: "catching-up" };
     wish.isOnline = true;
     // Connect one call later, so that a subscriber that comes at once gets what the device had before.
-    client.call("look").then(rejoin, () => {});
+    client.call("look").then(() => this.#attach(wish), () => {});
     return this;
   }
 
@@ -349,12 +347,15 @@ export class ReplicaBase {
    * Tells the hub what this replica or a subscriber wants.
    *
    * @param {import("./session.js").Wish} wish
-   * @param {"network"} [cause]
+   * @param {"network" | "leader"} [cause] a new leader hears of it first, so that a subscriber gets a record before its append returns
    */
   #attach(wish, cause) {
     const client = this.#client;
-    const attached = client.queue.change(async (call) => client.listeners.has(wish.id) && call("attach", this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause));
-    attached.catch((/** @type {ProglogError} */ error) => {
+    const attach = async () => {
+      const args = [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause];
+      return client.listeners.has(wish.id) && client.connection.call("attach", args);
+    };
+    (cause === "leader" ? attach() : client.queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });
       // The leader does not answer, or cannot open the files.
       if (!this.#ended) this.#show({ ...this.#status, state: "offline", error });

@@ -118,8 +118,9 @@ export class Copy {
     }
     try {
       this.#saved = state.scanned;
-      this.#recognize(confirmed.records(state.scanned));
+      // In this order, because the outbox must keep every record that is pending by the saved state.
       this.#purge();
+      this.#recognize(confirmed.records(state.scanned));
     } catch (error) {
       const offset = /** @type {any} */ (error).offset ?? (/** @type {ProglogError} */ (error).kind === "Corrupt" ? 0 : undefined);
       if (offset === undefined || offset >= failure?.offset) throw error;
@@ -199,7 +200,7 @@ export class Copy {
     const frames = isCurrent ? [...this.#confirmed.pieces(reset ? start : Math.max(view.next, start))] : [];
     const added = this.pending.slice(this.#indexFrom(reset ? 0 : Math.max(view.sent, isStale ? guarded : 0)));
     const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0 }) => offset >= start) : [];
-    Object.assign(view, { sent: this.#outbox.next }, isCurrent && { epoch, next: this.next });
+    Object.assign(view, { sent: (this.pending.at(-1)?.offset ?? -1) + 1 }, isCurrent && { epoch, next: this.next });
     return {
       view: { ...view },
       sources,
@@ -235,7 +236,7 @@ export class Copy {
     this.#confirmed.append(whole);
     if (isAtEnd) this.#confirmed.skipTo(offset, cause);
     // A device that has never pushed has no records there.
-    this.#recognize(state.source ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
+    this.#recognize(state.sources.length > 0 ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
     return frames.subarray(end);
   }
 
@@ -360,7 +361,7 @@ export class Copy {
   settle(last) {
     if (last.sequence < this.state.floor) return;
     if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence) this.#pass(last);
-    else this.#renew();
+    else this.#renew([...this.pending]);
     this.#trim();
   }
 
@@ -499,9 +500,10 @@ export class Copy {
     if (!isUsual) Object.assign(state, { aside, epoch: state.epoch + 1 });
     // Another device has the same source: this one's files are a backup of it.
     const isTwin = own.filter(({ sequence }) => sequence >= state.floor).length > expected.length;
-    if (isTwin) this.#renew();
     if (isTwin || arrived.length > expected.length) {
-      this.#replace(pending.filter(({ id }) => !seen.has(id)), true);
+      const rest = pending.filter(({ id }) => !seen.has(id));
+      if (isTwin) this.#renew(rest);
+      else this.#replace(rest, true);
       isUsual = false;
     } else {
       const left = this.#leave(this.#indexFrom((expected.at(-1)?.offset ?? -1) + 1));
@@ -511,9 +513,14 @@ export class Copy {
     if (!isUsual) this.#trim();
   }
 
-  /** Begins a new source, because the server has sequences of this one that were never sent from here. */
-  #renew() {
+  /**
+   * Begins a new source, because the server has sequences of this one that were never sent from here.
+   *
+   * @param {Stored[]} pending the records to send with it
+   */
+  #renew(pending) {
     Object.assign(this.state, newSource(), { epoch: this.state.epoch + 1 });
+    this.#replace(pending, true);
   }
 
   /**

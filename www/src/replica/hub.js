@@ -40,6 +40,7 @@ export class Hub {
    * @param {string} call
    * @param {any[]} args
    * @param {Post} post identifies the tab, and sends it news
+   * @returns {Promise<any>}
    */
   async perform(call, args, post) {
     if (call === "leave") this.#sessions.forEach(({ handles }) => handles.forEach((handle) => handle.post === post && handles.delete(handle.id)));
