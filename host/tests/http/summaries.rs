@@ -1,9 +1,9 @@
 //! What a replica needs of a stream: its revision, gaps and summary, conditional pushes, and compaction by itself.
 
-use std::{fs, future::poll_fn, path::PathBuf, pin::Pin, time::Duration};
+use std::{collections::BTreeSet, fs, future::poll_fn, path::PathBuf, pin::Pin, time::Duration};
 
 use axum::body::HttpBody;
-use proglog::{AppendOptions, Clock, Log, NewRecord, Offset, Options, Sequencer};
+use proglog::{AppendOptions, Clock, Frames, Log, NewRecord, Offset, Options, Sequencer};
 use proglog_host::{
     EngineKind, Mode, StreamLimits,
     metadata::{self, Removal, remove_records},
@@ -23,6 +23,7 @@ on_both_engines!(
     a_summary_is_refused_unless_it_is_of_the_present_stream,
     the_revision_changes_with_removals_and_only_with_them,
     a_redaction_withdraws_the_summaries_that_may_have_the_record,
+    frames_have_the_gaps_between_their_records,
     a_push_can_be_conditional,
     a_stream_compacts_itself_and_stays_small,
     a_summary_keeps_tombstones,
@@ -316,6 +317,22 @@ fn a_redaction_withdraws_the_summaries_that_may_have_the_record(engine: &str) {
     log.close().unwrap();
     logs.restart();
     assert_eq!(logs.summary("a"), None);
+}
+
+fn frames_have_the_gaps_between_their_records(engine: &str) {
+    let logs = with_stream(engine, 100);
+    for offset in (2..90).step_by(7).chain(40..43).collect::<BTreeSet<_>>() {
+        logs.json("DELETE", &format!("/v1/records/a?offset={offset}"), "");
+    }
+    let (_, _, body) = logs
+        .server
+        .call(request("GET", "/v1/records/a?from=0", &[], ""));
+    let (mut frames, mut next) = (Frames::new(body), Offset(0));
+    while let Some(frame) = frames.next_frame() {
+        let offsets = frame.unwrap().offsets();
+        assert_eq!(std::mem::replace(&mut next, offsets.end), offsets.start);
+    }
+    assert_eq!(next, Offset(100));
 }
 
 fn a_push_can_be_conditional(engine: &str) {

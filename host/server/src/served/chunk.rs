@@ -121,12 +121,31 @@ impl<F: Format> Rendering<F> {
                     self.left.start = self.left.end.min(engine.next_offset()?).max(next);
                     break;
                 }
-                Ok(frames) => self.add_frames(frames)?,
+                Ok(frames) => {
+                    self.add_gaps_before(&frames, engine);
+                    self.add_frames(frames)?;
+                }
                 Err(error) if self.bytes == 0 => return Err(error.into()),
                 Err(_) => break,
             }
         }
         Ok(())
+    }
+
+    /// Adds the gaps between the chunk's last frame and `frames`, which an engine's read has skipped.
+    fn add_gaps_before(&mut self, frames: &Frames, engine: &dyn Engine) {
+        let first = (self.bytes > 0).then(|| frames.clone().next_frame()?.ok());
+        let end = first
+            .flatten()
+            .map_or(self.left.start, |it| it.offsets().start);
+        while self.left.start < end.min(self.left.end)
+            && let Some(gap) = engine.locate(self.left.start).ok().and_then(|it| it.gap)
+            && let last = gap.last.min(Offset(self.left.end.0 - 1))
+            && let Some(gap) = Gap::of(self.left.start..=last, gap.cause)
+            && self.admit(gap.to_frame().len(), gap.next())
+        {
+            self.format.add_gap(gap, &mut self.body);
+        }
     }
 
     /// Like [`Rendering::add_from`], but leaves out the offsets from `end` on.

@@ -91,6 +91,7 @@ impl Simulation {
                 Marks::default()
             },
             is_forgettable: false,
+            may_be_compacted: false,
             is_overridden: false,
             durability,
             born_ms: self.time.now_ms,

@@ -27,7 +27,8 @@ pub(super) struct Slot {
     pub(super) marks: Marks,
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
-    /// Whether a compaction allows that, once the later records of the same source are lost.
+    pub(super) may_be_compacted: bool,
+    /// Whether a compaction allows the server to forget the marks, once the later records of the source are lost.
     pub(super) is_overridden: bool,
     pub(super) durability: Durability,
     pub(super) born_ms: u64,
@@ -250,14 +251,17 @@ impl Log {
                 .any(|it| it.key == slot.key && it.condition != Condition::Removed);
             if slot.is_sound() && slot.key.is_some() && is_replaced {
                 slot.condition = Condition::Obsolete;
-                slot.is_overridden = slot.marks.shipped.is_some();
+                slot.may_be_compacted = true;
             }
+            slot.is_overridden |=
+                slot.may_be_compacted && later.iter().any(|it| it.marks.shipped.is_some());
         }
     }
 
     /// Notes that the server replays the log, in which compacted records have left no marks.
     pub(super) fn replay(&mut self) {
-        (self.slots.iter_mut()).for_each(|it| it.is_forgettable |= it.is_overridden);
+        (self.slots.iter_mut())
+            .for_each(|it| it.is_forgettable |= it.is_overridden && it.marks.shipped.is_some());
     }
 
     /// Notes that an answer has confirmed the whole log.

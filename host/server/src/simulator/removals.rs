@@ -160,7 +160,12 @@ impl Simulation {
                         matches!(it.condition, Condition::Removed | Condition::Obsolete)
                     };
                     // Each of the empty segments that must stay has at least one offset.
-                    let empty = log.slots[log.lowest..].iter().take_while(is_gone).count();
+                    let empty = log
+                        .slots
+                        .iter()
+                        .skip(log.lowest)
+                        .take_while(is_gone)
+                        .count();
                     log.removable = log.removable.max(log.lowest + empty.saturating_sub(32));
                 }
             });

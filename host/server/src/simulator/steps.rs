@@ -340,7 +340,7 @@ impl Simulation {
                 }
                 None => {
                     slot.condition = Condition::Removed;
-                    slot.is_overridden = slot.marks.shipped.is_some();
+                    slot.may_be_compacted = true;
                     if offset + 1 == next
                         || lines.peek().is_some_and(|it| it["offset"] == offset + 1)
                     {
