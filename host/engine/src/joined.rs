@@ -87,6 +87,8 @@ pub trait JoinedHome {
     fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
     /// Returns the version of the files. Fails with [`ErrorKind::NotFound`] if the home is pinned to a stream that is gone.
     fn version(&self) -> Result<u64>;
+    /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
+    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
     /// Replaces a file if the files still have this version.
     fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
     /// Erases the stream if its files still have this version.

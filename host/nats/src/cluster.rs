@@ -124,6 +124,9 @@ const NOT_STORED: u32 = 10077;
 const TOO_LARGE: &[u32] = &[10054, 10199];
 const NOT_CLUSTERED: u32 = 10074;
 
+/// The reason of a [`Fault::Transient`] whose request nobody has received.
+pub(super) const NO_RESPONDERS: &str = "no leader answers";
+
 impl NatsCluster {
     /// Connects to one of the comma-separated `urls`, such as `nats://user:password@10.0.0.7:4222,10.0.0.8:4222`. A
     /// user name without a password is sent as a token. The scheme `tls://` requires TLS. The client reconnects
@@ -230,7 +233,7 @@ impl NatsCluster {
         let answer = self.wait(time, self.client.send_request(subject, request));
         let answer = answer.ok_or_else(|| transient("the request timed out"))?;
         let answer = answer.map_err(|error| match error.kind() {
-            RequestErrorKind::NoResponders => transient("no leader answers"),
+            RequestErrorKind::NoResponders => transient(NO_RESPONDERS),
             _ => transient(&error.to_string()),
         })?;
         if answer.status.is_some_and(|status| !status.is_success()) {

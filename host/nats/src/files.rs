@@ -11,8 +11,8 @@ use serde_json::json;
 
 use super::{
     NatsCluster,
-    cluster::{Fault, WRONG_SEQUENCE},
-    jet_stream::{JetStream, Message, token},
+    cluster::{Fault, NO_RESPONDERS, WRONG_SEQUENCE},
+    jet_stream::{JetStream, Message, number_for, token},
     notices::{Notice, Notices, decoded},
 };
 use crate::{Error, ErrorKind, Result, random};
@@ -102,7 +102,12 @@ impl Files {
             Some(stream) => stream,
             None => {
                 let config = json!({"max_msgs_per_subject": 1});
-                let created = JetStream::create(&self.cluster, &self.prefix, random(), config)?;
+                let created = JetStream::create(
+                    &self.cluster,
+                    &self.prefix,
+                    number_for(&self.cluster, &self.prefix),
+                    config,
+                )?;
                 self.stream.get_or_init(|| created)
             }
         })
@@ -153,6 +158,24 @@ impl Files {
         Ok(last.map_or(0, |it| it.sequence))
     }
 
+    /// Returns the sequence of a file if that is higher than `sequence`.
+    pub(super) fn changed_after(
+        &self,
+        log: &str,
+        file: &str,
+        sequence: u64,
+    ) -> Result<Option<u64>> {
+        let Some(stream) = self.stream()? else {
+            return Ok(None);
+        };
+        self.cluster.retry(|| {
+            let found = stream.next(sequence + 1, &subject(log, file, 0))?;
+            // Fails if the leader that has answered is outdated.
+            stream.status()?;
+            Ok(found.map(|it| it.sequence))
+        })
+    }
+
     /// Writes a file if the log's files have this [version](Files::version), and returns the new one.
     pub(super) fn write_if(
         &self,
@@ -178,7 +201,11 @@ impl Files {
                     );
                     Err(Error::new(ErrorKind::Poisoned, message).into())
                 }
-                published => published.inspect_err(|_| is_in_doubt = true),
+                Err(Fault::Transient(why)) => {
+                    is_in_doubt |= why != NO_RESPONDERS;
+                    Err(Fault::Transient(why))
+                }
+                published => published,
             })?;
         self.announce(log);
         Ok(written)

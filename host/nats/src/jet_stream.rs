@@ -121,6 +121,14 @@ pub(super) fn token(text: &str) -> String {
     utf8_percent_encode(text, ENCODED).to_string()
 }
 
+/// Returns the number for a new stream that several clients may create at once. It is random, except among joined
+/// servers: NATS may accept two streams with the same subjects if they have different names and arrive together.
+pub(super) fn number_for(cluster: &NatsCluster, prefix: &str) -> u64 {
+    // This is the hash FNV-1a.
+    let add = |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    (cluster.member).map_or_else(random, |_| prefix.bytes().fold(0xcbf2_9ce4_8422_2325, add))
+}
+
 impl JetStream {
     pub(super) fn find(cluster: &NatsCluster, prefix: &str) -> Result<Option<Self>> {
         let name = cluster.retry(|| name_of(cluster, prefix))?;
@@ -128,7 +136,7 @@ impl JetStream {
     }
 
     /// Creates a stream from `config` plus the settings common to all streams. If another client creates the stream
-    /// first, returns that stream. `number` must be random.
+    /// first, returns that stream. `number` ends the name: see [`number_for`].
     pub(super) fn create(
         cluster: &NatsCluster,
         prefix: &str,
@@ -184,7 +192,7 @@ impl JetStream {
         }
     }
 
-    /// Returns the random number at the end of the stream's name.
+    /// Returns the number at the end of the stream's name.
     pub(super) fn number(&self) -> u64 {
         let number = self.name.rsplit('-').next().unwrap_or_default();
         u64::from_str_radix(number, 16).unwrap_or(0)

@@ -336,6 +336,10 @@ impl JoinedHome for Joined {
         Ok(version)
     }
 
+    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {
+        self.files().changed_after(&self.home.name, file, version)
+    }
+
     fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
         (self
             .files()

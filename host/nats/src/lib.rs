@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 pub use self::cluster::{NatsCluster, NatsOptions};
 use self::{
     files::Files,
-    jet_stream::{JetStream, Node, Status, token},
+    jet_stream::{JetStream, Node, Status, number_for, token},
     joined::Joined,
     log::NatsLog,
     notices::{Notice, Notices},
@@ -103,7 +103,7 @@ impl NatsHome {
                 if options.durability != Durability::Written {
                     self.check_syncs(self.files.cluster.options.in_memory, &[])?;
                 }
-                self.create(random())
+                self.create(number_for(&self.files.cluster, &self.prefix()))
             }
         }
     }

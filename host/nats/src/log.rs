@@ -52,12 +52,16 @@ impl NatsLog {
     pub(super) fn open(
         stream: JetStream,
         mode: Mode,
-        options: Options,
+        mut options: Options,
         syncs: Result<()>,
         report: OutageReporter,
     ) -> Result<Option<Self>> {
         let member = stream.cluster.member.filter(|_| mode == Mode::Write);
         let turns = member.map(|member| Turns::new(&stream, member));
+        // A buffered record may still lose its offset to another server's.
+        if member.is_some() && options.durability == Durability::Buffered {
+            options.durability = Durability::Synced;
+        }
         let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
         let open = || Writer::open(reader.clone(), options.clone(), counters.clone(), report);
         let writer = match mode {

@@ -2,6 +2,7 @@
 
 mod directory;
 pub(crate) mod disk;
+mod joined;
 mod json;
 mod open;
 
@@ -10,8 +11,11 @@ use std::{fmt, sync::Arc};
 use proglog::Options;
 pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
-pub(crate) use self::json::{corrected, sealed};
 pub use self::open::{EngineKind, open, open_telling};
+pub(crate) use self::{
+    joined::{Racing, until_won},
+    json::{corrected, sealed},
+};
 use crate::{Engine, Mode, Result};
 
 /// The storage location of a log. A server's home also holds the server's streams and the positions of named readers.

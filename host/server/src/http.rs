@@ -20,6 +20,7 @@ mod forwarded;
 mod grpc;
 mod health;
 mod http2;
+mod joined;
 mod observe;
 mod openapi;
 mod page;
@@ -163,6 +164,8 @@ struct Server {
     /// The log at `/`.
     root: Arc<ServedLog>,
     streams: Option<Arc<Streams>>,
+    /// Whether other servers answer for the same logs.
+    is_joined: bool,
     options: HttpOptions,
     tokens: Option<Arc<Verifier>>,
     tenants: Tenants,
@@ -185,6 +188,7 @@ impl Server {
         let home = streams.as_ref().map(|it| it.home().clone());
         let tokens = tokens.map(|it| Verifier::new(it, home.clone()));
         Arc::new(Self {
+            is_joined: streams.as_ref().is_some_and(|it| it.is_joined()),
             root: ServedLog::shared(engine, home),
             stopping: streams
                 .as_ref()

@@ -83,7 +83,7 @@ pub struct FormerTarget {
 }
 
 /// The request of a follower.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Request {
     /// Positions to store. The log's records take precedence.

@@ -7,6 +7,7 @@
 mod blocking_permit;
 mod body;
 mod chunk;
+mod joined;
 mod journal;
 mod journaling;
 mod live;
@@ -46,7 +47,10 @@ pub(crate) use self::{
     tail::Tail,
     writer::{Append, Appended, flush},
 };
-use self::{live::Rounds, open_logs::OpenLog, policy::NoPolicy, queue::Queue, writer::Writer};
+use self::{
+    joined::Joined, live::Rounds, open_logs::OpenLog, policy::NoPolicy, queue::Queue,
+    writer::Writer,
+};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
@@ -63,6 +67,8 @@ pub(crate) struct ServedLog {
     is_shared: bool,
     /// `None` for the log at `/`, and on NATS.
     member: Option<Member>,
+    /// Set if other servers append to the log too.
+    joined: Option<Box<Joined>>,
     queue: Queue<writer::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
@@ -193,11 +199,14 @@ impl ServedLog {
         } else {
             STREAM_CALLS_MAX
         };
+        let joined = home.as_ref().is_some_and(Home::is_joined);
+        let joined = joined.then(|| Joined::new(writer.policy.use_step()));
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             label,
             is_shared,
             member,
+            joined,
             queue: Queue::default(),
             writer: Mutex::new(writer),
             maintenance: Mutex::default(),
@@ -226,7 +235,7 @@ impl ServedLog {
             done.map_err(|error| match error.log_kind() {
                 // The stream was deleted while this request was in progress.
                 Some(ErrorKind::Closed) if !log.is_shared => log.gone(),
-                _ => error,
+                _ => log.unless_erased(error),
             })
         })
         .await
@@ -297,6 +306,10 @@ impl ServedLog {
     pub(crate) fn idle(&self) -> Duration {
         let used = Duration::from_millis(self.used_ms.load(Relaxed));
         self.created.elapsed().saturating_sub(used)
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.view.borrow().bounds.is_deleted
     }
 
     pub(crate) fn is_in_use(&self) -> bool {

@@ -8,6 +8,7 @@ mod config;
 mod create;
 mod forks;
 mod gaps;
+mod joined;
 pub(crate) mod offline;
 mod policy;
 mod redact;
@@ -39,12 +40,15 @@ pub(crate) use self::{
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     gaps::Gap,
+    joined::Need,
     settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,
     summary::Summarize,
 };
-use self::{accounts::Usage, clock::ServerClock, settings::Settings, stream::Origin};
+use self::{
+    accounts::Usage, clock::ServerClock, joined::Catalog, settings::Settings, stream::Origin,
+};
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
@@ -69,6 +73,8 @@ type NameHasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 pub struct Streams {
     settings: Arc<Settings>,
     named: Mutex<Named>,
+    /// Set if this server has joined others.
+    catalog: Option<Catalog>,
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
     hasher: RandomState,
@@ -126,6 +132,11 @@ impl Streams {
         journal: JournalLimits,
     ) -> Result<Self> {
         server.backend.take_over()?;
+        if let catalog @ Some(_) = Catalog::join(&server)? {
+            let mut streams = Self::unloaded(server, options, limits, journal);
+            streams.catalog = catalog;
+            return Ok(streams);
+        }
         let (streams, outage) = Self::load(server, options, limits, journal);
         outage.map_or(Ok(streams), Err)
     }
@@ -160,6 +171,7 @@ impl Streams {
                 state_bytes_max: AtomicU64::new(0),
             }),
             named: Mutex::default(),
+            catalog: None,
             damaged: Mutex::default(),
             hasher: RandomState::new(),
             changing: Mutex::default(),
@@ -391,6 +403,9 @@ impl Streams {
     }
 
     pub(crate) fn delete(&self, name: &str) -> Outcome<()> {
+        if self.is_joined() {
+            return self.delete_joined(name);
+        }
         self.change(|| {
             let found = self.named().get(name).cloned();
             match (self.get(name), found) {

@@ -188,9 +188,18 @@ pub(crate) fn open_to_serve(
     engine: &EngineArgs,
     directory: &Path,
     options: Options,
+    joins: bool,
 ) -> Result<(Box<dyn Engine>, Home), Failure> {
     let open = |home: &Home| home.open_telling(Mode::Write, options, note);
-    let (log, home) = open_in_home(engine, directory, open)?;
+    let (log, home) = if joins {
+        let home = engine
+            .home(directory)?
+            .to_joined()
+            .map_err(Failure::of_options)?;
+        (open(&home).map_err(Failure::of_options)?, home)
+    } else {
+        open_in_home(engine, directory, open)?
+    };
     if io::stderr().is_terminal() {
         note_if_new(&*log, directory);
     }

@@ -4,6 +4,7 @@
 mod engine;
 mod faults;
 mod jet_stream;
+mod joined;
 mod mirror;
 mod nodes;
 mod observer;

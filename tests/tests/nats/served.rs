@@ -6,7 +6,10 @@ use std::{
 };
 
 use proglog_tests::program::Running;
-use ureq::{Agent, http::Request};
+use ureq::{
+    Agent,
+    http::{Request, Response},
+};
 
 use crate::nodes::Nodes;
 
@@ -44,6 +47,17 @@ impl Served {
 
     /// Sends a request such as `POST /path`, and returns the status and the body of the answer.
     pub(crate) fn ask(&self, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, String) {
+        let answer = self.exchange(line, headers, body.as_bytes());
+        (answer.status().as_u16(), answer.into_body())
+    }
+
+    /// Like [`Served::ask`], but returns the whole answer.
+    pub(crate) fn exchange(
+        &self,
+        line: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Response<String> {
         let (method, path) = line.split_once(' ').unwrap();
         let mut request = Request::builder()
             .method(method)
@@ -54,11 +68,8 @@ impl Served {
         {
             request = request.header(*name, *value);
         }
-        let mut answer = self.agent.run(request.body(body).unwrap()).unwrap();
-        (
-            answer.status().as_u16(),
-            answer.body_mut().read_to_string().unwrap(),
-        )
+        let answer = self.agent.run(request.body(body).unwrap()).unwrap();
+        answer.map(|mut body| body.read_to_string().unwrap())
     }
 
     /// Sends a request that must succeed.

@@ -7,7 +7,7 @@ use super::{PRODUCERS_FRAMES, Writer, producers_start, remember_producers, remov
 use crate::{
     Error, ErrorKind, Result,
     block::{Block, Head, records},
-    cluster::Fault,
+    cluster::{Fault, NO_RESPONDERS},
 };
 
 #[derive(Default)]
@@ -134,12 +134,12 @@ impl Writer {
             remove_torn_tail(&self.reader.stream, bounds)?;
             self.race().is_torn = false;
         }
-        if self.race().is_in_doubt {
+        let published = self.publish();
+        if let Err(Fault::Transient(why)) = &published {
+            self.race().is_in_doubt |= why != NO_RESPONDERS;
             // Nobody answers a publish to a stream that was erased, so ask whether it exists.
             self.reader.stream.status()?;
         }
-        let published = self.publish();
-        self.race().is_in_doubt |= matches!(published, Err(Fault::Transient(_)));
         published
     }
 

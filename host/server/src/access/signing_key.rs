@@ -8,7 +8,11 @@ use ring::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, ErrorKind, Home, Result, home::sealed, lock};
+use crate::{
+    Error, ErrorKind, Home, Result,
+    home::{sealed, until_won},
+    lock,
+};
 
 /// Snapshots and mirrors leave this file out, so that a backup cannot sign tokens.
 const FILE: &str = "signing-key.json";
@@ -47,7 +51,18 @@ impl SigningKey {
         let Some(home) = self.home.as_ref().filter(|_| is_needed) else {
             return Ok(());
         };
-        let content = home.backend.read(FILE)?;
+        let stored = until_won(|| Self::read(home, creates))?;
+        // Another server may create the key at any time.
+        *is_missing = stored.is_none() && !home.is_joined();
+        if let Some(Stored { key }) = stored {
+            self.key
+                .get_or_init(|| hmac::Key::new(hmac::HMAC_SHA256, &key));
+        }
+        Ok(())
+    }
+
+    fn read(home: &Home, creates: bool) -> Result<Option<Stored>> {
+        let (version, content) = (home.version()?, home.backend.read(FILE)?);
         // The parser's message could quote a part of the key.
         let mut stored = content.and_then(|content| {
             let stored = home.parse_json::<Stored>(FILE, &content).ok();
@@ -60,13 +75,12 @@ impl SigningKey {
             let failed = || Error::new(ErrorKind::Io, "could not generate a signing key");
             let new = stored.insert(Stored::default());
             (SystemRandom::new().fill(&mut new.key)).map_err(|_| failed())?;
-            (home.backend).write_secret(FILE, &sealed(new).map_err(|_| failed())?)?;
+            let content = sealed(new).map_err(|_| failed())?;
+            match home.is_joined() {
+                true => home.write_if(FILE, &content, version)?,
+                false => home.backend.write_secret(FILE, &content)?,
+            }
         }
-        *is_missing = stored.is_none();
-        if let Some(Stored { key }) = stored {
-            self.key
-                .get_or_init(|| hmac::Key::new(hmac::HMAC_SHA256, &key));
-        }
-        Ok(())
+        Ok(stored)
     }
 }

@@ -29,13 +29,13 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, json, query::Query, records};
+use super::{call::Call, conditions, forwarded, joined, json, query::Query, records};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
     blocking,
     served::{Bounds, Chunk, Cursor},
-    streams::{OwnerKey, Stream, media_type},
+    streams::{Need, OwnerKey, Stream, media_type},
     tenant::{self, Work},
 };
 
@@ -86,11 +86,10 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .transpose()?;
     let is_json = match (&create.content_type, source) {
         (Some(given), _) => media_type(given) == "application/json",
-        (None, Some(source)) => call
-            .server
-            .streams()?
-            .get(source)
-            .is_ok_and(|it| it.is_json),
+        (None, Some(source)) => {
+            joined::confirm(&call.server, source, Need::end()).await?;
+            (call.server.streams()?.get(source)).is_ok_and(|it| it.is_json)
+        }
         (None, None) => false,
     };
     let (messages, memory) = call
@@ -225,6 +224,7 @@ fn list_visible(
         #[serde(skip_serializing_if = "Option::is_none")]
         next: Option<&'a str>,
     }
+    streams.confirm_all()?;
     let (all, damaged) = (
         streams.list(visible, limit.saturating_add(1)),
         streams.damaged_count(),

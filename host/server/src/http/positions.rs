@@ -1,9 +1,11 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
+use std::time::Instant;
+
 use axum::response::Response;
 
 use super::{call::Call, json};
-use crate::{Outcome, ServerError, positions, served::ServedLog};
+use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
 
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;
@@ -22,20 +24,32 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
             ))
         })
     };
-    let (request, _memory) = call.parse(body, false, parse).await?;
+    let (request, _memory): (positions::Request, _) = call.parse(body, false, parse).await?;
     let is_json = stream.as_ref().is_some_and(|it| it.is_json);
-    let exchange = move |log: &ServedLog| {
+    let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Excludes cuts and other exchanges. Appends continue.
         let _alone = log.pause_maintenance();
+        let version = log.readers.home().map_or(Ok(0), Home::version)?;
+        if log.is_joined() {
+            // The end must not be older than the file.
+            log.confirm(Instant::now(), false)?;
+        }
         let (response, changed) = log.inspect(|engine, _| {
-            let end = engine.next_offset()?;
+            let end = engine
+                .joined()
+                .map_or_else(|| engine.next_offset(), |it| Ok(it.published()))?;
             if engine.durable_offset()? < end {
                 log.flush()?;
             }
             let home = log.readers.home();
             let stored_id = |id: &str| owner.producer_id(id.into()).ok();
             Ok(positions::update(
-                engine, end, home, request, now_ms, &stored_id,
+                engine,
+                end,
+                home,
+                request.clone(),
+                now_ms,
+                &stored_id,
             )?)
         })?;
         if let Some(changed) = changed {
@@ -45,11 +59,12 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
                     .len();
                 stream.count_positions(bytes)?;
             }
-            log.readers.write_beside(positions::FILE, &changed)?;
+            log.readers
+                .write_beside(positions::FILE, &changed, version)?;
         }
         Ok(response)
     };
-    let mut response = log.call(exchange).await?;
+    let mut response = log.call(move |log| until_won(|| exchange(log))).await?;
     response.is_json = is_json;
     json(&response)
 }

@@ -22,6 +22,7 @@ use crate::{
     Copies, Engine, Outcome, ServerError,
     access::{Owner, Right, while_valid},
     budget::BUDGET,
+    home::until_won,
     posted::PostedRecord,
     served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
     streams::{Effect, is_reserved, without_state},
@@ -192,7 +193,8 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         })
         .await?;
     if let Some(next) = skip_to {
-        log.call(move |log| log.mutate(Change::Skip, |engine| engine.skip_to_because(next, cause)))
+        let skip = move |engine: &dyn Engine| engine.skip_to_because(next, cause);
+        log.call(move |log| until_won(|| log.mutate(Change::Skip, skip)))
             .await?;
     }
     let offsets = if records.is_empty() {
@@ -202,7 +204,16 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
                 .next_offset()
                 .and_then(|next| engine.sync().map(|()| next..next))?)
         };
-        log.call(move |log| log.inspect(sync)).await?
+        let in_turn = move |log: &ServedLog| {
+            log.commit(0, |it| {
+                it.confirm(|engine, _| sync(engine, Bounds::default()))
+            })?
+        };
+        log.call(move |log| match log.is_joined() {
+            true => until_won(|| in_turn(log)),
+            false => log.inspect(sync),
+        })
+        .await?
     } else {
         let appended = log
             .append(
@@ -288,9 +299,8 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
         let copies = match (offsets, stream) {
             ((Some(offset), None, None), _) => {
                 streams.with_space(|| {
-                    log.mutate(Change::RemoveBefore(offset), |engine| {
-                        engine.truncate_before(offset)
-                    })
+                    let remove = |engine: &dyn Engine| engine.truncate_before(offset);
+                    until_won(|| log.mutate(Change::RemoveBefore(offset), remove))
                 })?;
                 None
             }

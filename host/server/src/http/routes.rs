@@ -15,7 +15,7 @@ use super::grpc;
 use super::{
     Server, access, admission, book,
     call::{Call, Params},
-    durable, health, openapi, page, positions, readers, records, summaries, tokens,
+    durable, health, joined, openapi, page, positions, readers, records, summaries, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -27,6 +27,8 @@ pub(super) struct Route {
     /// route public.
     rights: Option<&'static [Right]>,
     handler: fn(Call) -> Answer,
+    /// Takes the place of `handler` on a joined server.
+    joined: fn(Call) -> Answer,
     pub(super) description: &'static str,
 }
 
@@ -49,6 +51,7 @@ macro_rules! routes {
             path: $path,
             rights: $rights,
             handler: |call| Box::pin($handler(call)),
+            joined: |call| joined::answer(call, |call| Box::pin($handler(call))),
             description: $description,
         }),*]
     };
@@ -192,7 +195,12 @@ impl Route {
     /// Calls the handler if the request's caller has the right.
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
-        Ok(admission::admit(call, self.handler))
+        let handler = if call.server.is_joined {
+            self.joined
+        } else {
+            self.handler
+        };
+        Ok(admission::admit(call, handler))
     }
 
     fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {

@@ -162,6 +162,7 @@ impl ServedLog {
     pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
         let readers = &self.rounds.audience().readers;
         readers.fetch_add(1, SeqCst);
+        self.keep();
         Waiting {
             readers,
             _counted: Counted::new(&METRICS.readers_waiting),

@@ -1,6 +1,6 @@
 //! The rules that a stream adds to a served log.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{io, ops::Range, sync::Arc, time::Duration};
 
 use proglog::{Durability, Offset, Options, ProducerLast};
 
@@ -62,6 +62,24 @@ pub(crate) trait Policy: Send {
     /// may have seen, are about to be reused.
     fn begin_life(&mut self, _engine: &dyn Engine, _end: Offset) -> Outcome<()> {
         Ok(())
+    }
+
+    /// Applies the records that other servers have appended. Returns `false` if the policy must recover instead.
+    fn follow(&mut self, _engine: &dyn Engine) -> Outcome<bool> {
+        Ok(true)
+    }
+
+    /// Reads what other servers have changed in the metadata files.
+    fn follow_metadata(&mut self, _engine: &dyn Engine) -> Outcome<()> {
+        Ok(())
+    }
+
+    /// Ends a joined server's commit. Reverts its appends from this offset on, which were not stored.
+    fn forget_from(&mut self, _offset: Offset) {}
+
+    /// For a log with a time to live, returns how often joined servers share that they use it.
+    fn use_step(&self) -> Option<Duration> {
+        None
     }
 
     /// Called once per commit, before any of its requests is checked.

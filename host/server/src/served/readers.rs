@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     mem,
-    sync::{Arc, Mutex, OnceLock, mpsc},
+    sync::{Arc, Mutex, OnceLock},
 };
 
 use proglog::Offset;
@@ -13,6 +13,7 @@ use super::{Cursor, ServedLog};
 use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
     access::{sha256, split_owner},
+    home::until_won,
     lock,
     quota::{exceeded, noun, raise},
 };
@@ -35,7 +36,7 @@ pub(crate) struct Readers {
 }
 
 type Positions = BTreeMap<String, Position>;
-type Apply = Box<dyn FnOnce(&mut Positions) -> Result<()> + Send>;
+type Apply = Box<dyn Fn(&mut Positions) -> Result<()> + Send>;
 
 struct Edit {
     apply: Apply,
@@ -111,10 +112,13 @@ impl Readers {
 
     /// Returns whether the file is known to have the positions that are in memory.
     pub(super) fn are_stored(&self) -> bool {
-        *lock(&self.file) == FileState::Current
+        *lock(&self.file) == FileState::Current || self.home.as_ref().is_some_and(Home::is_joined)
     }
 
     pub(crate) fn all(&self) -> Result<Arc<Positions>> {
+        if let Some(home) = self.home.as_ref().filter(|it| it.is_joined()) {
+            return Ok(Arc::new(home.read_json(FILE)?.unwrap_or_default()));
+        }
         let positions = &mut *lock(&self.positions);
         if let (None, Some(home)) = (&positions, &self.home) {
             *positions = Some(Arc::new(home.read_json(FILE)?.unwrap_or_default()));
@@ -149,11 +153,16 @@ impl Readers {
         }
     }
 
-    /// Replaces another metadata file of the log, unless the log was closed for good.
-    pub(crate) fn write_beside(&self, file: &str, content: &impl Serialize) -> Result<()> {
+    /// Replaces another metadata file of the log like [`Home::write_if`], unless the log was closed for good.
+    pub(crate) fn write_beside(
+        &self,
+        file: &str,
+        content: &impl Serialize,
+        version: u64,
+    ) -> Result<()> {
         let state = lock(&self.file);
         match self.home.as_ref().filter(|_| *state != FileState::Closed) {
-            Some(home) => home.write_json(file, content).map(drop),
+            Some(home) => home.write_json_if(file, content, version).map(drop),
             None => Err(proglog::Error::Closed.into()),
         }
     }
@@ -164,10 +173,7 @@ impl Readers {
     }
 
     /// Changes the positions durably. Readers see the change only once it is stored.
-    fn edit(
-        &self,
-        apply: impl FnOnce(&mut Positions) -> Result<()> + Send + 'static,
-    ) -> Result<()> {
+    fn edit(&self, apply: impl Fn(&mut Positions) -> Result<()> + Send + 'static) -> Result<()> {
         let (apply, result) = (Box::new(apply), Arc::new(OnceLock::new()));
         lock(&self.edits).push(Edit {
             apply,
@@ -179,12 +185,9 @@ impl Readers {
                 .into_iter()
                 .map(|it| (it.apply, it.result))
                 .unzip();
-            let applied = self.write(file, |positions| {
-                applies
-                    .into_iter()
-                    .map(|apply| apply(positions))
-                    .collect::<Vec<_>>()
-            });
+            let apply =
+                |positions: &mut _| Vec::from_iter(applies.iter().map(|apply| apply(positions)));
+            let applied = until_won(|| self.write(file, apply));
             for (at, result) in results.iter().enumerate() {
                 result.get_or_init(|| {
                     applied
@@ -208,6 +211,7 @@ impl Readers {
         if *file == FileState::Closed {
             return Err(proglog::Error::Closed.into());
         }
+        let version = self.home.as_ref().map_or(Ok(0), Home::version)?;
         let before = self.all()?;
         let mut positions = Positions::clone(&before);
         let changed = change(&mut positions);
@@ -217,9 +221,9 @@ impl Readers {
             .filter(|_| positions != *before || *file == FileState::Unknown)
         {
             *file = FileState::Unknown;
-            home.write_json(FILE, &positions)?;
+            home.write_json_if(FILE, &positions, version)?;
             *file = FileState::Current;
-            *lock(&self.positions) = Some(Arc::new(positions));
+            *lock(&self.positions) = (!home.is_joined()).then(|| Arc::new(positions));
         }
         Ok(changed)
     }
@@ -247,7 +251,8 @@ impl ServedLog {
             Ok(bounds.cuts)
         })?;
         let log = self.this.clone();
-        let (refuse, refusal) = mpsc::channel();
+        let refusal = Arc::new(Mutex::new(None));
+        let refuse = Arc::clone(&refusal);
         self.readers.edit(move |positions| {
             if log
                 .upgrade()
@@ -259,23 +264,24 @@ impl ServedLog {
                 ));
             }
             let known = positions.get(&reader).map(|it| Ok(it.owner));
-            match known.unwrap_or_else(|| quota.admit(positions)) {
+            *lock(&refuse) = match known.unwrap_or_else(|| quota.admit(positions)) {
                 Ok(owner) => {
                     let (offset, stored_ms) = (cursor.offset, now_ms);
                     positions.insert(
-                        reader,
+                        reader.clone(),
                         Position {
                             offset,
                             stored_ms,
                             owner,
                         },
                     );
+                    None
                 }
-                Err(error) => drop(refuse.send(error)),
-            }
+                Err(error) => Some(error),
+            };
             Ok(())
         })?;
-        refusal.try_recv().map_or(Ok(()), Err)
+        lock(&refusal).take().map_or(Ok(()), Err)
     }
 }
 

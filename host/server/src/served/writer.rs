@@ -16,8 +16,8 @@ use super::{
     queue::{Queue, Worker, submit},
 };
 use crate::{
-    Engine, Error, ErrorKind, Outcome, Result, ServerError, budget::Share, lock, metrics::METRICS,
-    posted::PostedRecord,
+    Engine, Error, ErrorKind, Outcome, Result, ServerError, budget::Share, home::Racing, lock,
+    metrics::METRICS, posted::PostedRecord,
 };
 
 /// The approximate size of a record without its value, key and headers.
@@ -176,9 +176,17 @@ impl Commit<'_> {
     }
 
     fn try_append(&mut self, request: &Append) -> Outcome<Appended> {
+        // A recovery may follow the log, and so hide a race that this commit has lost.
+        if self.log.is_joined() && self.writer.generation.is_none() {
+            return Err(self.writer.failure.clone().unwrap_or_else(reopened).into());
+        }
         let (log, open) = (self.log, self.log.ready(self.writer)?);
         let engine = open.engine();
         let mut options = request.options;
+        // A buffered record may still lose its offset to another server's.
+        if log.is_joined() && options.durability == Some(Durability::Buffered) {
+            options.durability = Some(Durability::Synced);
+        }
         let wanted = *options
             .durability
             .get_or_insert_with(|| self.writer.policy.durability(engine));
@@ -331,17 +339,37 @@ impl ServedLog {
     }
 
     /// Runs `appends`, and makes its records durable with one sync. `requests` is the number of requests in the commit.
-    /// After an error, any of the records may be missing.
+    /// After an error, any of the records may be missing. On a joined server the error may be a lost race.
     pub(crate) fn commit<T>(
         &self,
         requests: usize,
         appends: impl FnOnce(&mut Commit<'_>) -> T,
     ) -> Outcome<T> {
-        let (writer, began) = (&mut *lock(&self.writer), Instant::now());
-        let had_failed = writer.failure.is_some();
-        if writer.is_deleted {
-            return Err(self.gone());
+        self.commit_with(&mut lock(&self.writer), requests, appends)
+    }
+
+    pub(super) fn commit_with<T>(
+        &self,
+        writer: &mut Writer,
+        requests: usize,
+        appends: impl FnOnce(&mut Commit<'_>) -> T,
+    ) -> Outcome<T> {
+        match self.is_joined() {
+            _ if writer.is_deleted => Err(self.gone()),
+            true => self.in_turn(writer, |writer| {
+                self.commit_alone(writer, requests, appends)
+            }),
+            false => self.commit_alone(writer, requests, appends),
         }
+    }
+
+    fn commit_alone<T>(
+        &self,
+        writer: &mut Writer,
+        requests: usize,
+        appends: impl FnOnce(&mut Commit<'_>) -> T,
+    ) -> Outcome<T> {
+        let (had_failed, began) = (writer.failure.is_some(), Instant::now());
         // Open the log here, so that a failure ends the whole commit instead of recurring for each request.
         self.ready(writer)?;
         writer.policy.begin_commit();
@@ -381,6 +409,7 @@ impl ServedLog {
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
         let mut writer = lock(&self.writer);
+        self.follow(&mut writer)?;
         let open = self.ready(&mut writer)?;
         let engine = open.engine();
         let is_cut = matches!(change, Change::CutAfter(_));
@@ -441,6 +470,10 @@ impl ServedLog {
 
     /// Makes all records as durable as the engine can. After a failure, the next call opens the log again.
     pub(crate) fn flush(&self) -> Outcome<()> {
+        // A joined server stores the records of each commit.
+        if self.is_joined() {
+            return Ok(());
+        }
         let writer = &mut *lock(&self.writer);
         let flushed = self
             .ready(writer)
@@ -459,7 +492,8 @@ impl ServedLog {
         };
         let writer = &mut *lock(&self.writer);
         if is_due || writer.policy.needs_maintenance() {
-            let done = self.ready(writer).and_then(|open| {
+            let open = self.follow(writer).and_then(|()| self.ready(writer));
+            let done = open.and_then(|open| {
                 let done = writer.policy.maintain(open.engine());
                 self.publish(writer)?;
                 done
@@ -490,7 +524,9 @@ impl ServedLog {
     /// Logs an error from background work, which no client would see.
     pub(super) fn report(&self, writer: &mut Writer, outcome: &Outcome<()>) {
         writer.note(outcome);
-        if let Err(ServerError::Log(error)) = outcome {
+        if let Err(ServerError::Log(error)) = outcome
+            && !error.is_lost_race()
+        {
             tracing::warn!("{}: {error}", self.label);
         }
     }
@@ -544,7 +580,8 @@ impl ServedLog {
     /// Starts a new life (a generation of offsets) if offsets may be reused, so that readers cannot mistake new records
     /// for ones they have already seen.
     pub(super) fn settle(&self, writer: &mut Writer, engine: &dyn Engine) -> Outcome<()> {
-        if !writer.is_settled {
+        // Joined servers show no offset that can be reused.
+        if !writer.is_settled && !self.is_joined() {
             let end = engine.next_offset()?;
             self.readers.move_back_to(end)?;
             writer.policy.begin_life(engine, end)?;
@@ -619,6 +656,12 @@ impl Worker for ServedLog {
             let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
             return jobs.into_iter().for_each(submit);
         }
+        if self.is_joined() {
+            if self.race(jobs) {
+                self.maintain(false);
+            }
+            return self.limit_engine_memory();
+        }
         let mut answers = Vec::with_capacity(jobs.len());
         let committed = self.commit(jobs.len(), |commit| {
             answers.extend(jobs.iter().map(|job| commit.append(&job.request)));
@@ -653,7 +696,7 @@ pub(crate) fn flush(engine: &dyn Engine) -> Result<()> {
     }
 }
 
-fn reopened() -> Error {
+pub(super) fn reopened() -> Error {
     let message = "the log failed and was reopened during this request; the records may be missing, so send them again";
     Error::new(ErrorKind::Poisoned, message)
 }

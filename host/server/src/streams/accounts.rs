@@ -294,6 +294,10 @@ impl Streams {
         (bytes, is_fork): (u64, bool),
         threads: &Arc<Semaphore>,
     ) -> Outcome<()> {
+        if self.must_count_for(owner) {
+            let this = Arc::clone(self);
+            blocking::run(threads, move || this.count_all()).await?;
+        }
         let account = self.settings.accounts.of(owner);
         let quota = self.quotas().of(&account.owner);
         let has_slot = (account.check_slots(&lock(&account.slots), quota, is_fork)).is_ok();
@@ -318,6 +322,7 @@ impl Streams {
             let mut reviewed = lock(&account.reviewed);
             let must_measure = account.must_be_measured(this.quotas().of(&account.owner));
             if must_measure || is_due(*reviewed) {
+                this.confirm_all()?;
                 let streams = lock(&account.slots).streams.clone();
                 for stream in streams.iter().filter_map(Weak::upgrade) {
                     // Ignore errors: `tidy` tries again, and reports them.

@@ -3,6 +3,8 @@
 //! The state results from replaying all effects in offset order, including the effects of removed records. With a
 //! checkpoint, only the records after it need to be read.
 
+mod joined;
+
 use std::ops::Range;
 
 use proglog::Offset;
@@ -114,7 +116,8 @@ impl Checkpoint {
         })?;
         earlier.for_each(|effect| this.state.apply(effect));
         damage.inspect(|error| METRICS.report_damage(&home.to_string(), error));
-        if is_revised || absent > 0 {
+        // Joined servers must agree on the revision, so they take it from the file.
+        if (is_revised || absent > 0) && !home.is_joined() {
             this.revise();
         }
         Ok(this)
@@ -206,10 +209,23 @@ impl Checkpoint {
 
     /// Makes the log's records durable, then writes the file durably.
     pub(super) fn store(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
+        if home.is_joined() {
+            return self.store_joined(engine, home);
+        }
         let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
         if engine.durable_offset()? < end {
             flush(engine)?;
         }
+        self.tidy(lowest);
+        (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
+        self.revision.measure(engine)?;
+        self.file_bytes = home.write_json(FILE, self)?;
+        self.is_stale = false;
+        Ok(())
+    }
+
+    /// Drops the producers and removed effects that are no longer needed.
+    fn tidy(&mut self, lowest: Offset) {
         self.state.limit_producers();
         let removed = self.removed.get_or_insert_default();
         removed.sort_by_key(|it| it.offset);
@@ -226,11 +242,6 @@ impl Checkpoint {
                     .is_some_and(|it| self.state.last_seq(&it.id).is_some())
         });
         removed.append(&mut above);
-        (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
-        self.revision.measure(engine)?;
-        self.file_bytes = home.write_json(FILE, self)?;
-        self.is_stale = false;
-        Ok(())
     }
 }
 
@@ -245,6 +256,11 @@ impl Stream {
     /// Stores the effects of the source's removed records in this copy of the stream. Ignores effects at offsets where
     /// the copy has a record.
     pub(crate) fn adopt_effects(&self, mut effects: Vec<Effect>) -> Outcome<()> {
+        if self.file.home.is_joined() {
+            let message = "servers with --join cannot import the state of removed records; import through a single server";
+            let error = ServerError::protocol(501, "unsupported", message);
+            return (effects.iter().find(|it| !it.is_none())).map_or(Ok(()), |_| Err(error));
+        }
         let adopt = |engine: &dyn Engine| {
             let (home, own, next) = (
                 &self.file.home,

@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    num::NonZero,
     ops::Range,
     sync::{
         Arc, Mutex,
@@ -63,6 +64,9 @@ pub(crate) struct Config {
     /// The record that is being redacted in the stream and its forks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) redacting: Option<Box<Intent>>,
+    /// Identifies the log and the era of joined servers in which the latest life began.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) binding: Option<NonZero<u64>>,
     #[serde(default)]
     pub(super) lives: Lives,
 }
@@ -107,6 +111,11 @@ impl ConfigFile {
 
     pub(super) fn get(&self) -> Arc<Config> {
         lock(&self.stored).clone()
+    }
+
+    /// Adopts a configuration that the file has.
+    pub(super) fn set(&self, config: Config) {
+        *lock(&self.stored) = Arc::new(config);
     }
 
     /// Changes the file durably. After an error, the file may have the old or the new content.
@@ -260,6 +269,7 @@ impl Config {
             own_start: None,
             cutting: None,
             redacting: None,
+            binding: None,
             lives: Lives::default(),
         }
     }

@@ -11,18 +11,22 @@ use proglog::{
     AppendOptions, Clock, Durability, Frame, Frames, Header, NewRecord, Offset, Options, Record,
     Sequencer,
 };
+use proglog_engine::joined::lost_race;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
     Config, Effect, Expiry, OwnerKey, Stream, StreamRetention, Streams,
     accounts::Usage,
     config::{Fork, home_of, media_type},
+    joined::{Need, add_fork, binding},
+    policy::as_race,
     stream::Origin,
 };
 use crate::{
-    Engine, Home, Outcome, Result, ServerError, blocking,
+    Engine, ErrorKind, Home, Outcome, Result, ServerError, blocking,
     budget::Share,
     copy::copy_portion,
+    home::until_won,
     lock,
     metrics::METRICS,
     posted::PostedRecord,
@@ -35,6 +39,7 @@ const ANY_BYTES: &str = "application/octet-stream";
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// A request to create a stream.
+#[derive(Clone)]
 pub(crate) struct Create {
     /// If `None`, a fork gets the type of its source, and any other stream gets `application/octet-stream`.
     pub(crate) content_type: Option<String>,
@@ -46,6 +51,7 @@ pub(crate) struct Create {
     pub(crate) owner: Option<OwnerKey>,
 }
 
+#[derive(Clone)]
 pub(crate) struct ForkFrom {
     pub(crate) name: String,
     /// `None` for the end of the source.
@@ -151,15 +157,12 @@ impl Streams {
 
     fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
         let home = self.home_for(name)?;
+        if self.is_joined() {
+            return self.create_joined(name, &home, &create);
+        }
         let (stream, is_new) = self.change(|| {
             if let Some(stream) = self.existing(name, &home)? {
-                let is_same = is_like(&stream.config, &create)
-                    && create.is_closed == stream.log().current_bounds()?.closed_at.is_some();
-                return if is_same {
-                    Ok((stream, false))
-                } else {
-                    Err(ServerError::Exists)
-                };
+                return bounds_if_like(&stream, &create).map(|_| (stream, false));
             }
             let stream = self.build(name, home, create)?;
             self.named().insert(name.to_owned(), Arc::clone(&stream));
@@ -169,6 +172,47 @@ impl Streams {
         let _in_use = is_new.then(|| stream.log().in_use());
         let bounds = stream.log().current_bounds()?;
         Ok((stream, bounds, is_new))
+    }
+
+    /// Creates a stream beside other servers. Only the lease on its name decides, so nothing is asked beforehand.
+    fn create_joined(&self, name: &str, home: &Home, create: &Create) -> Outcome<Created> {
+        let mut may_exist = self.named().contains_key(name);
+        until_won(|| {
+            let is_confirmed = std::mem::replace(&mut may_exist, true);
+            if is_confirmed {
+                self.confirm(name, Need::end())?;
+                match self.get(name) {
+                    Ok(stream) => {
+                        return bounds_if_like(&stream, create).map(|it| (stream, it, false));
+                    }
+                    Err(ServerError::Deleted) => return Err(ServerError::NameInUse),
+                    Err(ServerError::NoSuchStream) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if let Some(source) = &create.fork {
+                let need = Need {
+                    with_metadata: true,
+                    ..Need::end()
+                };
+                self.confirm(&source.name, need)?;
+            }
+            let stream = self.build(name, home.clone(), create.clone());
+            let stream = stream.map_err(|error| match error.log_kind() {
+                // The source was erased meanwhile.
+                Some(ErrorKind::NotFound) => lost_race().into(),
+                // A refusal does not apply if the stream exists.
+                None if !is_confirmed => lost_race().into(),
+                _ => as_race(error),
+            })?;
+            let (config, mut bounds) = (&stream.config, Bounds::default());
+            bounds.next = config.sub_offsets().end.plus(create.messages.len() as u64);
+            bounds.closed_at = create.is_closed.then_some(bounds.next);
+            bounds.lives = Arc::new(config.lives.clone());
+            (config.expiry.ttl_seconds).inspect(|&ttl| stream.lasts_for(Duration::from_secs(ttl)));
+            self.cache(Arc::clone(&stream));
+            Ok((stream, bounds, true))
+        })
     }
 
     /// Returns the home of a new stream, or the reason why no stream of this name can be created.
@@ -221,6 +265,7 @@ impl Streams {
         let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
         let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
         config.owner = create.owner;
+        config.binding = binding(&home, config.id);
         let mut inherited_part = Vec::new();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
             if create
@@ -298,6 +343,7 @@ impl Streams {
         requests: &[Append],
     ) -> Outcome<()> {
         if let Some(source) = source {
+            add_fork(self.home(), config)?;
             source.log().inspect(|engine, bounds| {
                 self.copy(source, engine, home, config)?;
                 source.bequeath_summary(&bounds, config.own_start(), home)
@@ -341,6 +387,7 @@ impl Streams {
         }
         while copy.next_offset()? < end {
             copy_portion(engine, &*copy, end)?;
+            home.joined().map_or(Ok(()), |it| it.renew())?;
         }
         Ok(copy.close()?)
     }
@@ -370,6 +417,13 @@ fn first_request(messages: Vec<Vec<u8>>, closes: bool) -> Append {
         records: effect.into_records(messages),
         ..Append::default()
     }
+}
+
+/// Returns the bounds of an existing stream. Fails unless it is the stream that `create` asks for.
+fn bounds_if_like(stream: &Stream, create: &Create) -> Outcome<Bounds> {
+    let bounds = is_like(&stream.config, create).then(|| stream.log().current_bounds());
+    let bounds = bounds.transpose()?;
+    (bounds.filter(|it| it.closed_at.is_some() == create.is_closed)).ok_or(ServerError::Exists)
 }
 
 /// Returns whether the settings in `create` match the existing stream's `config`.

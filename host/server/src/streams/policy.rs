@@ -1,13 +1,18 @@
 //! The [`Policy`] of a stream: tracks its producers and closed state, and enforces its limits and retention.
 
+mod joined;
+
 use std::{
     io,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
 use proglog::{Durability, GapCause, Offset, Options, ProducerLast, Retention};
 
+use self::joined::Following;
+pub(super) use self::joined::{as_race, use_step};
 use super::{
     Settings,
     checkpoint::{Checkpoint, fingerprint},
@@ -52,6 +57,8 @@ pub(super) struct StreamPolicy {
     bytes_since_retention: u64,
     /// Whether the disk was full when the current commit began.
     is_disk_full: bool,
+    /// Set on a joined server, once the state is loaded.
+    following: Option<Box<Following>>,
 }
 
 impl StreamPolicy {
@@ -71,6 +78,7 @@ impl StreamPolicy {
             bytes_since_retention: 0,
             is_disk_full: false,
             settings,
+            following: None,
         }
     }
 
@@ -138,7 +146,9 @@ impl StreamPolicy {
 
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
         self.bytes_since_retention = 0;
-        if *retention != Retention::new() {
+        if let Some(log) = engine.joined().filter(|_| *retention != Retention::new()) {
+            self.retain_joined(engine, log, retention)?;
+        } else if *retention != Retention::new() {
             let (retention, now_ms) = self.settings.clock.guard(retention);
             self.prepare(
                 engine,
@@ -155,8 +165,11 @@ impl StreamPolicy {
         let (segments, lowest) = (engine.segments()?, engine.lowest_offset()?);
         if self.summary_offset().is_some_and(|it| it < lowest) {
             self.summary = None;
-            // Ignore errors: the lowest offset never falls, so the summary stays void.
-            let _ = self.file.home.backend.remove(summary::FILE);
+            // Another server may have replaced the file.
+            if self.following.is_none() {
+                // Ignore errors: the lowest offset never falls, so the summary stays void.
+                let _ = self.file.home.backend.remove(summary::FILE);
+            }
         }
         self.next = engine.next_offset()?;
         if self.config.cutting.is_some() && self.summary_offset() > Some(self.next) {
@@ -248,9 +261,9 @@ impl Policy for StreamPolicy {
         }
         self.file.check_in_place()?;
         self.file.catch_up()?;
-        Ok(self
-            .settings
-            .open(&self.file.home, &self.config, Offset(0))?)
+        let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
+        self.file.bind(&*engine, &self.settings.clock)?;
+        Ok(engine)
     }
 
     fn durability(&self, _: &dyn Engine) -> Durability {
@@ -262,7 +275,11 @@ impl Policy for StreamPolicy {
         if let Some(Intent {
             offset: end,
             record,
-        }) = self.config.cutting.as_deref()
+        }) = self
+            .config
+            .cutting
+            .as_deref()
+            .filter(|_| engine.joined().is_none())
         {
             if engine.next_offset()? > *end
                 && fingerprint(engine, *end)?.is_none_or(|now| Some(now) == *record)
@@ -273,8 +290,12 @@ impl Policy for StreamPolicy {
                 engine.skip_to_because(*end, GapCause::Skipped)?;
             }
         }
-        self.checkpoint =
-            Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
+        if let Some(log) = engine.joined() {
+            self.load_joined(engine, log)?;
+        } else {
+            self.checkpoint =
+                Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
+        }
         if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
         {
             let message = format!(
@@ -367,6 +388,22 @@ impl Policy for StreamPolicy {
         self.file.mark_stored();
     }
 
+    fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
+        self.follow_records(engine)
+    }
+
+    fn follow_metadata(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.follow_files(engine)
+    }
+
+    fn forget_from(&mut self, offset: Offset) {
+        self.undo_from(offset);
+    }
+
+    fn use_step(&self) -> Option<Duration> {
+        self.config.expiry.ttl_seconds.map(use_step)
+    }
+
     fn begin_commit(&mut self) {
         self.is_disk_full = self.settings.is_disk_full();
     }
@@ -439,6 +476,9 @@ impl Policy for StreamPolicy {
                 .skip(without_effect)
             {
                 last = Effect::of_posted(Offset(offset), record);
+                if let Some(following) = &mut self.following {
+                    following.undo.push(self.checkpoint.state.before(&last));
+                }
                 self.checkpoint.state.apply(last.clone());
             }
             if last.producer.is_some() {
@@ -458,6 +498,9 @@ impl Policy for StreamPolicy {
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
+        if self.following.is_some() {
+            return self.prepare_joined(engine, change);
+        }
         if matches!(change, Change::Compact) && self.compacts_itself() {
             begin_segment(engine)?;
         }
@@ -486,6 +529,9 @@ impl Policy for StreamPolicy {
     }
 
     fn finish(&mut self, engine: &dyn Engine, change: Change) -> Outcome<()> {
+        if self.following.is_some() {
+            return self.finish_joined(engine, change);
+        }
         match change {
             Change::Redact(_) | Change::Skip => self.checkpoint.revise(),
             Change::Compact => {

@@ -20,6 +20,10 @@ impl Streams {
         offset: Offset,
         visible: impl Fn(&str) -> bool,
     ) -> Outcome<Copies> {
+        if self.is_joined() {
+            let message = "NATS cannot remove a single record; to withdraw a summary, send DELETE /v1/summary/NAME";
+            return Err(Error::new(ErrorKind::Unsupported, message).into());
+        }
         // A stream can store only one pending redaction at a time.
         if stream
             .file

@@ -72,7 +72,15 @@ pub(super) struct State {
     stream_seq: Option<String>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+/// What an effect replaces in the state.
+pub(super) struct Undo {
+    pub(super) offset: Offset,
+    closed: Option<Closed>,
+    producer: Option<(String, Option<Progress>)>,
+    stream_seq: Option<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
 struct Closed {
     by: Option<ProducerSeq>,
     /// The offset after the last message.
@@ -278,6 +286,26 @@ impl State {
                 *last = progress;
             }
         }
+    }
+
+    /// Returns what reverts an effect that is applied next.
+    pub(super) fn before(&self, effect: &Effect) -> Undo {
+        let id = effect.producer.as_ref().map(|it| &it.id);
+        Undo {
+            offset: effect.offset,
+            closed: self.closed.clone(),
+            producer: id.map(|id| (id.clone(), self.producers.get(id).copied())),
+            stream_seq: self.stream_seq.clone(),
+        }
+    }
+
+    pub(super) fn undo(&mut self, undo: Undo) {
+        (self.closed, self.stream_seq) = (undo.closed, undo.stream_seq);
+        match undo.producer {
+            Some((id, Some(last))) => self.producers.insert(id, last),
+            Some((id, None)) => self.producers.remove(&id),
+            None => None,
+        };
     }
 
     /// Prepares for a replay from the beginning. Keeps a producer only if `stays` returns `true` for the offset of that

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -29,6 +29,8 @@ pub(crate) struct Stream {
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
+    /// On a joined server, the time before which the stream cannot expire.
+    pub(super) lasts_until_ms: AtomicU64,
     pub(super) settings: Arc<Settings>,
     /// The content of `gaps.json`, while requests use the stream.
     pub(super) gaps: Mutex<Option<Arc<Gaps>>>,
@@ -75,6 +77,7 @@ impl Stream {
             Arc::new(config),
             matches!(origin, Origin::Journal | Origin::NewInJournal),
         );
+        let home = home.pinned(config.id);
         let resting = Resting::new(matches!(origin, Origin::New | Origin::NewInJournal));
         let stream = Arc::new(Self {
             is_json: config.is_json(),
@@ -83,6 +86,7 @@ impl Stream {
             is_leaving: AtomicBool::new(config.is_deleted),
             settings: Arc::clone(settings),
             gaps: Mutex::default(),
+            lasts_until_ms: AtomicU64::new(0),
             config,
         });
         stream.file.usage.iter().for_each(|it| it.link(&stream));
@@ -136,9 +140,10 @@ impl Stream {
         }
     }
 
-    /// Returns the bounds if they are known without asking the engine.
+    /// Returns the bounds if they are known without asking the engine or other servers.
     pub(crate) fn known_bounds(&self) -> Option<Bounds> {
         match &*lock(&self.log) {
+            _ if self.file.home.is_joined() => None,
             Served::Awake(log) => log.known_bounds(),
             Served::Resting(resting) => resting.bounds.as_deref().cloned(),
         }
@@ -177,13 +182,15 @@ impl Stream {
         self.is_leaving() && self.file.get().is_deleted
     }
 
+    /// Never true on a joined server, which removes a stream when it finds it expired.
     pub(super) fn is_expired(&self) -> bool {
         let expiry = &self.config.expiry;
-        expiry
+        let is_due = expiry
             .ttl_seconds
             .is_some_and(|ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl))
             || expiry
                 .at_ms()
-                .is_some_and(|at_ms| at_ms <= self.settings.clock.now_ms())
+                .is_some_and(|at_ms| at_ms <= self.settings.clock.now_ms());
+        is_due && !self.file.home.is_joined()
     }
 }

@@ -3,16 +3,20 @@
 //! The file `summary` has a line of JSON, and then the application's bytes. Its rename stores a summary, and its removal
 //! withdraws one. History is removed only after the rename, and a record is redacted only after the withdrawal.
 
-use std::sync::{Arc, MutexGuard};
+use std::{
+    sync::{Arc, MutexGuard},
+    time::Instant,
+};
 
 use proglog::{GapCause, Offset};
+use proglog_engine::joined::lost_race;
 use serde::{Deserialize, Serialize};
 
 use super::{Stream, accounts::store_bytes, compact::begin_segment};
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     access::sha256,
-    home::sealed,
+    home::{sealed, until_won},
     metrics::METRICS,
     random,
     served::{Bounds, Change, Cursor, ServedLog, Summary},
@@ -153,7 +157,20 @@ impl Stream {
         // The summary is being replaced, or another program has changed the closed log.
         let _unchanged = log.pause_maintenance();
         let gone = || self.file.home.damaged(FILE, &"another program changed it");
-        read_in(log.inspect(|_, bounds| Ok(bounds))?)?.ok_or_else(|| gone().into())
+        until_won(|| {
+            self.confirm_summary(&log)?;
+            let found = read_in(log.inspect(|_, bounds| Ok(bounds))?)?;
+            found.ok_or_else(|| if log.is_joined() { lost_race() } else { gone() }.into())
+        })
+    }
+
+    /// Learns of a summary that another server has stored, and returns the version of the files before that.
+    fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
+        let version = self.file.home.version()?;
+        if log.is_joined() {
+            log.confirm(Instant::now(), true)?;
+        }
+        Ok(version)
     }
 
     /// Stores a summary durably, and then removes the segments that it replaces. Returns the summary and its cursor.
@@ -167,13 +184,17 @@ impl Stream {
         let alone = log.pause_maintenance();
         // No crash may leave a summary of records that the log has lost.
         log.flush()?;
-        let cursor = log.inspect(|engine, bounds| {
-            check_request(request, &bounds)?;
-            self.check_room_for_summary(engine, request, summary.bytes, &bounds)?;
-            Ok(bounds.lives.cursor(offset))
+        let cursor = until_won(|| -> Outcome<_> {
+            let version = self.confirm_summary(&log)?;
+            let cursor = log.inspect(|engine, bounds| {
+                check_request(request, &bounds)?;
+                self.check_room_for_summary(engine, request, summary.bytes, &bounds)?;
+                Ok(bounds.lives.cursor(offset))
+            })?;
+            let write = |_: &dyn Engine| self.file.home.write_if(FILE, &content, version);
+            log.mutate_alone(&alone, Change::StoreSummary, write)?;
+            Ok(cursor)
         })?;
-        let write = |_: &dyn Engine| self.file.home.backend.write(FILE, &content);
-        log.mutate_alone(&alone, Change::StoreSummary, write)?;
         if !request.keeps_history {
             // The records in a segment that the summary divides go with the next summary.
             let remove = |engine: &dyn Engine| {
@@ -181,7 +202,9 @@ impl Stream {
                 begin_segment(engine)
             };
             // The summary is stored, so a failure only leaves some history for the next one.
-            if let Err(error) = log.mutate_alone(&alone, Change::RemoveBefore(offset), remove) {
+            if let Err(error) =
+                until_won(|| log.mutate_alone(&alone, Change::RemoveBefore(offset), remove))
+            {
                 tracing::warn!("stream {:?}: {error}", self.config.name);
             }
         }
@@ -248,6 +271,12 @@ impl Stream {
             return Ok(());
         };
         match self.summary_offset(summary)? {
+            offset if offset <= end && fork.is_joined() => {
+                // Another server may have replaced the summary.
+                let is_same = |it: &Vec<u8>| parse(fork, it).is_ok_and(|it| it.0.id == summary.id);
+                let content = self.file.home.backend.read(FILE)?.filter(is_same);
+                Ok(fork.backend.write(FILE, &content.ok_or_else(lost_race)?)?)
+            }
             offset if offset <= end => Ok(self.file.home.copy_file(FILE, fork)?),
             _ if bounds.lowest == Offset(0) => Ok(()),
             _ => Err(ServerError::protocol(

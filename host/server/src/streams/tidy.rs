@@ -34,6 +34,8 @@ impl Streams {
         if must_retain {
             *lock(&self.retained) = Instant::now();
         }
+        // During an outage requests report the error, and retention would only wait for it again.
+        let must_retain = self.tidy_joined(must_retain).is_ok() && must_retain;
         let streams = self.all();
         for stream in &streams {
             if must_retain
@@ -92,6 +94,9 @@ impl Streams {
 
     /// Removes expired streams, and finishes the deletions and redactions that a failure or a crash has interrupted.
     pub(super) fn finish_operations(&self) {
+        if self.is_joined() {
+            return;
+        }
         let streams = self.all();
         let sources: HashSet<_> = streams
             .iter()

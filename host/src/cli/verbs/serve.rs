@@ -15,7 +15,7 @@ use std::{
 };
 
 use axum::http::{HeaderValue, Uri, uri::Authority};
-use clap::Args;
+use clap::{Args, builder::BoolishValueParser};
 use proglog::{JournalOwner, Retention};
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles};
@@ -95,6 +95,11 @@ pub(crate) struct Serve {
     /// With --tokens or --jwks, clients also need a token. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
     listen: String,
+    /// Share the logs with other servers that have this option; needs --engine nats
+    ///
+    /// Any of them can then answer any request. Servers with and without it refuse to run beside each other.
+    #[arg(long, hide = true, value_parser = BoolishValueParser::new())]
+    join: bool,
     /// Maximum request body size [default: 4/3 of --record-bytes-max, plus 64K]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes, allow_hyphen_values = true)]
     body_bytes_max: Option<u64>,
@@ -205,7 +210,7 @@ impl Serve {
         let retention = self.retention.retention();
         // With this option, the native engine also removes expired segments whenever a segment is full.
         let options = self.storage.options().retention(retention.clone());
-        let (log, home) = open_to_serve(&self.engine, &self.dir, options)?;
+        let (log, home) = open_to_serve(&self.engine, &self.dir, options, self.join)?;
         let log = Arc::new(log);
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),

@@ -26,6 +26,7 @@ use self::{
 use crate::{
     Outcome, ServerError,
     budget::{Charged, Share},
+    home::until_won,
     http::{
         call::{Call, append_memory},
         durable::expected_end,
@@ -115,7 +116,7 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     let shipped = log.call(move |log| {
         let (_held, frames) = ((memory, in_use), join(parts));
         push.check(&frames)?;
-        let shipped = push.append_new(log, frames);
+        let shipped = until_won(|| push.append_new(log, frames.clone()));
         log.maintain(false);
         shipped
     });

@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::BUDGET,
-    http::{LINES, call::Call, query::Query},
+    budget::{BUDGET, Charged},
+    http::{LINES, call::Call, joined, query::Query},
     served::Append,
-    streams::{Effect, ProducerSeq, media_type},
+    streams::{Effect, Need, ProducerSeq, media_type},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -35,8 +35,33 @@ const SEQ_MAX: u64 = (1 << 53) - 1;
 pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
+    match call.server.is_joined {
+        true => Box::pin(append_joined(call, body)).await,
+        false => append_body(&mut call, body).await,
+    }
+}
+
+/// Appends to the stream that this server has cached. That fails if the stream was deleted, so only a refusal needs a
+/// confirmation.
+async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
+    use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
+    let need = Need {
+        is_use: true,
+        ..Need::end()
+    };
+    if call.stream().is_ok_and(|it| !it.expires()) {
+        match append_body(&mut call, Charged(body.0.clone(), None)).await {
+            Err(NoSuchStream | Deleted | Closed { .. } | ContentType(_) | Invalid(_)) => {}
+            answer => return answer,
+        }
+    }
+    joined::confirm(&call.server, call.param("name"), need).await?;
+    append_body(&mut call, body).await
+}
+
+async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
     let (stream, headers, has_messages) =
-        (stream_of(&call)?, &call.head.headers, !body.0.is_empty());
+        (stream_of(call)?, &call.head.headers, !body.0.is_empty());
     call.check_stored_headers()?;
     let mut request = Append::default();
     if let Some(query) = call.head.uri.query() {
@@ -44,7 +69,7 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     }
     request.expected_end = expected_end(headers, &stream)?;
     let effect = Effect {
-        producer: producer(&call)?,
+        producer: producer(call)?,
         stream_seq: text(headers, &SEQ)?
             .filter(|_| has_messages)
             .map(str::to_owned),

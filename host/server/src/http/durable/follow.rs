@@ -36,11 +36,12 @@ use super::{
     request::parse_start,
 };
 use crate::{
-    Outcome, ServerError,
+    ErrorKind, Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
     budget::memory_bytes,
-    http::{Server, call::Call},
+    http::{Server, call::Call, joined},
     served::{Chunk, Cursor, InUse, ServedLog, Start},
+    streams::Need,
 };
 
 /// The most streams in a query. Each event's id has all their offsets, and must fit into a proxy's limit for a header.
@@ -53,6 +54,8 @@ const BODY_BYTES_MAX: usize = 512 << 10;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a turn waits for a read that it shares with other readers, before it reads by itself.
 const SHARED_READ_WAIT: Duration = Duration::from_millis(250);
+/// How many streams of one request a joined server confirms at a time.
+const CONFIRMED_AT_ONCE: usize = 8;
 /// No stream has a longer name.
 const NAME_BYTES_MAX: usize = 1024;
 /// In an event's id, stands for a stream that has ended.
@@ -168,6 +171,9 @@ async fn answer(
     }
     crate::tenant::follow(turns.len())?;
     let (server, caller) = (&call.server, call.caller.as_deref());
+    if server.is_joined {
+        confirm_all(server, caller, &streams).await?;
+    }
     // Fix each `now` before the answer begins, because the client may then append and expect its message.
     for followed in &mut streams {
         // Ignore errors: the stream's first turn reports them.
@@ -198,6 +204,36 @@ async fn answer(
         Some((Ok::<_, Infallible>(state.next().await?), state))
     });
     Ok(event_response().map(|_| Body::from_stream(events)))
+}
+
+/// Confirms the streams that the caller may read. A stream's first turn reports its damage.
+async fn confirm_all(
+    server: &Arc<Server>,
+    caller: Option<&Caller>,
+    streams: &[Followed],
+) -> Outcome<()> {
+    let need = Need {
+        is_use: true,
+        with_metadata: true,
+        ..Need::end()
+    };
+    let mut waiting = Vec::new();
+    for Followed { name, .. } in streams
+        .iter()
+        .filter(|it| it.start.is_some() && !it.name.is_empty())
+    {
+        if caller.is_none_or(|it| it.require(Right::Read, LogName::Stream(name)).is_ok()) {
+            waiting.push(joined::confirm(server, name, need));
+        }
+    }
+    let mut confirmed = stream::iter(waiting).buffer_unordered(CONFIRMED_AT_ONCE);
+    while let Some(outcome) = confirmed.next().await {
+        match outcome {
+            Err(error) if error.log_kind() != Some(ErrorKind::Corrupt) => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// One stream of a request.

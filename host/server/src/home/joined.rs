@@ -1,0 +1,105 @@
+//! Changes by compare-and-set, for the homes of joined servers. In any other home a change simply succeeds.
+
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog_engine::joined::{JoinedHome, is_lost_race};
+use serde::Serialize;
+
+use super::{Home, sealed};
+use crate::{Error, ErrorKind, Result, ServerError, random};
+
+/// How long a change is repeated while it loses races.
+const RACING_MAX: Duration = Duration::from_secs(20);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+impl Home {
+    /// Returns this home for one of several servers that answer for the same logs. Only a server can use its logs.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Unsupported`] unless the home is on NATS.
+    pub fn to_joined(&self) -> Result<Self> {
+        let message =
+            "only servers on NATS can share their logs; give --engine nats, or leave out --join";
+        let joined = self.backend.to_joined().map(Self::of);
+        joined.ok_or_else(|| Error::new(ErrorKind::Unsupported, message))
+    }
+
+    pub(crate) fn joined(&self) -> Option<&dyn JoinedHome> {
+        self.backend.joined()
+    }
+
+    pub(crate) fn is_joined(&self) -> bool {
+        self.joined().is_some()
+    }
+
+    /// Returns this home for the stream with this id only: see [`JoinedHome::pinned`].
+    pub(crate) fn pinned(self, id: u64) -> Self {
+        let pinned = self.joined().map(|it| Self::of(it.pinned(id)));
+        pinned.unwrap_or(self)
+    }
+
+    /// Returns the version of the metadata files. Call this before reading what a change depends on.
+    pub(crate) fn version(&self) -> Result<u64> {
+        self.joined().map_or(Ok(0), JoinedHome::version)
+    }
+
+    /// Replaces a metadata file durably. Fails as a lost race unless the files still have this version.
+    pub(crate) fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()> {
+        match self.joined() {
+            Some(joined) => joined.write_if(file, content, version),
+            None => self.backend.write(file, content),
+        }
+    }
+
+    /// Like [`Home::write_if`]. Returns the file's size.
+    pub(crate) fn write_json_if(
+        &self,
+        file: &str,
+        content: &impl Serialize,
+        version: u64,
+    ) -> Result<u64> {
+        let sealed = sealed(content).map_err(|error| self.damaged(file, &error))?;
+        self.write_if(file, &sealed, version)?;
+        Ok(sealed.len() as u64)
+    }
+}
+
+/// An error that may be a lost race.
+pub(crate) trait Racing {
+    fn is_lost_race(&self) -> bool;
+}
+
+impl Racing for Error {
+    fn is_lost_race(&self) -> bool {
+        is_lost_race(self)
+    }
+}
+
+impl Racing for ServerError {
+    fn is_lost_race(&self) -> bool {
+        matches!(self, Self::Log(error) if is_lost_race(error))
+    }
+}
+
+/// Repeats `attempt` while it loses races against other servers.
+pub(crate) fn until_won<T, E: Racing>(mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
+    let (mut began, mut losses) = (None, 0_u32);
+    loop {
+        match attempt() {
+            Err(error)
+                if error.is_lost_race()
+                    && began.get_or_insert_with(Instant::now).elapsed() < RACING_MAX => {}
+            done => return done,
+        }
+        // Pause for a random time from the third loss on, so that rivals get out of step.
+        losses += 1;
+        let limit = Duration::from_micros(250 << losses.min(10)).min(PAUSE_MAX);
+        if losses > 2 {
+            thread::sleep(limit.mul_f32(f32::from(random().to_le_bytes()[0]) / 255.0));
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! A served log that other servers append to as well.
+//!
+//! A commit first follows the log: it passes the others' records to the policy. Its appends are conditional on that end.
+//! After a lost race it forgets their effects, follows again, and checks each request again. A commit that appends
+//! nothing confirms the end with the leader instead, as every read does before it begins.
+
+use std::{
+    mem,
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, AtomicU8, Ordering::SeqCst},
+    },
+    time::{Duration, Instant},
+};
+
+use proglog_engine::{
+    home::Watching,
+    joined::{JoinedLog, Mark, Tip, lost_race},
+};
+use tokio::{runtime::Handle, sync::Notify, time::timeout};
+
+use super::{
+    Appended, ServedLog,
+    writer::{Job, Writer, reopened},
+};
+use crate::{
+    ErrorKind, Outcome, Result, ServerError, blocking,
+    home::{Racing, until_won},
+    lock,
+};
+
+/// How often the end is confirmed for waiting readers, because a notice may be lost. Likewise for the metadata.
+const RECHECK_EVERY: Duration = Duration::from_secs(10);
+const RECHECKS_PER_METADATA: u32 = 6;
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The bits of [`News::unread`].
+const RECORDS: u8 = 1;
+const METADATA: u8 = 2;
+
+pub(super) struct Joined {
+    /// When the last look at the leader began, and its result. Held during a look.
+    looked: Mutex<Option<(Instant, Result<Tip>)>>,
+    /// See [`Policy::use_step`](super::Policy::use_step).
+    use_step: Option<Duration>,
+    has_keeper: AtomicBool,
+    news: Arc<News>,
+}
+
+/// What other servers have announced.
+struct News {
+    unread: AtomicU8,
+    arrived: Notify,
+}
+
+impl Joined {
+    pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
+        let (unread, arrived) = (AtomicU8::new(RECORDS), Notify::new());
+        Box::new(Self {
+            looked: Mutex::default(),
+            use_step,
+            has_keeper: AtomicBool::new(false),
+            news: Arc::new(News { unread, arrived }),
+        })
+    }
+
+    /// Returns an answer of the leader to a question that was sent after `since`. Concurrent callers share one.
+    fn look(&self, log: &dyn JoinedLog, since: Instant) -> Result<Tip> {
+        let looked = &mut *lock(&self.looked);
+        looked.take_if(|it| it.0 <= since);
+        (looked.get_or_insert_with(|| (Instant::now(), log.look())).1).clone()
+    }
+}
+
+impl ServedLog {
+    pub(crate) fn is_joined(&self) -> bool {
+        self.joined.is_some()
+    }
+
+    /// Shows readers all that any server has acknowledged before `since`. The summary and the revision are included
+    /// only `with_metadata`. Fails with `NoSuchStream` if the log was erased.
+    pub(crate) fn confirm(&self, mut since: Instant, with_metadata: bool) -> Outcome<Tip> {
+        let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
+        let mut confirm = || {
+            let open = self.view.borrow().open.clone().filter(|_| !with_metadata);
+            let open = match open {
+                Some(open) => open,
+                None => {
+                    let writer = &mut *lock(&self.writer);
+                    let open = self.ready(writer)?;
+                    if with_metadata {
+                        writer.policy.follow_metadata(open.engine())?;
+                        // The end must not be older than the summary.
+                        since = Instant::now();
+                    }
+                    open
+                }
+            };
+            let tip = joined.look(open.engine().joined().ok_or(ServerError::Bug)?, since)?;
+            let (is_current, is_deleted) = {
+                let view = self.view.borrow();
+                let is_behind = view.bounds.next < tip.next || view.bounds.lowest < tip.lowest;
+                (view.is_current && !is_behind, view.bounds.is_deleted)
+            };
+            if tip.has_ended {
+                self.mark_deleted();
+            } else if is_deleted {
+                return Err(ServerError::NoSuchStream);
+            } else if with_metadata || !is_current {
+                self.follow(&mut lock(&self.writer))?;
+            }
+            Ok(tip)
+        };
+        let confirmed = confirm().map_err(|error| self.unless_erased(error));
+        if let Err(ServerError::NoSuchStream) = confirmed {
+            self.mark_deleted();
+        }
+        confirmed
+    }
+
+    /// Turns the error of an erased stream into `NoSuchStream`.
+    pub(super) fn unless_erased(&self, error: ServerError) -> ServerError {
+        match error.log_kind() {
+            Some(ErrorKind::NotFound) if self.is_joined() && !self.is_shared => {
+                ServerError::NoSuchStream
+            }
+            _ => error,
+        }
+    }
+
+    /// Passes the records of other servers to the policy, and shows them to readers. Does nothing on a single server.
+    pub(super) fn follow(&self, writer: &mut Writer) -> Outcome<()> {
+        if !self.is_joined() {
+            return Ok(());
+        }
+        let open = self.ready(writer)?;
+        let has_ended = open.engine().joined().ok_or(ServerError::Bug)?.catch_up()?;
+        if has_ended {
+            writer.is_deleted = true;
+            self.view.send_modify(|view| view.bounds.is_deleted = true);
+            return Err(ServerError::NoSuchStream);
+        }
+        let generation = writer.generation.take();
+        if writer.policy.follow(open.engine())? {
+            writer.generation = generation;
+        }
+        self.ready(writer)?;
+        Ok(self.publish(writer)?)
+    }
+
+    /// Runs a commit in this server's turn. Fails as a lost race if its answers may rest on an outdated end. The appends
+    /// below the log's published offset are stored even then.
+    pub(super) fn in_turn<T>(
+        &self,
+        writer: &mut Writer,
+        commit: impl FnOnce(&mut Writer) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let open = self.ready(writer).map_err(|it| self.unless_erased(it))?;
+        let engine = open.engine();
+        let log = engine.joined().ok_or(ServerError::Bug)?;
+        log.begin_turn();
+        let done = self.follow(writer).and_then(|()| {
+            let generation = engine.generation();
+            match commit(writer).and_then(|done| Ok(log.confirm().map(|()| done)?)) {
+                Err(error) if error.is_lost_race() && engine.generation() != generation => {
+                    Err(reopened().into())
+                }
+                done => done,
+            }
+        });
+        writer.policy.forget_from(log.published());
+        log.end_turn();
+        done.map_err(|error| self.unless_erased(error))
+    }
+
+    /// Commits the jobs, and repeats those that a lost race has left undecided. Returns whether maintenance is due.
+    pub(super) fn race(&self, mut jobs: Vec<Job>) -> bool {
+        let mut needs_maintenance = false;
+        let raced: Outcome<()> = until_won(|| {
+            let (mut answers, mut writer) = (Vec::with_capacity(jobs.len()), lock(&self.writer));
+            let committed = self.commit_with(&mut writer, jobs.len(), |commit| {
+                answers.extend(jobs.iter().map(|job| commit.append(&job.request)));
+            });
+            let log = writer.open.as_ref().and_then(|it| it.engine().joined());
+            let published = log.map(JoinedLog::published).unwrap_or_default();
+            needs_maintenance = committed.is_ok() && writer.policy.needs_maintenance();
+            drop(writer);
+            let is_stored = |it: &Appended| !it.is_retry && it.first < published;
+            let is_definite =
+                |it: &ServerError| it.is_lost_race() || matches!(it, ServerError::NoSuchStream);
+            let (mut answers, now) = (answers.into_iter(), Instant::now());
+            for job in mem::take(&mut jobs) {
+                let answer = match (&committed, answers.next()) {
+                    (Ok(()), Some(answer)) => answer,
+                    (Err(error), Some(Ok(it))) if is_definite(error) && is_stored(&it) => Ok(it),
+                    (_, Some(Err(ServerError::Log(error))))
+                        if error.kind().leaves_outcome_unknown() =>
+                    {
+                        Err(error.into())
+                    }
+                    (Err(error), _) => Err(error.clone()),
+                    (Ok(()), None) => Err(ServerError::Bug),
+                };
+                match answer {
+                    Err(error) if error.is_lost_race() => jobs.push(job),
+                    answer => job.finish(answer.map_err(|it| self.unless_erased(it)), now),
+                }
+            }
+            jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
+        });
+        if let Err(error) = raced {
+            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
+        }
+        needs_maintenance
+    }
+
+    /// Stores a mark in the log. With a `version`, fails as a lost race unless that is still the log's.
+    pub(crate) fn mark(&self, mark: Mark, version: Option<u64>) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        if writer.is_deleted {
+            return Err(self.gone());
+        }
+        self.in_turn(writer, |writer| {
+            let open = self.ready(writer)?;
+            let log = open.engine().joined().ok_or(ServerError::Bug)?;
+            match log.mark(mark, version) {
+                // A deletion must work on a full log, because it is the way to make room.
+                Err(error)
+                    if error.kind() == ErrorKind::Full
+                        && mark == Mark::End
+                        && version.is_none() =>
+                {
+                    // Ignore errors: there may be no room for the block that takes the records' place.
+                    let _ = open.engine().truncate_before(log.published());
+                    log.catch_up()?;
+                    Ok(log.mark(mark, None)?)
+                }
+                marked => Ok(marked?),
+            }
+        })
+    }
+
+    /// Lets other servers know that a log which expires was in use `ago`, unless `tip` shows nearly that.
+    pub(crate) fn share_use(&self, tip: &Tip, ago: Duration) -> Outcome<()> {
+        let Some(step) = self.joined.as_ref().and_then(|it| it.use_step) else {
+            return Ok(());
+        };
+        self.keep();
+        match (tip.idle > ago + step).then(|| self.mark(Mark::Use, Some(tip.version))) {
+            Some(Err(error)) if error.log_kind() != Some(ErrorKind::Full) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes sure that a task wakes this log's readers, and shares its use.
+    pub(super) fn keep(&self) {
+        let Some(joined) = &self.joined else { return };
+        if !joined.has_keeper.load(SeqCst)
+            && let Ok(runtime) = Handle::try_current()
+            && !joined.has_keeper.swap(true, SeqCst)
+        {
+            let (log, news) = (self.this.clone(), Arc::clone(&joined.news));
+            runtime.spawn(keep(log, news, joined.use_step));
+        }
+        if joined.news.unread.load(SeqCst) != 0 && self.waiting() > 0 {
+            joined.news.arrived.notify_one();
+        }
+    }
+
+    fn watch(&self, news: Arc<News>) -> Option<Watching> {
+        let wake = move |_: &str, is_metadata| {
+            (news.unread).fetch_or(if is_metadata { METADATA } else { RECORDS }, SeqCst);
+            news.arrived.notify_one();
+        };
+        self.readers.home()?.backend.watch(false, Box::new(wake))
+    }
+
+    /// Returns how long ago this server last used the log, if other servers may believe that it was much earlier.
+    fn unshared_use(&self) -> Option<Duration> {
+        let joined = self.joined.as_ref()?;
+        let ago = Some(self.idle())
+            .filter(|_| !self.is_in_use())
+            .unwrap_or_default();
+        let shared = match &*joined.looked.try_lock().ok()? {
+            Some((began, Ok(tip))) => tip.idle + began.elapsed(),
+            _ => Duration::MAX,
+        };
+        (shared > ago + joined.use_step?).then_some(ago)
+    }
+}
+
+/// Follows a log while readers wait for it, and shares its use, until it rests or is deleted.
+async fn keep(log: Weak<ServedLog>, news: Arc<News>, use_step: Option<Duration>) {
+    let (mut watching, mut rechecked, mut rechecks) = (None, Instant::now(), 0_u32);
+    while let Some(log) = log
+        .upgrade()
+        .filter(|it| !it.view.borrow().bounds.is_deleted)
+    {
+        let mut unread = 0;
+        if log.waiting() > 0 {
+            unread = news.unread.swap(0, SeqCst);
+            if watching.is_none() {
+                let (log, news) = (Arc::clone(&log), Arc::clone(&news));
+                watching = blocking::spawn(move || log.watch(news))
+                    .await
+                    .ok()
+                    .flatten();
+                unread |= METADATA;
+            } else if rechecked.elapsed() >= RECHECK_EVERY {
+                (rechecked, rechecks) = (Instant::now(), rechecks.wrapping_add(1));
+                unread |= if rechecks % RECHECKS_PER_METADATA == 0 {
+                    METADATA
+                } else {
+                    RECORDS
+                };
+            }
+        }
+        let used = log.unshared_use();
+        let mut pause = use_step.unwrap_or(Duration::MAX).min(RECHECK_EVERY / 4);
+        if unread != 0 || used.is_some() {
+            let since = Instant::now();
+            let confirm = move || {
+                let tip = log.confirm(since, unread & METADATA != 0)?;
+                used.map_or(Ok(()), |ago| log.share_use(&tip, ago))
+            };
+            // Readers see errors in their own requests.
+            if !matches!(blocking::spawn(confirm).await, Ok(Ok(()))) {
+                news.unread.fetch_or(unread, SeqCst);
+                pause = pause.min(RETRY_AFTER);
+            }
+        } else {
+            drop(log);
+        }
+        let _ = timeout(pause, news.arrived.notified()).await;
+    }
+}

@@ -1,0 +1,54 @@
+//! Writes a `state.json` that other servers write too. Its end only advances, and it keeps every server's removed
+//! effects, so it always covers the records that any server has removed.
+
+use super::{Checkpoint, FILE, VERSION, fingerprint_before};
+use crate::{Engine, Home, Result, home::until_won, served::flush};
+
+impl Checkpoint {
+    pub(super) fn store_joined(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
+        // This fails if the state has effects of records that have lost their race.
+        flush(engine)?;
+        let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
+        (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
+        until_won(|| {
+            let version = home.version()?;
+            let mut stored = Self::read(home)?;
+            self.revision.number = stored.revision.number;
+            let before = stored.removed.take().unwrap_or_default();
+            let removed = self.removed.get_or_insert_default();
+            removed.extend(before.iter().cloned());
+            if stored.end < end || stored.is_stale {
+                self.tidy(lowest);
+                self.file_bytes = home.write_json_if(FILE, self, version)?;
+                return Ok(());
+            }
+            stored.removed = self.removed.clone();
+            stored.tidy(lowest);
+            if stored.removed != Some(before) {
+                stored.version = VERSION;
+                home.write_json_if(FILE, &stored, version)?;
+            }
+            self.removed = stored.removed;
+            Ok(())
+        })
+        .inspect(|()| self.is_stale = false)
+    }
+
+    pub(in crate::streams) fn read_revision(&mut self, home: &Home) -> Result<()> {
+        self.revision.number = Self::read(home)?.revision.number;
+        Ok(())
+    }
+
+    /// Begins a new revision in the file, which is where all servers take it from.
+    pub(in crate::streams) fn revise_stored(&mut self, home: &Home) -> Result<()> {
+        until_won(|| {
+            let version = home.version()?;
+            let mut stored = Self::read(home)?;
+            stored.version = VERSION;
+            stored.revision.renew();
+            home.write_json_if(FILE, &stored, version)?;
+            self.revision.number = stored.revision.number;
+            Ok(())
+        })
+    }
+}

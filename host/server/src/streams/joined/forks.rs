@@ -1,0 +1,79 @@
+//! `forks.json`: the forks of a stream, because a joined server does not know all streams. A fork is entered while it
+//! is being created, so an entry may name a fork that never came to be.
+
+use serde::{Deserialize, Serialize};
+
+use super::Need;
+use crate::{
+    ErrorKind, Home, Outcome, Result, Streams,
+    home::until_won,
+    streams::{Config, home_of},
+};
+
+const FILE: &str = "forks.json";
+
+#[derive(Default, Serialize, Deserialize)]
+struct Listed {
+    /// The name and the id of each fork.
+    forks: Vec<(String, u64)>,
+}
+
+/// Enters a fork at its source. Fails with [`ErrorKind::NotFound`] if that is erased. Does nothing for other streams, and
+/// on a single server.
+pub(in crate::streams) fn add_fork(server: &Home, fork: &Config) -> Result<()> {
+    set_listed(server, fork, true)
+}
+
+fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
+    let Some(fork) = config.fork.as_ref().filter(|_| server.is_joined()) else {
+        return Ok(());
+    };
+    let source = home_of(server, &fork.from)?.pinned(fork.id);
+    until_won(|| {
+        let version = source.version()?;
+        let mut listed: Listed = source.read_json(FILE)?.unwrap_or_default();
+        listed.forks.retain(|it| it.1 != config.id);
+        (listed.forks).extend(is_listed.then(|| (config.name.clone(), config.id)));
+        source.write_json_if(FILE, &listed, version).map(drop)
+    })
+}
+
+/// Returns whether the stream in `source` has a fork, or may be about to get one.
+pub(super) fn has_forks(server: &Home, source: &Home) -> Result<bool> {
+    let listed: Listed = source.read_json(FILE)?.unwrap_or_default();
+    for (name, id) in listed.forks {
+        let home = home_of(server, &name)?;
+        // In this order, a creation that finishes meanwhile is seen by one of the two.
+        if home.backend.is_discarded()? || Config::read(&home)?.is_some_and(|it| it.id == id) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Enters the forks that a single server has created.
+pub(super) fn add_all(server: &Home) -> Result<()> {
+    for home in server.streams()? {
+        let added =
+            Config::read(&home).and_then(|it| it.map_or(Ok(()), |it| add_fork(server, &it)));
+        match added {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Corrupt) => {}
+            added => added?,
+        }
+    }
+    Ok(())
+}
+
+impl Streams {
+    /// Takes an erased fork off its source's list, and erases a deleted source that has no other.
+    pub(super) fn release_source(&self, config: &Config) -> Outcome<()> {
+        let Some(fork) = &config.fork else {
+            return Ok(());
+        };
+        set_listed(self.home(), config, false)?;
+        match Config::read(&home_of(self.home(), &fork.from)?)? {
+            Some(source) if source.is_deleted => self.confirm(&fork.from, Need::end()),
+            _ => Ok(()),
+        }
+    }
+}

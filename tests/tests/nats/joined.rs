@@ -1,0 +1,383 @@
+//! Several servers with `--join`: each feature through more than one of them, and the races between them.
+
+mod compared;
+mod races;
+
+use std::{
+    fs, thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
+use serde_json::{Value, json};
+
+use crate::{
+    nodes::{Nodes, SYNCED, wait_until},
+    observer::Observer,
+    served::Served,
+};
+
+/// Settings under which no server hears of another's changes. Only waking may depend on that.
+const DEAF: &str = r#"
+    no_auth_user: deaf
+    authorization { users: [{user: deaf, password: deaf, permissions: {subscribe: {deny: "proglog.changed.>"}}}] }"#;
+
+fn deaf_node() -> Nodes {
+    Nodes::start(1, &format!("{SYNCED}{DEAF}"))
+}
+
+fn join<const N: usize>(nodes: &Nodes, words: &str) -> [Served; N] {
+    let start = || {
+        Served::start(
+            nodes,
+            &format!("--dir shop --join --nats-timeout 150s {words}"),
+        )
+    };
+    thread::scope(|scope| {
+        [(); N]
+            .map(|()| scope.spawn(start))
+            .map(|it| it.join().unwrap())
+    })
+}
+
+/// Returns the frames of records with these sequences, each its own value.
+fn frames(sequences: std::ops::Range<u64>) -> Vec<u8> {
+    let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));
+    let encode = |sequence: u64| {
+        let value = sequence.to_string();
+        let records = [NewRecord::new(&value).timestamp_ms(1000)];
+        let encoded = sequencer.encode(&records, AppendOptions::new(), Offset(sequence), 0);
+        encoded.unwrap().1.as_bytes().to_vec()
+    };
+    sequences.flat_map(encode).collect()
+}
+
+impl Served {
+    fn status(&self, line: &str) -> u16 {
+        self.ask(line, &[], "").0
+    }
+
+    fn json(&self, line: &str, body: &str) -> Value {
+        serde_json::from_str(&self.ok(line, body)).unwrap()
+    }
+
+    /// Returns the cursor at the end of a stream.
+    fn end(&self, stream: &str) -> Option<String> {
+        let answer = self.exchange(&format!("HEAD /v1/stream/{stream}"), &[], b"");
+        let end = answer.headers().get("stream-next-offset")?;
+        Some(end.to_str().unwrap().to_owned())
+    }
+
+    fn wait_for_readers(&self, count: u64) {
+        let gauge = format!("waiting_readers {count}\n");
+        wait_until("the readers wait", || {
+            self.ok("GET /metrics", "").contains(&gauge)
+        });
+    }
+}
+
+fn stream_count(nodes: &Nodes) -> u64 {
+    let names = nodes.request("$JS.API.STREAM.NAMES", "", b"{}");
+    names["total"].as_u64().unwrap()
+}
+
+#[test]
+fn readers_are_woken_by_another_servers_appends_summaries_and_deletions() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [a, b] = &join(&nodes, "");
+    a.ok("PUT /v1/stream/s", "");
+    let mut notices = Observer::of(&nodes, "$JS.API.STREAM.INFO.>");
+    let began = Instant::now();
+    // A server that is not woken finds each append only after ten seconds, which is longer than this read waits.
+    for (path, offset) in (0..20).flat_map(|it| [("/v1/records/s", it), ("/v1/records", it)]) {
+        let read = format!("GET {path}?from={offset}&wait_ms=5000");
+        thread::scope(|scope| {
+            let reader = scope.spawn(|| b.ask(&read, &[("accept", "application/x-ndjson")], "").1);
+            wait_until("the reader waits", || {
+                reader.is_finished() || b.ok("GET /metrics", "").contains("waiting_readers 1\n")
+            });
+            let has_given_up = reader.is_finished();
+            a.ok(&format!("POST {path}"), r#"{"value":"MQ=="}"#);
+            assert!(
+                has_given_up || reader.join().unwrap().contains("MQ=="),
+                "{read}"
+            );
+        });
+    }
+    assert!(notices.subjects().len() as u64 <= 200 + began.elapsed().as_secs());
+    thread::scope(|scope| {
+        let follower =
+            scope.spawn(|| b.ok("GET /v1/follow?stream=s&offset=now&format=offsets", ""));
+        b.wait_for_readers(1);
+        let revision = a.json("GET /v1/removals/s", "")["revision"].take();
+        let (end, revision) = (a.end("s").unwrap(), revision.as_str().unwrap().to_owned());
+        a.ok(
+            &format!("PUT /v1/summary/s?offset={end}&revision={revision}"),
+            "sum",
+        );
+        assert_eq!(b.ok("GET /v1/summary/s", ""), "sum");
+        b.wait_for_readers(1);
+        a.ok("DELETE /v1/stream/s", "");
+        let events = follower.join().unwrap();
+        assert!(events.contains(r#""status":404"#), "{events}");
+    });
+}
+
+#[test]
+fn a_reader_that_hears_nothing_still_gets_the_append() {
+    let nodes = deaf_node();
+    let [a, b] = &join(&nodes, "");
+    a.ok("PUT /v1/stream/s", "");
+    thread::scope(|scope| {
+        let reader = scope.spawn(|| b.ok("GET /v1/stream/s?offset=-1&live=sse", ""));
+        b.wait_for_readers(1);
+        a.ask(
+            "POST /v1/stream/s",
+            &[("stream-closed", "true")],
+            r#""late""#,
+        );
+        assert!(reader.join().unwrap().contains("late"));
+    });
+}
+
+#[test]
+fn a_use_on_any_server_extends_the_time_to_live() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [a, b] = &join(&nodes, "");
+    let ttl = Duration::from_secs(2);
+    let create = |name| {
+        a.ask(
+            &format!("PUT /v1/stream/{name}"),
+            &[("stream-ttl", "2")],
+            "",
+        )
+    };
+    assert_eq!(create("forgotten").0, 201);
+    let (mut used, until) = (Instant::now(), Instant::now() + 2 * ttl);
+    create("read");
+    create("followed");
+    thread::scope(|scope| {
+        let follower = scope.spawn(|| b.ok("GET /v1/stream/followed?offset=-1&live=sse", ""));
+        while Instant::now() < until {
+            // HEAD is no use. Only a stalled machine lets the stream expire.
+            let (head, before) = (a.status("HEAD /v1/stream/read"), Instant::now());
+            if (head, b.status("GET /v1/stream/read")) != (200, 200) {
+                assert!(used.elapsed() >= ttl);
+                create("read");
+            }
+            used = before;
+            thread::sleep(Duration::from_millis(50));
+        }
+        let closed = a.ask(
+            "POST /v1/stream/followed",
+            &[("stream-closed", "true")],
+            "7",
+        );
+        assert_eq!(closed.0, 204);
+        assert!(follower.join().unwrap().contains("[7]"));
+    });
+    wait_until("the stream expires", || {
+        a.status("HEAD /v1/stream/read") == 404
+    });
+    assert!(used.elapsed() >= ttl);
+    assert_eq!(b.ask("POST /v1/stream/read", &[], "1").0, 404);
+    wait_until("only the log at / and the files are left", || {
+        stream_count(&nodes) == 2
+    });
+}
+
+#[test]
+fn a_token_of_one_server_is_valid_on_the_others_and_limits_count_all_streams() {
+    let (nodes, directory) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
+    let file = directory.path().join("tokens").display().to_string();
+    let output = nodes
+        .proglog(&format!("token {file} ops --admin *"))
+        .output()
+        .unwrap();
+    let bearer = |token: &str| format!("Bearer {}", token.trim());
+    let ops = bearer(&String::from_utf8(output.stdout).unwrap());
+    let servers = join::<3>(&nodes, &format!("--tokens {file} --token-streams-max 3"));
+    let issue = |server: &Served| {
+        let (_, answer) = server.ask(
+            "POST /v1/tokens",
+            &[("authorization", &ops)],
+            r#"{"read":["*"]}"#,
+        );
+        bearer(
+            serde_json::from_str::<Value>(&answer).unwrap()["token"]
+                .as_str()
+                .unwrap(),
+        )
+    };
+    let tokens = thread::scope(|scope| {
+        let issuing = servers.each_ref().map(|it| scope.spawn(|| issue(it)));
+        issuing.map(|it| it.join().unwrap())
+    });
+    let ask = |at: usize, line: &str, token: &str| {
+        servers[at].ask(line, &[("authorization", token)], "").0
+    };
+    for at in 0..3 {
+        assert_eq!(ask(at, &format!("PUT /v1/stream/{at}"), &ops), 201);
+        assert_eq!(
+            tokens.each_ref().map(|it| ask(at, "GET /v1/stream/0", it)),
+            [200; 3]
+        );
+    }
+    assert_eq!(ask(0, "PUT /v1/stream/more", &ops), 507);
+    assert_eq!(ask(1, "DELETE /v1/stream/2", &ops), 204);
+    wait_until("there is room", || {
+        ask(0, "PUT /v1/stream/more", &ops) == 201
+    });
+}
+
+#[test]
+fn the_two_kinds_of_server_take_turns_but_do_not_mix() {
+    let nodes = Nodes::start(1, SYNCED);
+    let refusal = |words: &str| {
+        let words = format!("serve --listen 127.0.0.1:0 --engine nats --dir shop {words}");
+        let output = nodes.proglog(&words).output().unwrap();
+        assert_eq!(output.status.code(), Some(5));
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let single = Served::start(&nodes, "--dir shop");
+    single.ok("PUT /v1/stream/s", "");
+    assert_eq!(single.produce("s", "p", 0, "1"), 200);
+    single.ask(
+        "PUT /v1/stream/fork",
+        &[("stream-forked-from", "/v1/stream/s")],
+        "2",
+    );
+    let cursor = single.end("s").unwrap();
+    assert!(refusal("--join").contains("without --join"));
+    drop(single);
+
+    let [a, b] = join(&nodes, "");
+    assert!(refusal("").contains("give --join too"));
+    assert_eq!(
+        (a.produce("s", "p", 0, "1"), b.produce("s", "p", 1, "3")),
+        (204, 200)
+    );
+    assert_eq!(
+        a.ok(&format!("GET /v1/stream/s?offset={cursor}"), ""),
+        "[3]"
+    );
+    assert_eq!(a.end("s"), b.end("s"));
+    a.ok("DELETE /v1/stream/s", "");
+    assert_eq!(b.status("GET /v1/stream/s"), 410);
+    b.ok("PUT /v1/stream/new", "4");
+    drop((a, b));
+
+    let single = Served::start(&nodes, "--dir shop");
+    assert_eq!(single.status("GET /v1/stream/s"), 410);
+    assert_eq!(single.ok("GET /v1/stream/fork", ""), "[1,2]");
+    single.ok("POST /v1/stream/new", "5");
+    assert_eq!(single.ok("GET /v1/stream/new", ""), "[4,5]");
+
+    let directory = tempfile::tempdir().unwrap();
+    let output = nodes
+        .proglog("serve --listen 127.0.0.1:0 --join --dir")
+        .arg(directory.path())
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--engine nats"));
+    assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
+}
+
+#[test]
+fn a_restored_stream_refuses_the_cursors_that_it_has_lost() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [old] = join(&nodes, "");
+    old.ok("PUT /v1/stream/s", "1");
+    let kept = old.end("s").unwrap();
+    let (directory, mirror) = (tempfile::tempdir().unwrap(), |words: String| {
+        nodes.proglog(&words).output().unwrap()
+    });
+    assert!(
+        mirror(format!("mirror {} --from shop", directory.path().display()))
+            .status
+            .success()
+    );
+    old.ok("POST /v1/stream/s", "2");
+    let lost = old.end("s").unwrap();
+    assert!(
+        mirror(format!("mirror {} --to copy", directory.path().display()))
+            .status
+            .success()
+    );
+    let [a, b] = [(); 2].map(|()| Served::start(&nodes, "--dir copy --join"));
+    a.ok("POST /v1/stream/s", "3");
+    assert_eq!(b.ok(&format!("GET /v1/stream/s?offset={kept}"), ""), "[3]");
+    assert_eq!(b.status(&format!("GET /v1/stream/s?offset={lost}")), 409);
+}
+
+#[test]
+fn a_start_reads_no_stream_and_a_creation_takes_a_few_requests() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [first] = join(&nodes, "");
+    first.ok("PUT /v1/stream/first", "");
+    let mut observer = Observer::of(&nodes, "$JS.API.>");
+    let began = Instant::now();
+    (0..100).for_each(|it| drop(first.ok(&format!("PUT /v1/stream/{it}"), "")));
+    let background = |since: Instant| 16 * (1 + since.elapsed().as_secs() / 5);
+    // Three publishes come on top of these.
+    let calls = observer.subjects().len() as u64;
+    assert!(calls <= 3 * 100 + background(began), "{calls}");
+    drop(first);
+    observer.subjects();
+    let began = Instant::now();
+    let [second] = join(&nodes, "");
+    let calls = observer.subjects().len() as u64;
+    assert!(calls <= 25 + background(began), "{calls}");
+    let listed = second.json("GET /v1/streams", "");
+    assert_eq!(listed["streams"].as_array().unwrap().len(), 101);
+}
+
+#[test]
+fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [server] = join(&nodes, "");
+    for name in ["abandoned", "foreign"] {
+        let log = nodes.home(&format!("shop/streams/{name}"));
+        let log = log.open(proglog_host::Mode::Write, Options::new()).unwrap();
+        log.append_batch(&[NewRecord::new("0")]).unwrap();
+    }
+    let placeholder = "proglog.files.shop.shop/streams/abandoned.stream%2Ejson.0";
+    assert!(nodes.request(placeholder, "Proglog: 1\r\n", b"null")["seq"].is_u64());
+    assert_eq!(server.status("GET /v1/stream/abandoned"), 404);
+    assert_eq!(server.json("GET /v1/streams", ""), json!({"streams": []}));
+    assert_eq!(server.ask("PUT /v1/stream/abandoned", &[], "1").0, 201);
+    assert_eq!(server.ok("GET /v1/stream/abandoned", ""), "[1]");
+    for _ in 0..2 {
+        assert!(
+            server
+                .ask("PUT /v1/stream/foreign", &[], "1")
+                .1
+                .contains("a log already exists")
+        );
+    }
+}
+
+#[test]
+fn a_stream_that_is_full_or_has_lost_its_log_can_be_deleted() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [a, b] = &join(&nodes, "--nats-bytes-max 20K");
+    a.ok("PUT /v1/stream/full", "");
+    for bytes in [1000, 1] {
+        let body = format!("\"{}\"", "x".repeat(bytes));
+        wait_until("the stream is full", || {
+            b.ask("POST /v1/stream/full", &[], &body).0 == 507
+        });
+    }
+    a.ok("PUT /v1/stream/lost", "1");
+    nodes.api("DELETE", "shop/streams/lost", &json!({}));
+    assert!(
+        b.ask("GET /v1/stream/lost", &[], "")
+            .1
+            .contains("is missing")
+    );
+    for name in ["full", "lost"] {
+        a.ok(&format!("DELETE /v1/stream/{name}"), "");
+        assert_eq!(b.ask(&format!("PUT /v1/stream/{name}"), &[], "2").0, 201);
+        assert_eq!(a.ok(&format!("GET /v1/stream/{name}"), ""), "[2]");
+    }
+}

@@ -1,0 +1,183 @@
+//! Sends seeded requests to a single server, and each also to any of three joined ones. The answers must be the same.
+
+use fastrand::Rng;
+use proglog_tests::seeds;
+use serde_json::{Value, json};
+
+use super::{deaf_node, frames, join};
+use crate::served::Served;
+
+const STEPS: usize = 500;
+
+/// In `line` and in the headers, `{end}` stands for the cursor at the stream's end and `{revision}` for its revision.
+#[derive(Debug)]
+struct Request {
+    stream: String,
+    line: String,
+    headers: Vec<(&'static str, String)>,
+    body: Vec<u8>,
+}
+
+#[test]
+fn any_joined_server_answers_like_a_single_one() {
+    seeds::for_each("JOINED", 1, |rng| {
+        let nodes = deaf_node();
+        let (single, joined) = (Served::start(&nodes, "--dir alone"), join::<3>(&nodes, ""));
+        for step in 0..STEPS {
+            let request = request(rng, step);
+            let [asked, other] = [(); 2].map(|()| &joined[rng.usize(..3)]);
+            let expected = answer(&request, &single, &single);
+            assert_eq!(
+                answer(&request, asked, other),
+                expected,
+                "step {step}: {request:?}"
+            );
+        }
+    });
+}
+
+fn request(rng: &mut Rng, step: usize) -> Request {
+    let [stream, source] = [(); 2].map(|()| ["a", "b", "c"][rng.usize(..3)]);
+    let log = if rng.u8(..4) == 0 {
+        String::new()
+    } else {
+        format!("/{stream}")
+    };
+    let (offset, sequence, reader) = (rng.u64(..8), rng.u64(..3), rng.u8(..2));
+    let kind = rng.u8(..40);
+    let (mut headers, mut body) = (Vec::new(), format!("[{step},{step}]").into_bytes());
+    let mut maybe = |one_in: u8, name, value: &str| {
+        headers.extend((rng.u8(..one_in) == 0).then(|| (name, value.to_owned())));
+    };
+
+    let line = match kind {
+        0..=5 => {
+            maybe(3, "stream-forked-from", &format!("/v1/stream/{source}"));
+            maybe(5, "stream-retain-bytes", "300");
+            maybe(9, "stream-closed", "true");
+            maybe(9, "content-type", "text/plain");
+            format!("PUT /v1/stream/{stream}")
+        }
+        6..=8 => format!("DELETE /v1/stream/{stream}"),
+        9..=12 => {
+            maybe(3, "if-match", "{end}");
+            maybe(5, "if-match", &format!("{:016}_{offset:016}", 0));
+            maybe(4, "stream-seq", &sequence.to_string());
+            maybe(9, "stream-closed", "true");
+            format!(
+                "POST /v1/stream/{stream}?durability={}",
+                ["synced", "written"][step % 2]
+            )
+        }
+        13..=18 => {
+            maybe(1, "producer-id", "p");
+            maybe(1, "producer-epoch", &(offset / 6).to_string());
+            maybe(1, "producer-seq", &sequence.to_string());
+            format!("POST /v1/stream/{stream}")
+        }
+        19..=21 => {
+            maybe(3, "if-match", "{end}");
+            body = frames(offset..offset + sequence);
+            match &*log {
+                "" => "POST /producers/ZA/records".to_owned(),
+                _ => format!("POST /v1/producers/ZA/{stream}"),
+            }
+        }
+        22..=23 => {
+            let producer = json!({"id": "cA==", "sequence": step as u64 / 100 + sequence});
+            body = json!({"value": "MQ==", "producer": producer})
+                .to_string()
+                .into();
+            "POST /v1/records".to_owned()
+        }
+        // Not in the log at `/`, which may or may not know the producers of removed records.
+        24 => format!("DELETE /v1/records/{stream}?before={offset}"),
+        25..=26 => {
+            body = json!({"offset": offset}).to_string().into();
+            format!("PUT /v1/readers/{reader}{log}")
+        }
+        27..=28 => format!("PUT /v1/summary/{stream}?offset={{end}}&revision={{revision}}"),
+        _ => {
+            body.clear();
+            match kind {
+                29 => format!("DELETE /v1/summary/{stream}"),
+                30 => format!("GET /v1/summary/{stream}"),
+                31 => format!("GET /v1/removals/{stream}"),
+                32 => format!("GET /v1/readers/{reader}{log}"),
+                33 => format!("GET /v1/stream/{stream}?reader={reader}"),
+                34 => format!("GET /v1/info{log}?producer=cA"),
+                35 => "GET /v1/streams".to_owned(),
+                36 => format!("GET /?offset={offset}"),
+                37 => format!("HEAD /v1/stream/{stream}"),
+                _ => format!("GET /v1/stream/{stream}"),
+            }
+        }
+    };
+    let stream = stream.to_owned();
+    Request {
+        stream,
+        line,
+        headers,
+        body,
+    }
+}
+
+/// Returns the answer of `server` without times and random numbers. Takes cursors and revisions from `other`.
+fn answer(request: &Request, server: &Served, other: &Served) -> Value {
+    let fill = |text: &str| {
+        let mut text = text.to_owned();
+        if text.contains("{end}") {
+            text = text.replace("{end}", &other.end(&request.stream).unwrap_or("0".into()));
+        }
+        if text.contains("{revision}") {
+            let (_, removals) = other.ask(&format!("GET /v1/removals/{}", request.stream), &[], "");
+            let removals: Value = serde_json::from_str(&removals).unwrap();
+            text = text.replace("{revision}", removals["revision"].as_str().unwrap_or("0"));
+        }
+        text
+    };
+    let headers = Vec::from_iter(
+        request
+            .headers
+            .iter()
+            .map(|(name, value)| (*name, fill(value))),
+    );
+    let headers = Vec::from_iter(headers.iter().map(|(name, value)| (*name, &**value)));
+    let answer = server.exchange(&fill(&request.line), &headers, &request.body);
+    let mut body = serde_json::from_str(answer.body()).unwrap_or_else(|_| json!(answer.body()));
+    if request.line == "GET /v1/streams" {
+        body = (body["streams"].as_array().unwrap().iter())
+            .map(|it| json!([it["name"], it["content_type"]]))
+            .collect();
+    }
+    drop_variable(&mut body);
+    let header = |name| answer.headers().get(name).map(|it| it.to_str().unwrap());
+    let next = header("stream-next-offset").and_then(|it| it.split('_').nth(1));
+    let headers = [
+        "stream-closed",
+        "producer-seq",
+        "producer-epoch",
+        "stream-skipped",
+    ]
+    .map(header);
+    json!([answer.status().as_u16(), next, headers, body])
+}
+
+fn drop_variable(value: &mut Value) {
+    match value {
+        Value::Array(values) => values.iter_mut().for_each(drop_variable),
+        Value::Object(members) => {
+            let variable = [
+                "error",
+                "id",
+                "revision",
+                "streamNextOffset",
+                "segments",
+                "timestamp",
+            ];
+            members.retain(|name, _| !variable.contains(&&**name) && !name.ends_with("_ms"));
+            members.values_mut().for_each(drop_variable);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,218 @@
+//! Clients of three joined servers do the same at the same time.
+
+use std::{sync::Barrier, thread};
+
+use serde_json::json;
+
+use super::{deaf_node, frames, join, stream_count};
+use crate::{
+    nodes::{Nodes, SYNCED, wait_until},
+    served::Served,
+};
+
+const CLIENTS: usize = 6;
+const ROUNDS: u64 = 12;
+
+/// Calls `client` with its number and its server on several threads at once.
+fn race<T: Send>(servers: &[Served], client: impl Fn(usize, &Served) -> T + Sync) -> Vec<T> {
+    let (start, client) = (&Barrier::new(CLIENTS), &client);
+    thread::scope(|scope| {
+        let run = |at| {
+            scope.spawn(move || {
+                start.wait();
+                client(at, &servers[at % servers.len()])
+            })
+        };
+        let clients = Vec::from_iter((0..CLIENTS).map(run));
+        clients.into_iter().map(|it| it.join().unwrap()).collect()
+    })
+}
+
+/// Asserts that one client has won, and returns its number.
+#[track_caller]
+fn winner(statuses: &[u16], won: u16, lost: u16) -> usize {
+    let count = |status| statuses.iter().filter(|&&it| it == status).count();
+    assert_eq!((count(won), count(lost)), (1, CLIENTS - 1), "{statuses:?}");
+    statuses.iter().position(|&it| it == won).unwrap()
+}
+
+#[test]
+fn races_have_one_winner_on_a_cluster() {
+    run_races(&Nodes::start(3, SYNCED));
+}
+
+#[test]
+fn races_have_one_winner_among_servers_that_hear_nothing() {
+    run_races(&deaf_node());
+}
+
+fn run_races(nodes: &Nodes) {
+    let servers = &join::<3>(nodes, "");
+    appends(servers);
+    metadata(servers);
+    retention(servers);
+    lifecycle(servers);
+    for name in ["s", "m", "r"] {
+        servers[0].ok(&format!("DELETE /v1/stream/{name}"), "");
+    }
+    wait_until("only the log at / and the files are left", || {
+        stream_count(nodes) == 2
+    });
+}
+
+fn appends(servers: &[Served]) {
+    servers[0].ok("PUT /v1/stream/s", "");
+    let mut expected = Vec::new();
+    for round in 0..ROUNDS {
+        let end = servers[0].end("s").unwrap();
+        let append = |at: usize, it: &Served| {
+            it.ask("POST /v1/stream/s", &[("if-match", &end)], &at.to_string())
+                .0
+        };
+        expected.push(winner(&race(servers, append), 204, 412) as u64);
+        winner(
+            &race(servers, |_, it| it.produce("s", "p", round, "100")),
+            200,
+            204,
+        );
+        race(servers, |_, it| {
+            let pushed = it.exchange("POST /v1/producers/ZA/s", &[], &frames(round..round + 1));
+            assert_eq!(pushed.status(), 200);
+        });
+        expected.extend([100, round]);
+        let record =
+            json!({"record": {"value": "MQ==", "producer": {"id": "cA==", "sequence": round + 1}}});
+        let offsets = race(servers, |_, it| it.json("POST /", &record.to_string()));
+        assert_eq!(offsets, vec![json!({"offset": round}); CLIENTS]);
+    }
+    assert_eq!(servers[1].json("GET /v1/stream/s", ""), json!(expected));
+    // Each append is answered with its own offset, however the race for the others in its commit ends.
+    let append = |at: usize, it: &Served| {
+        let path = format!(
+            "POST /v1/stream/s?durability={}",
+            ["synced", "written", "buffered"][at / 2]
+        );
+        let append = |round: u64| {
+            let value = 1000 * (at as u64 + 1) + round;
+            let answer = it.exchange(&path, &[], value.to_string().as_bytes());
+            assert_eq!(answer.status(), 204, "{}", answer.body());
+            let next = answer.headers()["stream-next-offset"].to_str().unwrap();
+            (
+                next.split('_').nth(1).unwrap().parse::<usize>().unwrap(),
+                value,
+            )
+        };
+        Vec::from_iter((0..3 * ROUNDS).map(append))
+    };
+    let mut appended = race(servers, append).concat();
+    appended.sort_unstable();
+    for (next, value) in appended {
+        expected.push(value);
+        assert_eq!(next, expected.len());
+    }
+    let close = |at: usize, it: &Served| {
+        it.ask(
+            "POST /v1/stream/s",
+            &[("stream-closed", "true")],
+            &at.to_string(),
+        )
+        .0
+    };
+    expected.push(winner(&race(servers, close), 204, 409) as u64);
+    assert_eq!(
+        race(servers, |_, it| it.json("GET /v1/stream/s", "")),
+        vec![json!(expected); CLIENTS]
+    );
+}
+
+fn metadata(servers: &[Served]) {
+    servers[0].ok("PUT /v1/stream/m", "");
+    for round in 1..=ROUNDS / 3 {
+        servers[0].ok("POST /v1/stream/m", "1");
+        race(servers, |at, it| {
+            it.ok(
+                &format!("PUT /v1/readers/{at}-{round}/m"),
+                &json!({"offset": round}).to_string(),
+            );
+            let file = json!({"id": format!("f#{at:06}{round:06}"), "origin": "here"});
+            it.ok(
+                "POST /v1/positions/m",
+                &json!({"files": [file]}).to_string(),
+            );
+        });
+        let readers = servers[1].json("GET /v1/info/m", "")["readers"].take();
+        let files =
+            servers[2].json("POST /v1/positions/m", r#"{"origins":["here"]}"#)["files"].take();
+        let counts = [readers, files].map(|it| it.as_array().unwrap().len() as u64);
+        assert_eq!(counts, [round * CLIENTS as u64; 2]);
+        let (end, removals) = (
+            servers[0].end("m").unwrap(),
+            servers[1].json("GET /v1/removals/m", ""),
+        );
+        let store = format!(
+            "PUT /v1/summary/m?offset={end}&revision={}",
+            removals["revision"].as_str().unwrap()
+        );
+        let stored = winner(
+            &race(servers, |at, it| it.ask(&store, &[], &at.to_string()).0),
+            200,
+            412,
+        );
+        assert_eq!(
+            race(servers, |_, it| it.json("GET /v1/summary/m", "")),
+            vec![json!(stored); CLIENTS]
+        );
+    }
+}
+
+/// All servers remove records, and none forgets a producer whose records are gone.
+fn retention(servers: &[Served]) {
+    servers[0].ask("PUT /v1/stream/r", &[("stream-retain-bytes", "400")], "");
+    let name = |at, round| format!("{at}-{round}");
+    race(servers, |at, it| {
+        (0..ROUNDS).for_each(|round| assert_eq!(it.produce("r", &name(at, round), 0, "1"), 200));
+    });
+    let info = servers[0].json("GET /v1/info/r", "");
+    assert!(info["lowest_offset"].as_u64() > Some(0), "{info}");
+    race(servers, |at, it| {
+        let other = (at + 1) % CLIENTS;
+        (0..ROUNDS).for_each(|round| assert_eq!(it.produce("r", &name(other, round), 0, "1"), 204));
+    });
+}
+
+fn lifecycle(servers: &[Served]) {
+    for _ in 0..ROUNDS / 3 {
+        let create = |at: usize, it: &Served| it.ask("PUT /v1/stream/l", &[], &at.to_string()).0;
+        let first = json!([winner(&race(servers, create), 201, 200)]);
+        assert_eq!(
+            race(servers, |_, it| it.json("GET /v1/stream/l", "")),
+            vec![first.clone(); CLIENTS]
+        );
+        let forks = race(servers, |at, it| match at {
+            0 => it.status("DELETE /v1/stream/l") == 201,
+            _ => {
+                let source = [("stream-forked-from", "/v1/stream/l")];
+                let (status, error) = it.ask(&format!("PUT /v1/stream/l{at}"), &source, "");
+                assert!(matches!(status, 201 | 404 | 409), "{status} {error}");
+                status == 201
+            }
+        });
+        let status = if forks.contains(&true) { 410 } else { 404 };
+        assert_eq!(
+            race(servers, |_, it| it.ask("POST /v1/stream/l", &[], "1").0),
+            [status; CLIENTS]
+        );
+        race(servers, |at, it| {
+            if forks[at] {
+                assert_eq!(it.json(&format!("GET /v1/stream/l{at}"), ""), first);
+                it.ok(&format!("DELETE /v1/stream/l{at}"), "");
+            }
+        });
+        assert_eq!(servers[1].ask("PUT /v1/stream/l", &[], "").0, 201);
+        winner(
+            &race(servers, |_, it| it.status("DELETE /v1/stream/l")),
+            204,
+            404,
+        );
+    }
+}
