@@ -342,7 +342,7 @@ fn a_push_can_be_conditional(engine: &str) {
         json!({"appended": 0, "known": 0, "source": "ZA"})
     );
     // Few records and many take different ways.
-    for (first, count) in [(0, 2), (10, 2000)] {
+    for (first, count) in [(0, 2), (10, 4500)] {
         let (old, sent) = (logs.end("a"), vec![("k", "1"); count]);
         logs.append("a", 1);
         let end = logs.end("a");
@@ -363,7 +363,7 @@ fn a_push_can_be_conditional(engine: &str) {
             1
         );
     }
-    assert_eq!(logs.removals("a")["nextOffset"], 2007);
+    assert_eq!(logs.removals("a")["nextOffset"], 4507);
     assert!(!logs.has_in_files("source-timestamp-ms"));
 }
 

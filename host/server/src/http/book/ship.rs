@@ -39,9 +39,12 @@ use crate::{
 
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
-/// A stream joins small batches up to these sizes, because each append costs as much as many records.
-const GROUP_BYTES_MAX: usize = 32 << 10;
-const GROUP_RECORDS_MAX: usize = 256;
+/// A stream joins small batches up to these sizes, because each append costs as much as many records. The sandbox is
+/// fastest with at least 64 KiB of values.
+const GROUP_BYTES_MAX: usize = 192 << 10;
+const GROUP_RECORDS_MAX: usize = 4096;
+/// A request of up to this size is parsed at once, and joins the stream's other appends.
+const QUEUED_BYTES_MAX: usize = 32 << 10;
 /// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients of the log at `/` read
 /// it, because older servers gave a late record the preceding record's timestamp.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
@@ -105,7 +108,7 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
         group_records_max: stream.map_or(0, |it| it.batch_records_max().min(GROUP_RECORDS_MAX)),
     };
     let (in_use, mut parts) = (log.in_use(), parts);
-    if bytes <= GROUP_BYTES_MAX && push.is_json.is_some() {
+    if bytes <= QUEUED_BYTES_MAX && push.is_json.is_some() {
         let frames = join(parts);
         if let Some(shipped) = push.try_in_queue(&log, &frames, memory).await? {
             return json(&shipped);
