@@ -1,4 +1,4 @@
-// Builds dist/: the wasm modules, the code that loads the browser's module, the entry `proglog/inline` (everything in
+// Builds dist/: the wasm modules, the code that loads the browser's module, the inline entries (everything in
 // one file), and the type declarations.
 
 import { execFileSync } from "node:child_process";
@@ -8,9 +8,11 @@ import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
 /** Size of the browser's module, gzipped, when this number was last changed. */
-const GZIPPED_BYTES = 124_241;
+const GZIPPED_BYTES = 124_569;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 1000;
+/** How many more bytes, gzipped, a page may load for a replica than for a log. */
+const REPLICA_BYTES_MAX = 10_000;
 
 /** The wasm features that the compiler uses. Every browser with OPFS sync access handles has them. */
 const FEATURES = [
@@ -55,6 +57,23 @@ if (growth > GROWTH_BYTES_MAX) {
   console.error("the module has grown too much; make it smaller or, if the growth is intended, raise GZIPPED_BYTES in build.js");
   process.exitCode = 1;
 }
+await checkReplicaSize();
+
+/** Prints the size of the replica's JavaScript, minified and gzipped. It uses the same wasm module as a log. */
+async function checkReplicaSize() {
+  const gzipped = async (/** @type {string[]} */ ...files) => {
+    const contents = files.map((file, n) => `export * as m${n} from "./src/${file}";`).join("");
+    const { outputFiles } = await build({ stdin: { contents, resolveDir: here }, bundle: true, write: false, minify: true, format: "esm", target: "es2022" });
+    return gzipSync(outputFiles[0]?.contents ?? "", { level: 9 }).length;
+  };
+  const log = (await gzipped("index.js")) + (await gzipped("worker.js"));
+  const replica = (await gzipped("replica.js")) + (await gzipped("replica/worker.js"));
+  const own = (await gzipped("index.js", "worker.js", "replica.js", "replica/worker.js")) - (await gzipped("index.js", "worker.js"));
+  console.log(`A page and its worker load ${replica} bytes of gzipped JavaScript for a replica, ${replica - log} more than for a log; ${own} are code that a log does not need`);
+  if (replica - log <= REPLICA_BYTES_MAX) return;
+  console.error("the replica has grown too much; make it smaller");
+  process.exitCode = 1;
+}
 
 /**
  * Makes a module smaller with binaryen's wasm-opt.
@@ -69,8 +88,7 @@ function optimize(name) {
 }
 
 /**
- * Bundles the package's main entry into one file, with the worker as text in it, and the compressed module in the
- * worker.
+ * Bundles each entry for browsers into one file, with its worker as text in it, and the compressed module in the worker.
  */
 async function bundleInline() {
   const wasm = gzipSync(readFileSync(join(dist, "proglog_bg.wasm")), { level: 9 }).toString("base64");

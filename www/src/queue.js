@@ -18,6 +18,15 @@ import { receiveError } from "./error.js";
 /** @typedef {{ work: any, resolve: (result: any) => void, reject: (error: unknown) => void }} Queued */
 /** @typedef {{ kind: "append" | "read" | "change", row: Queued[], sinceMs: number }} Turn */
 
+/**
+ * Gets what the leader says besides its answers.
+ *
+ * @typedef {object} Listener
+ * @property {(news: any) => void} hear gets a message of the leader that answers no call
+ * @property {() => void} rejoin is called when there is a new leader. Its calls go before the unanswered ones
+ * @property {(reason: import("./error.js").ProglogError) => void} end
+ */
+
 /** Largest number of calls in a turn, and so of appends in one message to the worker. */
 const ROW_MAX = 1024;
 

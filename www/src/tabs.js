@@ -31,13 +31,6 @@ import { hold, newId, scope } from "./scope.js";
  * @property {(error: Error) => void} reject
  */
 
-/**
- * @typedef {object} Listener
- * @property {(news: any) => void} hear gets a message of the leader that answers no call
- * @property {() => void} rejoin is called when there is a new leader. Its calls go before the unanswered ones
- * @property {(reason: ProglogError) => void} end
- */
-
 /** A call fails after this time if the leader has not answered it, and has given no other sign either. */
 const UNAVAILABLE_MS = 10_000;
 /** The same for a tab that knows no leader, and whose own worker has not started. */
@@ -112,7 +105,7 @@ export class Tab {
    * Until then, records need no producer, and are stored just as other programs write them.
    */
   isShared = false;
-  /** Is told what happens without a call. Only replicas need this. @type {Listener | undefined} */
+  /** Is told what happens without a call. Only replicas need this. @type {import("./queue.js").Listener | undefined} */
   listener;
 
   /**

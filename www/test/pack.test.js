@@ -19,7 +19,7 @@ const TSC = join(WWW, "node_modules/typescript/bin/tsc");
 const HTML = '<!doctype html><title>app</title><script type="module" src="main.js"></script>';
 
 const README = readFileSync(join(WWW, "README.md"), "utf8");
-/** The programs in README.md: the first steps, more examples, one for Node.js, and one that sets its own URLs. */
+/** The programs in README.md: a shared list, the first steps, more examples, one for Node.js, and one that sets its own URLs. */
 const SHOWN = [...README.replace(/^## Adapters.*?(?=^## )/ms, "").matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
 
 const scratch = new Scratch();
@@ -102,6 +102,32 @@ test("in a fresh bundle of esbuild: of one file, and of files of its own", async
   });
 });
 
+test("the replica: in Vite, in esbuild, without a bundler and in Node.js; a log alone does not load it", async () => {
+  const main = (/** @type {string} */ entry) => `import { Replica } from "${entry}";
+try {
+  const list = await Replica.open("http://127.0.0.1/v1/stream/list", { online: false, directory: "replicas" });
+  await list.append("paid");
+  const values = await new Promise((resolve) => list.watch((all, { value }) => [...all, value], [], resolve));
+  await list.close();
+  globalThis.outcome = { offset: values.length - 1, value: values.at(-1), records: values.length };
+} catch (error) {
+  globalThis.outcome = { error: \`\${error}\` };
+}
+console.log(JSON.stringify(outcome));`;
+  const app = newApp("replica", main("proglog/replica"));
+  for (const records of [1, 2]) assert.equal(JSON.parse(run(process.execPath, ["main.js"], app)).records, records);
+  const dev = await Vite.start(app, ["--host", "127.0.0.1", "--port", "0"]);
+  await appendsAndReads(dev.url).finally(() => dev.stop());
+  run(process.execPath, [VITE, "build", "--logLevel", "error"], app);
+  assert.deepEqual(readdirSync(join(app, "dist/assets")).sort().map((name) => name.replace(/-[^.]*/, "")), ["index.js", "proglog_bg.wasm", "worker.js"]);
+  await served(join(app, "dist"), (origin) => appendsAndReads(`${origin}/index.html`));
+  await bundle(app, ["main.js"]);
+  await served(join(app, "dist"), (origin) => appendsAndReads(`${origin}/index.html`));
+  await served(newApp("replica-plain", main("./node_modules/proglog/src/replica.js")), (origin) => appendsAndReads(`${origin}/index.html`));
+  const hasReplica = (/** @type {string} */ file) => readFileSync(join(installed, "node_modules/proglog/dist", file), "utf8").includes("catching-up");
+  assert.deepEqual(["inline.js", "replica.js"].map(hasReplica), [false, true]);
+});
+
 test("in a plain module script: from the site's own files, and from another site", async () => {
   const own = newApp("plain", program("./node_modules/proglog/src/index.js"));
   await served(own, (origin) => appendsAndReads(`${origin}/index.html`));
@@ -152,8 +178,8 @@ test("in Node.js: a directory that the program opens", async () => {
 });
 
 test("what README.md shows can be done, and is as large as it says", async () => {
-  assert.equal(SHOWN.length, 4);
-  const [start = "", more = "", node = ""] = SHOWN;
+  assert.equal(SHOWN.length, 5);
+  const [, start = "", more = "", node = ""] = SHOWN;
   const app = newApp("shown", `${start}\nglobalThis.outcome = \`\${offset} \${record.key.length} \${log.nextOffset}\`;`);
   await bundle(app, ["main.js"]);
   await served(join(app, "dist"), async (origin) => {
@@ -183,7 +209,7 @@ test("what README.md shows can be done, and is as large as it says", async () =>
   }
 
   const rows = [...README.matchAll(/^\| `(dist\/[^`]+)`[^|]*\| (\d+) KB \| (\d+) KB \|$/gm)];
-  assert.equal(rows.length, 3);
+  assert.equal(rows.length, 4);
   for (const [, file = "", ...told] of rows) {
     const bytes = readFileSync(join(installed, "node_modules/proglog", file));
     const sizes = [bytes.length, gzipSync(bytes, { level: 9 }).length].map((size) => Math.round(size / 1000));
@@ -208,6 +234,7 @@ test("a TypeScript program that uses it compiles, and one that does not as it sh
     join(app, "browser.ts"),
     `import { Log, ProglogError, type LogRecord, type Options } from "proglog";
 import { Log as InlineLog } from "proglog/inline";
+import { Replica, type Change } from "proglog/replica";
 import "proglog/worker";
 
 const options: Options = { durability: "written", persist: true, wasmUrl: new URL("x", location.href), workerUrl: "/w.js" };
@@ -243,11 +270,23 @@ record.value;
 // @ts-expect-error
 removed.toFixed(damaged);
 console.log(offsets, copy.role);
+
+const list = await Replica.open<{ item: string }>("/v1/stream/list", { token: async () => "t", rebase: (pending) => pending, resend: true });
+const ids: string[] = [await list.append({ item: "milk" }, { key: "milk" }), await list.delete("milk")];
+const stop: () => void = list.watch((count, { value }) => count + (value?.item.length ?? 0), 0, (count) => count.toFixed());
+list.subscribe(({ summary, pending }: Change<{ item: string }>) => console.log(summary?.offset, pending[0]?.isMine, ids, stop));
+// @ts-expect-error a value has the replica's type
+await list.append("milk");
+// @ts-expect-error there is no such state
+list.status.state === "online";
 `,
   );
   writeFileSync(
     join(app, "server.ts"),
     `import { Log, ProglogError, type Options } from "proglog/node";
+import { Replica } from "proglog/replica";
+
+await (await Replica.open("https://logs.example/v1/stream/list", { directory: "./replicas" })).close();
 
 const options: Options = { segmentBytesMax: 1 << 20, lock: true };
 const log: Log = await Log.open("./orders", options);

@@ -10,7 +10,7 @@ import { Queue } from "../queue.js";
  * @typedef {object} Connection
  * @property {(call: string, args: any[]) => Promise<any>} call
  * @property {() => void} end
- * @property {import("../tabs.js").Listener | undefined} [listener]
+ * @property {import("../queue.js").Listener | undefined} [listener]
  */
 
 /** @typedef {{ key: string, connect: () => Promise<Connection> }} Home where the hub is; `key` tells hubs apart */
@@ -27,7 +27,7 @@ export class Client {
   #records = 0;
   connection;
   queue;
-  /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../tabs.js").Listener>} */
+  /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
   listeners = new Map();
 
   /**

@@ -303,12 +303,13 @@ export class Copy {
     Object.assign(state, { erased, isMissing: false, redacted: gaps.filter((gap) => gap[2] === REDACTED) });
     if (isChanged || lowest !== state.lowest || passed) {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
-      Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1 });
+      Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1, revision: undefined });
       if (passed) this.#pass(passed);
       this.#trim(gaps.filter((gap) => gap[1] >= lowest).map(([first, ...rest]) => [Math.max(first, lowest), ...rest]));
     }
+    // Durably, because a server that is restored has an earlier revision again.
     state.revision = revision;
-    this.#outbox.save(state, this.#kept);
+    this.#save();
     return missing !== undefined;
   }
 

@@ -33,6 +33,7 @@ import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
 export const LOST = 2;
 export const SKIPPED = 3;
 export const REDACTED = 4;
+/** @type {Bytes} */
 export const NO_BYTES = new Uint8Array();
 
 const ID_HEADER = "replica-id";
@@ -42,7 +43,7 @@ const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 /** Up to this length, a loop decodes ASCII faster than a call of `TextDecoder`. */
 const SHORT_BYTES = 12;
 
-/** @param {Draft[]} drafts */
+/** @param {Draft[]} drafts @returns {Bytes} */
 export function encode(drafts) {
   const withId = drafts.map(({ id, value, key, headers = [], timestampMs }) => {
     return { value, key, headers: [...headers, { name: ID_HEADER, value: id }], timestampMs };
@@ -148,7 +149,7 @@ export function lastIn(frames, passes = () => true) {
   return { offset: -1, end: 0 };
 }
 
-/** Copies parts into one array. @param {Uint8Array[]} parts */
+/** Copies parts into one array. @param {Uint8Array[]} parts @returns {Bytes} */
 export function join(parts) {
   const joined = new Uint8Array(parts.reduce((bytes, part) => bytes + part.length, 0));
   parts.reduce((at, part) => (joined.set(part, at), at + part.length), 0);

@@ -1,0 +1,164 @@
+// Tests what only a browser has of the replica: tabs, workers and the origin private file system.
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+import { after, afterEach, before, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Scratch, Server } from "./program.js";
+import { IN_CHROMIUM, Site } from "./site.js";
+
+/** @typedef {import("playwright-core").Page} Page */
+
+const scratch = new Scratch();
+/** @type {Site} */
+let site;
+/** @type {Server} */
+let server;
+
+before(async () => {
+  site = await Site.start();
+  server = await Server.start(join(scratch.path, "server"), ["--engine", "native", "--allow-origin", site.origin], undefined, "ignore");
+});
+
+after(async () => {
+  await Promise.all([site?.stop(), server?.kill()]);
+  await scratch.remove();
+});
+
+afterEach(() => site.closePages());
+
+/**
+ * Opens a replica in a page. The page's global `replicas` then has it, `shown` its values, and `workers` the workers.
+ *
+ * @param {Page} page
+ * @param {string} stream
+ * @param {{ user: string, online?: boolean, rebases?: boolean }} options
+ * @param {Server} [host]
+ */
+function open(page, stream, options, host = server) {
+  const script = async (/** @type {any} */ { url, stream, rebases, ...options }) => {
+    const [path, all] = ["/src/replica.js", /** @type {any} */ (globalThis)];
+    const { Replica } = await import(path);
+    Object.assign(all, { Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [] });
+    const worker = () => all.workers[all.workers.push(new Worker("/src/replica/worker.js", { type: "module" })) - 1];
+    const rebase = (/** @type {any[]} */ pending) => pending.map((entry) => ({ ...entry, value: `${entry.value} rebased` }));
+    const replica = (all.replicas[stream] = await Replica.open(url, { create: true, worker, ...options, ...(rebases && { rebase }) }));
+    const add = (/** @type {string[]} */ list, /** @type {any} */ { value, isPending }) => [...list, isPending ? `${value}?` : value];
+    await new Promise((resolve) => replica.watch(add, [], (/** @type {string[]} */ list) => resolve((all.shown[stream] = list))));
+  };
+  return page.evaluate(script, { url: `${host.url}v1/stream/${stream}`, stream, ...options });
+}
+
+/** Evaluates an expression in a page. @param {Page} page @param {string} expression @returns {Promise<any>} */
+const run = (page, expression) => page.evaluate(`(async () => ${expression})()`);
+
+/** Waits until something gives the expected value. @param {() => Promise<unknown>} get @param {unknown} expected */
+async function becomes(get, expected) {
+  for (const end = Date.now() + 120_000; Date.now() < end && JSON.stringify(await get()) !== JSON.stringify(expected); ) await sleep(20);
+  assert.deepEqual(await get(), expected);
+}
+
+const messages = async (/** @type {string} */ stream) => (await fetch(`${server.url}v1/stream/${stream}?offset=-1`)).json();
+
+/** Returns how many files of the site have a text. @param {Page} page @param {string} text */
+function filesWith(page, text) {
+  return page.evaluate(async (text) => {
+    /** @returns {Promise<number>} */
+    const count = async (/** @type {any} */ entry) => {
+      if (entry.kind === "file") return Number((await (await entry.getFile()).text()).includes(text));
+      let sum = 0;
+      for await (const child of entry.values()) sum += await count(child);
+      return sum;
+    };
+    // The browser closes a worker's files a moment after its end, and may refuse to read them until then.
+    for (; ; await new Promise((resolve) => setTimeout(resolve, 20))) {
+      const sum = await count(await navigator.storage.getDirectory()).catch(() => undefined);
+      if (sum !== undefined) return sum + Number(JSON.stringify({ ...localStorage }).includes("proglog"));
+    }
+  }, text);
+}
+
+test("tabs share one copy, and the leader syncs the replicas of another tab, and calls its functions", async () => {
+  const [first, second] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  await open(first, "shared", { user: "a", online: false });
+  await open(second, "shared", { user: "a", online: false });
+  await run(second, "replicas.shared.append('offline')");
+  assert.deepEqual(await run(second, "shown.shared"), ["offline?"]);
+  await becomes(() => run(first, "shown.shared"), ["offline?"]);
+
+  await open(second, "own", { user: "a", online: false, rebases: true });
+  await run(second, "replicas.own.append('mine')");
+  await fetch(`${server.url}v1/stream/own`, { method: "PUT", headers: { "content-type": "application/json" }, body: '["theirs"]' });
+  await run(second, "Promise.all(Object.values(replicas).map((replica) => (replica.connect(), replica.settled())))");
+  assert.deepEqual([await messages("own"), await run(second, "[shown.own, workers.length]")], [["theirs", "mine rebased"], [["theirs", "mine rebased"], 1]]);
+  await becomes(() => run(first, "[shown.shared, replicas.shared.status.state]"), [["offline"], "live"]);
+  // Two tabs follow two streams, and the server has one reader for each.
+  const readers = async () => (await (await fetch(`${server.url}v1/streams`)).json()).streams.map((/** @type {any} */ { waiting }) => waiting);
+  await becomes(readers, [1, 1]);
+});
+
+test("when workers are killed and the leader's tab is closed, each record arrives once, and none flickers", async () => {
+  const [first, second] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  for (const page of [first, second]) await open(page, "killed", { user: "b" });
+  await second.evaluate(() => {
+    const all = /** @type {any} */ (globalThis);
+    all.counts = [];
+    all.replicas.killed.watch((/** @type {number} */ count) => count + 1, 0, (/** @type {number} */ count) => all.counts.push(count));
+    all.appended = (async () => {
+      for (all.n = 0; !all.isEnough; all.n++) await all.replicas.killed.append(all.n);
+    })();
+  });
+  const goesOn = async () => {
+    const n = await run(second, "n");
+    await becomes(() => run(second, `n > ${n + 5}`), true);
+  };
+  for (const end of [() => run(first, "workers.at(-1).terminate()"), () => run(second, "workers.at(-1).terminate()"), () => first.close()]) {
+    await goesOn();
+    await end();
+  }
+  await goesOn();
+  const [n, shown, counts] = await run(second, "(globalThis.isEnough = true, await appended, await replicas.killed.settled(), [n, shown.killed, counts])");
+  const all = Array.from({ length: n }, (_, n) => n);
+  assert.deepEqual([await messages("killed"), shown], [all, all]);
+  assert.deepEqual(counts, [...counts].sort((a, b) => a - b));
+});
+
+test("a redacted record is in no file, and logging out removes the rest while another tab has it open", async () => {
+  const [first, second] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  await open(first, "private", { user: "c" });
+  await run(first, "(await replicas.private.appendBatch([{ value: 'public-4711' }, { value: 'secret-4711' }]), replicas.private.settled())");
+  await fetch(`${server.url}v1/records/private?offset=1`, { method: "DELETE" });
+  await becomes(() => run(first, "shown.private"), ["public-4711"]);
+  await run(first, "replicas.private.close()");
+  assert.deepEqual([await filesWith(first, "secret-4711"), (await filesWith(first, "public-4711")) > 0], [0, true]);
+
+  await open(first, "private", { user: "c" });
+  await open(second, "private", { user: "c" });
+  await run(second, "Replica.removeAll({ user: 'c' })");
+  for (const page of [first, second]) await becomes(() => run(page, "[shown.private, replicas.private.status.error?.kind]"), [[], "Closed"]);
+  assert.equal(await run(first, "replicas.private.append(1).catch(({ kind }) => kind)"), "Closed");
+  assert.equal(await filesWith(first, "4711"), 0);
+});
+
+test("a frozen leader hands over, catches up when it wakes, and does not bring a removed replica back", IN_CHROMIUM, async () => {
+  const plain = await Site.startPlain(join(scratch.path, "profile"));
+  const host = await Server.start(join(scratch.path, "frozen"), ["--engine", "native", "--allow-origin", plain.origin], undefined, "ignore");
+  try {
+    const [first, second] = [await plain.newEmptyPage(), await plain.newEmptyPage()];
+    for (const page of [first, second]) await open(page, "frozen", { user: "d" }, host);
+    const session = await plain.session(first);
+    const whileFrozen = async (/** @type {string} */ expression) => {
+      await session.send("Page.setWebLifecycleState", { state: "frozen" });
+      await run(second, expression);
+      await session.send("Page.setWebLifecycleState", { state: "active" });
+    };
+    await whileFrozen("(await replicas.frozen.append('meanwhile'), replicas.frozen.settled())");
+    await becomes(() => run(first, "shown.frozen"), ["meanwhile"]);
+    await whileFrozen(`Replica.remove("${host.url}v1/stream/frozen", { user: "d" })`);
+    await becomes(() => run(first, "[shown.frozen, replicas.frozen.status.error?.kind]"), [[], "Closed"]);
+    assert.equal(await filesWith(second, "meanwhile"), 0);
+  } finally {
+    await Promise.all([plain.stop(), host.kill()]);
+  }
+});
