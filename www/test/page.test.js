@@ -64,6 +64,9 @@ test("records go into the browser's files and come back, frames, index and all",
   await said(log, "Read record 1.");
   await shows("This browser, record 1:");
   assert.equal(await page.getByRole("row", { name: /^key/ }).getByRole("cell").last().innerText(), "10 bytes: Schlüssel");
+  await read(log, "4");
+  await shows("This browser, record 4:");
+  assert.equal(await page.getByRole("row", { name: /^value/ }).getByRole("cell").last().innerText(), `60000 bytes: ${"x".repeat(60_000)}`);
   await page.reload();
   await opened(page);
   assert.deepEqual(await listed(log), ["0", "1", "2", "3", "4"], "what is open shows what it has");
