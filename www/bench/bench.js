@@ -61,8 +61,7 @@ try {
   const isShown = process.stderr.isTTY;
   const tell = (/** @type {string} */ what) => isShown && process.stderr.write(`\x1b[2K\r${what}`);
   const replica = plan.only?.test("replica") === false ? undefined : await import("./replica.js");
-  tell("the replica");
-  const synced = await replica?.measureReplica(profile, { ...replica.SIZES, rounds: plan.starts });
+  const synced = await replica?.measureReplica(profile, { ...replica.SIZES, rounds: plan.starts }, tell);
   const { version, rows } = synced && values.only === "replica" ? { ...synced, rows: [] } : await measureAll(profile, plan, tell);
   const first = plan.only?.test("first write") === false ? undefined : await measureFirst(profile, Number(values.firsts), tell);
   if (isShown) process.stderr.write("\x1b[2K\r");

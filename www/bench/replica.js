@@ -25,9 +25,10 @@ const WWW = fileURLToPath(new URL("..", import.meta.url));
 /**
  * @param {string} directory for the browser's profile and the server's logs; it has to be on a disk
  * @param {Plan} plan
+ * @param {(what: string) => void} [tell]
  * @returns {Promise<{ version: string, rows: Row[] }>}
  */
-export async function measureReplica(directory, plan) {
+export async function measureReplica(directory, plan, tell = () => {}) {
   /** @type {(() => unknown)[]} */
   const stops = [];
   try {
@@ -48,6 +49,7 @@ export async function measureReplica(directory, plan) {
     /** @type {Call} */
     const call = async (name, stream, count, subject = "") => {
       const work = { url: `${server.url}v1/stream/${stream}`, socketUrl: `ws://127.0.0.1:${port}`, name: stream, count };
+      tell(`${name} ${stream} ${subject}`);
       const page = await site.newEmptyPage();
       try {
         const path = "/replica_page.js";
@@ -115,17 +117,21 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
   return rows;
 }
 
-/** Returns how many bytes each entry adds to an app that has the one before it, minified and gzipped, without its peers. */
+/**
+ * Returns how many bytes the replica has beyond the log, in the page and in the worker together, and how many each adapter
+ * adds to the replica. They are minified and gzipped, without the adapters' peers.
+ */
 export async function addedBytes() {
   const { peerDependencies } = JSON.parse(readFileSync(join(WWW, "package.json"), "utf8"));
   const sizeOf = async (/** @type {string[]} */ ...entries) => {
-    const contents = entries.map((entry) => `export * from "${entry}";`).join("");
+    const contents = entries.map((entry) => `export * from "proglog${entry}";`).join("");
     const options = { conditions: ["production"], external: Object.keys(peerDependencies), tsconfigRaw: {} };
     const { outputFiles } = await build({ stdin: { contents, resolveDir: WWW }, bundle: true, minify: true, format: "esm", write: false, ...options });
     return gzipSync(outputFiles[0]?.contents ?? "", { level: 9 }).length;
   };
-  const replica = await sizeOf("proglog", "proglog/replica");
-  const added = { replica: replica - (await sizeOf("proglog")) };
-  for (const name of ["yjs", "tanstack-db", "react"]) Object.assign(added, { [name]: (await sizeOf("proglog", "proglog/replica", `proglog/${name}`)) - replica });
+  const page = await sizeOf("/replica");
+  /** @type {Record<string, number>} */
+  const added = { replica: page + (await sizeOf("/replica/worker")) - (await sizeOf("")) - (await sizeOf("/worker")) };
+  for (const name of ["yjs", "tanstack-db", "react"]) added[name] = (await sizeOf("/replica", `/${name}`)) - page;
   return added;
 }

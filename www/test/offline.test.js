@@ -20,6 +20,7 @@ import { IN_CHROMIUM, Site, originOf, serve } from "./site.js";
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 const VITE = join(WWW, "node_modules/vite/bin/vite.js");
 const MANUAL = readFileSync(join(WWW, "../docs/offline.md"), "utf8");
+const README = readFileSync(join(WWW, "README.md"), "utf8");
 
 const scratch = new Scratch();
 const tokens = join(scratch.path, "tokens");
@@ -115,6 +116,32 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
   await Promise.all([bob.waitForEvent("load"), bob.click("#out")]);
   await bob.waitForSelector("text=offline, 0 to send");
   await shows(bob, "ul", "");
+});
+
+test("the README's list is shared by two users, each with a profile and tokens of her own", async () => {
+  const code = README.match(/^```js\n(import { Replica }.*?)^```/ms)?.[1] ?? assert.fail("the README has no list");
+  /** @type {Page[]} */
+  const pages = [];
+  for (const user of ["ann", "bob"]) {
+    const rights = ["list/7"];
+    const body = JSON.stringify({ user, create: rights, read: rights, append: rights });
+    const answer = await fetch(`${server.url}v1/tokens`, { method: "POST", headers: { authorization: `Bearer ${admin}` }, body });
+    writeFileSync(join(files, `token-${user}`), (await answer.json()).token);
+    await bundle(user, `${code.replace("https://logs.example/", server.url).replace('"/token"', `"/token-${user}"`)}globalThis.list = list;`);
+    const page = await site.newProfile();
+    await open(page, user);
+    pages.push(page);
+    for (const page of pages) await shows(page, "body", "milk".repeat(pages.length));
+    await page.waitForFunction("globalThis.list?.status.pending === 0");
+  }
+  const [ann, bob] = /** @type {[Page, Page]} */ (pages);
+  await ann.evaluate("list.disconnect(), list.append({ item: 'tea' })");
+  await bob.evaluate("list.append({ item: 'rice' }).then(() => list.settled())");
+  await shows(ann, "body", "milkmilktea");
+  await ann.evaluate("list.connect()");
+  for (const page of pages) await shows(page, "body", "milkmilkricetea");
+  await ann.reload();
+  for (const page of pages) await shows(page, "body", "milkmilkriceteamilk");
 });
 
 test("React renders a store, and a Yjs document and its presence reach another tab and another device", async () => {
