@@ -6,7 +6,7 @@
 // is up to date, and those that did not come again are then lost.
 
 import { Confirmed, Outbox } from "./logs.js";
-import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, lastIn, partsOf, recordsIn } from "./records.js";
+import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./logs.js").Kept} Kept */
@@ -227,7 +227,7 @@ export class Copy {
    */
   store(frames, cursor, isAtEnd, cause = SKIPPED) {
     const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
-    const end = isAtEnd ? frames.length : lastIn(frames, ({ gap, remaining }) => !gap && !remaining).end;
+    const end = isAtEnd ? frames.length : skim(frames).wholeBytes;
     if (life !== state.life) {
       Object.assign(state, { life, lifeFrom: offset });
       this.#save();

@@ -2,7 +2,7 @@
 
 import { encodeBatch } from "../../frame.js";
 import { ProglogError } from "../error.js";
-import { LOST, NO_BYTES, SKIPPED, encode, lastIn, recordsIn, textOf } from "./records.js";
+import { LOST, NO_BYTES, SKIPPED, encode, recordsIn, skim, textOf } from "./records.js";
 
 /** @typedef {import("./records.js").Bytes} Bytes */
 /** @typedef {import("./records.js").Stored} Stored */
@@ -62,7 +62,7 @@ class Base {
         continue;
       }
       if (frames.length === 0) return;
-      at = lastIn(frames).offset + 1;
+      at = skim(frames).next;
       yield frames;
     }
   }

@@ -42,6 +42,8 @@ export const RESERVED = /^(:|replica-id$|source-timestamp-ms$)/;
 const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 /** Up to this length, a loop decodes ASCII faster than a call of `TextDecoder`. */
 const SHORT_BYTES = 12;
+/** The position in the frames that `recordsIn` or `skim` is reading. */
+let at = 0;
 
 /** @param {Draft[]} drafts @returns {Bytes} */
 export function encode(drafts) {
@@ -59,22 +61,17 @@ export function encode(drafts) {
 export function recordsIn(frames) {
   /** @type {Stored[]} */
   const records = [];
-  let at = 0;
-  const number = () => {
-    let sum = 0;
-    for (let scale = 1, byte = 128; byte > 127; scale *= 128) sum += ((byte = frames[at++] ?? 0) & 127) * scale;
-    return sum;
-  };
   const text = (/** @type {number} */ end) => textOf(frames, at, (at = end));
-  while (at < frames.length) {
+  for (at = 0; at < frames.length; ) {
     const end = frameEnd(frames, at);
     /** @type {Stored} */
     const record = { frame: frames.subarray(at, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", sequence: 0 };
     for (at += LENGTH_BYTES; at < end; ) {
       // The fields are those of core/proto/log.proto. Only the checksum has a fixed size, and it is the last.
-      const tag = number();
+      const tag = number(frames);
       if (tag & 1) break;
-      const [field, content] = [tag >> 3, number()];
+      const field = tag >> 3;
+      const content = number(frames);
       const next = tag & 2 ? at + content : at;
       if (field === 1) record.value = frames.subarray(at, next);
       else if (field === 2) record.offset = content;
@@ -85,12 +82,12 @@ export function recordsIn(frames) {
       else if (field === 13) record.cause = content;
       else if (field === 14) {
         // The arrival, then the timestamp if it differs from field 5.
-        number();
-        if (at < next) record.timestampMs = number();
+        number(frames);
+        if (at < next) record.timestampMs = number(frames);
       } else if (field === 7) {
         // A name and a value, each with a tag and a length unless it is empty.
-        const name = at < next && frames[at] === 10 ? text((number(), number()) + at) : "";
-        if (at < next) number(), number();
+        const name = at < next && frames[at] === 10 ? text((number(frames), number(frames)) + at) : "";
+        if (at < next) number(frames), number(frames);
         if (name === ID_HEADER) record.id = text(next);
         else if (name === ":source") record.source = text(next);
         else if (name === ":seq") record.sequence = Number(text(next));
@@ -113,8 +110,8 @@ export function recordsIn(frames) {
  */
 export function textOf(bytes, from = 0, to = bytes.length) {
   let text = "";
-  for (let at = from; at < to; at++) {
-    const byte = /** @type {number} */ (bytes[at]);
+  for (let n = from; n < to; n++) {
+    const byte = /** @type {number} */ (bytes[n]);
     if (byte > 127 || to - from > SHORT_BYTES) return DECODER.decode(bytes.subarray(from, to));
     text += String.fromCharCode(byte);
   }
@@ -129,30 +126,47 @@ export function textOf(bytes, from = 0, to = bytes.length) {
  */
 function frameEnd(frames, start) {
   let bytes = 0;
-  for (let at = start + 4; at < start + LENGTH_BYTES; at++) bytes = bytes * 256 + (frames[at] ?? 0);
+  for (let n = start + 4; n < start + LENGTH_BYTES; n++) bytes = bytes * 256 + (frames[n] ?? 0);
   return start + LENGTH_BYTES + bytes;
 }
 
 /**
- * Returns the offset and the end of the last frame that passes a test. Decodes only those from there on.
+ * Returns the offset after these frames, and the size of the whole batches with which they begin. Allocates nothing.
  *
- * @param {Bytes} frames
- * @param {(record: Stored) => boolean} [passes]
+ * @param {Uint8Array} frames
  */
-export function lastIn(frames, passes = () => true) {
-  const starts = [];
-  for (let at = 0; at < frames.length; at = frameEnd(frames, at)) starts.push(at);
-  for (const start of starts.reverse()) {
-    const record = /** @type {Stored} */ (recordsIn(frames.subarray(start, frameEnd(frames, start)))[0]);
-    if (passes(record)) return { offset: record.offset, end: start + record.frame.length };
+export function skim(frames) {
+  let next = 0;
+  let wholeBytes = 0;
+  for (at = 0; at < frames.length; ) {
+    const end = frameEnd(frames, at);
+    let offset = 0;
+    let endsBatch = true;
+    at += LENGTH_BYTES;
+    for (let tag; at < end && !((tag = number(frames)) & 1); ) {
+      const content = number(frames);
+      if (tag & 2) at += content;
+      else if (tag >> 3 === 2) offset = content;
+      else if (tag >> 3 === 8 || tag >> 3 === 12) endsBatch = false;
+    }
+    next = offset + 1;
+    at = end;
+    if (endsBatch) wholeBytes = end;
   }
-  return { offset: -1, end: 0 };
+  return { next, wholeBytes };
+}
+
+/** Reads a varint. @param {Uint8Array} frames */
+function number(frames) {
+  let sum = 0;
+  for (let scale = 1, byte = 128; byte > 127; scale *= 128) sum += ((byte = frames[at++] ?? 0) & 127) * scale;
+  return sum;
 }
 
 /** Copies parts into one array. @param {Uint8Array[]} parts @returns {Bytes} */
 export function join(parts) {
   const joined = new Uint8Array(parts.reduce((bytes, part) => bytes + part.length, 0));
-  parts.reduce((at, part) => (joined.set(part, at), at + part.length), 0);
+  parts.reduce((start, part) => (joined.set(part, start), start + part.length), 0);
   return joined;
 }
 
