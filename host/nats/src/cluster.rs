@@ -260,13 +260,17 @@ impl NatsCluster {
         limit: Duration,
         mut attempt: impl FnMut() -> Result<T, Fault>,
     ) -> Result<T> {
-        let began = Instant::now();
+        // Begin with short pauses: the fault may only be another server's publish that is being stored.
+        let (began, mut pause) = (Instant::now(), RETRY_AFTER / 64);
         loop {
             match attempt() {
                 Ok(done) => return Ok(done),
                 Err(Fault::Final(error)) => return Err(error),
                 Err(Fault::Api(error)) => return Err(error.into()),
-                Err(Fault::Transient(_)) if began.elapsed() < limit => thread::sleep(RETRY_AFTER),
+                Err(Fault::Transient(_)) if began.elapsed() < limit => {
+                    thread::sleep(pause);
+                    pause = RETRY_AFTER.min(2 * pause);
+                }
                 Err(Fault::Transient(why)) => {
                     let message = format!(
                         "{self} is unavailable: {why}; check that a majority of its nodes are running"

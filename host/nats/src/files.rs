@@ -15,7 +15,7 @@ use super::{
     jet_stream::{JetStream, Message, number_for, token},
     notices::{Notice, Notices, decoded},
 };
-use crate::{Error, ErrorKind, Result, random};
+use crate::{DISCARDED, Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
@@ -194,8 +194,20 @@ impl Files {
         let written = self
             .cluster
             .retry(|| match stream.publish_if(&messages, &condition) {
-                Err(fault) if fault.is(WRONG_SEQUENCE) && !is_in_doubt => Err(lost_race().into()),
                 Err(fault) if fault.is(WRONG_SEQUENCE) => {
+                    // An outdated leader may have refused what its successor has stored.
+                    if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
+                        return Err(Fault::Transient(format!("{file} is changing")));
+                    }
+                    // Anybody may have written a placeholder. A lease that is given up by mistake only delays others.
+                    if content != DISCARDED
+                        && let Some(last) = find(stream, log, &messages, version)?
+                    {
+                        return Ok(last);
+                    }
+                    if !is_in_doubt {
+                        return Err(lost_race().into());
+                    }
                     let message = format!(
                         "NATS was interrupted, so {file} may or may not be written; try again"
                     );
@@ -251,6 +263,24 @@ impl Files {
         self.announce(log);
         Ok(())
     }
+}
+
+/// Returns the sequence of the last of these messages, if they are the first of the log's files after a version.
+fn find(
+    stream: &JetStream,
+    log: &str,
+    messages: &[Message],
+    mut version: u64,
+) -> Result<Option<u64>, Fault> {
+    for message in messages {
+        match stream.next(version + 1, &all_of(log))? {
+            Some(it) if it.subject == message.subject && it.payload == message.payload => {
+                version = it.sequence
+            }
+            _ => return Ok(None),
+        }
+    }
+    Ok(Some(version))
 }
 
 fn all_of(log: &str) -> String {

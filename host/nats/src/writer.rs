@@ -276,12 +276,6 @@ impl Writer {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
         match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
             Ok(sequence) if sequence == self.end().sequence => return Ok(()),
-            Err(fault)
-                if fault.is(WRONG_SEQUENCE)
-                    && self.race.as_ref().is_some_and(|it| !it.is_in_doubt) =>
-            {
-                return Err(lost_race().into());
-            }
             // Fail only if the stream has not grown. Otherwise an earlier attempt may have succeeded and filled the
             // stream.
             Err(fault @ Fault::Api(_)) if !fault.is(WRONG_SEQUENCE) => {
@@ -292,6 +286,7 @@ impl Writer {
             Ok(_) | Err(Fault::Api(_)) => {}
             Err(fault) => return Err(fault),
         }
+        // A refusal proves nothing: an outdated leader may have sent it, while its successor has stored the messages.
         let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
         let last = self.end().sequence;
         match stream.next(after + 1, ">")? {
@@ -309,6 +304,7 @@ impl Writer {
                 return Err(lost_race().into());
             }
             Some(found) if !is_ours(&found) => {
+                self.reader.refresh()?;
                 self.claim = None;
                 let message = "another writer has appended to the log, so this append may be missing; send it again";
                 return Err(Error::new(ErrorKind::Poisoned, message).into());

@@ -1,6 +1,7 @@
 //! The engine copes with JetStream's limits and habits, and asks little of it.
 
 use std::{
+    collections::HashSet,
     fs,
     time::{Duration, Instant},
 };
@@ -195,6 +196,31 @@ fn an_observer_of_the_subjects_is_not_waited_for_and_hides_no_writer() {
     wait_until("a second writer is refused", || {
         open().is_ok_and(|_first| open().is_err_and(|it| it.kind() == ErrorKind::Locked))
     });
+}
+
+/// A leader that was stopped or cut off gets the publishes too, until it learns of its successor.
+#[test]
+fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
+    let nodes = Nodes::start(1, SYNCED);
+    let server = Served::start(&nodes, "--dir shop --join");
+    server.ok("PUT /v1/stream/old", "");
+    let refusal =
+        r#"{"error":{"code":400,"err_code":10071,"description":"wrong last sequence: 1"}}"#;
+    let _of_log = Observer::answering(&nodes, "proglog.log.>", move |_| Some(refusal));
+    // Each creation writes the file twice: its placeholder, and then the configuration.
+    let mut seen = HashSet::new();
+    let _of_files = Observer::answering(&nodes, "proglog.files.>", move |subject| {
+        Some(refusal).filter(|_| !seen.insert(subject.to_owned()))
+    });
+    let values = Vec::from_iter(0..30);
+    for value in &values {
+        server.ok("POST /v1/stream/old", &value.to_string());
+        let line = format!("PUT /v1/stream/new{value}");
+        assert_eq!(server.ask(&line, &[], "7").0, 201);
+        assert_eq!(server.ok(&line.replace("PUT", "GET"), ""), "[7]");
+    }
+    let read = server.ok("GET /v1/stream/old", "");
+    assert_eq!(read, json!(values).to_string());
 }
 
 /// The client of NATS trusts only the system's authorities, and Debian's small image has none.

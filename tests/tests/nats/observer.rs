@@ -17,7 +17,17 @@ pub(crate) struct Observer {
 
 impl Observer {
     pub(crate) fn of(nodes: &Nodes, subjects: &str) -> Self {
+        Self::answering(nodes, subjects, |_| None)
+    }
+
+    /// Also answers each request for whose subject `answer` returns something.
+    pub(crate) fn answering(
+        nodes: &Nodes,
+        subjects: &str,
+        mut answer: impl FnMut(&str) -> Option<&'static str> + Send + 'static,
+    ) -> Self {
         let mut socket = TcpStream::connect(("127.0.0.1", nodes.0[0].port)).unwrap();
+        socket.set_nodelay(true).unwrap();
         write!(
             socket,
             "CONNECT {{\"verbose\":false}}\r\nSUB {subjects} 1\r\n"
@@ -29,7 +39,11 @@ impl Observer {
                 let mut line = String::new();
                 input.read_line(&mut line).ok().filter(|&bytes| bytes > 0)?;
                 match Vec::from_iter(line.split_whitespace())[..] {
-                    ["MSG", subject, .., bytes] => {
+                    ["MSG", subject, _, ref inbox @ .., bytes] => {
+                        if let ([inbox], Some(text)) = (inbox, answer(subject)) {
+                            let reply = format!("PUB {inbox} {}\r\n{text}\r\n", text.len());
+                            input.get_mut().write_all(reply.as_bytes()).ok()?;
+                        }
                         let mut payload = (&mut input).take(bytes.parse().ok()?);
                         copy(&mut payload, &mut sink()).ok()?;
                         report.send(Some(subject.to_owned())).ok()?;
