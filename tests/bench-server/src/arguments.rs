@@ -14,7 +14,8 @@ Usage: proglog-bench-server [OPTIONS]
 
   --nats             Run the rows of `make bench-nats`, not those of `make bench-server`
   --rows A,B         Run only rows whose name contains one of these
-  --subjects A,B     Run only these: wasm, native, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3
+  --subjects A,B     Run only these: wasm, native, peer, redis, nats; with --nats also on-nats, on-nats-3, nats-3,
+                     join-1, join-3
   --rounds N         Measure everything this often [default: 3]
   --seconds S        For a rough figure: end each load after this time, and do not sync the disk before it
   --proglog PROGRAM  [default: target/release/proglog]

@@ -50,6 +50,10 @@ pub enum Work {
     AppendAndRestart {
         streams: usize,
     },
+    /// Appends to random streams: through any server, and then through one server for each stream.
+    AppendJoined {
+        streams: usize,
+    },
     /// Appends JSON arrays to one stream.
     AppendBatches,
     Create {
@@ -59,7 +63,7 @@ pub enum Work {
     CatchUp {
         streams: usize,
     },
-    /// Follows one stream's events, while one more client appends to it.
+    /// Follows one stream's events, while one more client appends to it. The readers use the last server.
     Events,
     /// Appends records to the server's own log.
     AppendRecords,
@@ -84,6 +88,7 @@ impl Load<'_> {
         match work {
             Work::Append { streams } => Ok(self.append(streams).await?.0),
             Work::AppendAndRestart { streams } => self.append_and_restart(streams).await,
+            Work::AppendJoined { streams } => self.append_joined(streams).await,
             Work::AppendBatches => self.append_batches().await,
             Work::Create { streams } => self.create(streams).await,
             Work::CatchUp { streams } => self.catch_up(streams).await,
@@ -211,6 +216,41 @@ impl Load<'_> {
         self.server.process()?.memory_kib()
     }
 
+    async fn append_joined(&self, streams: usize) -> Result<Figures> {
+        self.prepare(streams, BYTES).await?;
+        let servers = self.server.subject.servers();
+        let mut clients = Vec::new();
+        for _ in 0..self.clients {
+            clients.push(Client::open_many(self.server, servers).await?);
+        }
+        // A server opens a stream at its first request for it.
+        let opened = Cell::new(0);
+        let open = async |client: &mut Vec<Client>| {
+            let number = opened.replace(opened.get() + 1);
+            if number >= streams * servers {
+                return Ok(None);
+            }
+            let appended = client[number / streams].append(number % streams, MESSAGE);
+            appended.await.map(|()| Some(1.0))
+        };
+        Tally::begin().drive(&mut clients, open, pending()).await?;
+        let append = |by_name: bool| {
+            async move |client: &mut Vec<Client>| {
+                let stream = random(streams);
+                let server = if by_name { stream } else { random(servers) };
+                client[server % servers].append(stream, MESSAGE).await?;
+                Ok(Some(1.0))
+            }
+        };
+        let anywhere = self.measure(&mut clients, append(false), self.wait(TIME));
+        let mut figures = anywhere.await?;
+        if servers > 1 {
+            let by_name = self.measure(&mut clients, append(true), self.wait(TIME));
+            figures.insert(Figure::RateByName, by_name.await?[&Figure::Rate]);
+        }
+        Ok(figures)
+    }
+
     async fn append_batches(&self) -> Result<Figures> {
         self.prepare(1, JSON).await?;
         let batch = json_batch();
@@ -283,7 +323,8 @@ impl Load<'_> {
         let mut writer = Client::Http(Connection::open(self.server.port).await?);
         let mut readers = Vec::new();
         for _ in 0..self.clients {
-            let mut reader = Connection::open(self.server.port).await?;
+            let last = self.server.port_of(self.server.subject.servers() - 1);
+            let mut reader = Connection::open(last).await?;
             reader
                 .begin("GET /v1/stream/s0?offset=-1&live=sse", None)
                 .await?;
@@ -389,9 +430,14 @@ impl Load<'_> {
         request: impl AsyncFn(&mut C) -> Result<Option<f64>>,
         until: impl Future<Output = Result<()>>,
     ) -> Result<Figures> {
+        let nodes_before = self.server.node_seconds()?;
         let (before, tally) = (self.server.processor_seconds()?, Tally::begin());
         tally.drive(clients, request, until).await?;
-        Ok(tally.end(self.server.processor_seconds()? - before))
+        let node_us = (self.server.node_seconds()? - nodes_before) * 1e6 / tally.units();
+        let mut figures = tally.end(self.server.processor_seconds()? - before);
+        let server_us = figures[&Figure::ProcessorUs] - node_us;
+        figures.extend([(Figure::ServerUs, server_us), (Figure::NodeUs, node_us)]);
+        Ok(figures)
     }
 
     async fn wait(&self, time: Duration) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use crate::{
     loads::Work,
-    servers::Subject::{self, Native, Nats, OnNats, Peer, Redis, Wasm},
+    servers::Subject::{self, Joined, Native, Nats, OnNats, Peer, Redis, Wasm},
     tally::Figure,
 };
 
@@ -84,6 +84,7 @@ pub fn of_server() -> Vec<Row> {
 pub fn of_nats() -> Vec<Row> {
     use Figure::*;
     let all = &[Native, OnNats(1), OnNats(3), Nats(1), Nats(3)];
+    let joined = &[OnNats(1), Joined(1), Joined(3)];
     vec![
         row("append-1", 1, Work::AppendRecords, all, &[("appends a second: 1 client", Rate, Goal::None)]),
         row("append-64", 64, Work::AppendRecords, all, &[("appends a second: 64 clients", Rate, Goal::None)]),
@@ -93,6 +94,22 @@ pub fn of_nats() -> Vec<Row> {
             ("a node's memory for each of 1,000 logs, KiB", NodeKib, Goal::None),
             ("time to create each, ms", CreationMs, Goal::None),
             ("appends a second beside them: 64 clients", Rate, Goal::None),
+        ]),
+        row("join-stream", 64, Work::AppendJoined { streams: 1 }, joined, &[
+            ("appends a second: 64 clients, 1 stream, any server", Rate, Goal::None),
+            ("processor time of each in the servers, µs", ServerUs, Goal::None),
+            ("processor time of each in NATS, µs", NodeUs, Goal::None),
+            ("appends a second: the same, through one of the servers", RateByName, Goal::None),
+        ]),
+        row("join-1k-streams", 64, Work::AppendJoined { streams: 1000 }, &joined[1..], &[
+            ("appends a second: 64 clients, 1,000 streams, any server", Rate, Goal::None),
+            ("processor time of each in the servers, µs", ServerUs, Goal::None),
+            ("processor time of each in NATS, µs", NodeUs, Goal::None),
+            ("appends a second: the same, one server for each stream", RateByName, Goal::None),
+        ]),
+        row("join-reader", 1, Work::Events, &joined[1..], &[
+            ("from an append to a reader on the last server, ms: p50", P50Ms, Goal::None),
+            ("from an append to a reader on the last server, ms: p99", P99Ms, Goal::None),
         ]),
     ]
 }

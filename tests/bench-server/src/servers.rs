@@ -26,6 +26,8 @@ pub enum Subject {
     Native,
     /// proglog on the nats engine, with this many replicas.
     OnNats(u16),
+    /// This many servers with `--join`, on one node.
+    Joined(u16),
     /// The crate `durable-streams`.
     Peer,
     Redis,
@@ -40,6 +42,8 @@ impl Subject {
             Self::Native => "native",
             Self::OnNats(1) => "on-NATS",
             Self::OnNats(_) => "on-NATS-3",
+            Self::Joined(1) => "join-1",
+            Self::Joined(_) => "join-3",
             Self::Peer => "peer",
             Self::Redis => "Redis",
             Self::Nats(1) => "NATS",
@@ -48,7 +52,14 @@ impl Subject {
     }
 
     pub fn is_proglog(self) -> bool {
-        matches!(self, Self::Wasm | Self::Native | Self::OnNats(_))
+        !matches!(self, Self::Peer | Self::Redis | Self::Nats(_))
+    }
+
+    pub fn servers(self) -> usize {
+        match self {
+            Self::Joined(servers) => servers.into(),
+            _ => 1,
+        }
     }
 }
 
@@ -59,8 +70,8 @@ pub struct Server {
     program: PathBuf,
     descriptors_max: Option<u32>,
     has_jwts: bool,
-    /// `None` for NATS alone, and after a stop.
-    process: Option<Process>,
+    /// Empty for NATS alone, and after a stop.
+    processes: Vec<Process>,
     pub nodes: Vec<Process>,
     directory: Directory,
 }
@@ -79,14 +90,16 @@ impl Server {
             },
             descriptors_max: row.descriptors_max,
             has_jwts: row.has_jwts,
-            process: None,
+            processes: Vec::new(),
             nodes: Vec::new(),
             directory: Directory::create(arguments.directory.join(format!("bench-server-{port}")))?,
         };
-        if let Subject::OnNats(nodes) | Subject::Nats(nodes) = subject {
-            server.start_nats(nodes).await?;
+        match subject {
+            Subject::OnNats(nodes) | Subject::Nats(nodes) => server.start_nats(nodes).await?,
+            Subject::Joined(_) => server.start_nats(1).await?,
+            _ => {}
         }
-        if !matches!(subject, Subject::Nats(_)) {
+        while !matches!(subject, Subject::Nats(_)) && server.processes.len() < subject.servers() {
             server.start_process().await?;
         }
         Ok(server)
@@ -94,7 +107,7 @@ impl Server {
 
     /// Starts the server on the files that it has, and waits until it listens.
     pub async fn start_process(&mut self) -> Result<()> {
-        let port = self.port;
+        let port = self.port_of(self.processes.len());
         let mut command = Command::new(&self.program);
         if let Some(limit) = self.descriptors_max {
             command = Command::new("sh");
@@ -113,12 +126,13 @@ impl Server {
             Subject::OnNats(_) | Subject::Nats(_) => {
                 format!("{serve} nats --nats-assume-synced --dir")
             }
+            Subject::Joined(_) => format!("{serve} nats --join --nats-assume-synced --dir"),
         };
         fs::create_dir_all(self.data())?;
         command.args(words.split(' ')).arg(self.data());
         match (self.subject, self.descriptors_max) {
             (Subject::Redis, _) => command.args(["--save", ""]),
-            (Subject::OnNats(_), _) => command.env(
+            (Subject::OnNats(_) | Subject::Joined(_), _) => command.env(
                 "PROGLOG_NATS_URL",
                 format!("127.0.0.1:{}", self.nats_port()),
             ),
@@ -133,13 +147,19 @@ impl Server {
             command.args(jwt::OPTIONS.split(' '));
             command.arg("--jwt-secret-file").arg(file);
         }
-        self.process = Some(Process::start(&mut command, port, &self.directory.0).await?);
+        let process = Process::start(&mut command, port, &self.directory.0);
+        self.processes.push(process.await?);
         Ok(())
     }
 
-    /// Opens a connection for HTTP, as this user if the server needs tokens.
+    /// Returns the port of a server, counting them in a circle. Joined servers use those of the nodes that they lack.
+    pub fn port_of(&self, server: usize) -> u16 {
+        self.port + [0, 8, 9][server % self.subject.servers()]
+    }
+
+    /// Opens a connection for HTTP, as this user if the server needs tokens. Users are spread over the servers.
     pub async fn connect(&self, user: usize) -> Result<Connection> {
-        let mut connection = Connection::open(self.port).await?;
+        let mut connection = Connection::open(self.port_of(user)).await?;
         if self.has_jwts {
             connection.send_token(&jwt::of_user(user));
         }
@@ -197,13 +217,18 @@ impl Server {
     }
 
     pub fn process(&self) -> Result<&Process> {
-        self.process.as_ref().context("the server is not running")
+        self.processes.first().context("the server is not running")
     }
 
     /// Returns the processor time that all of the subject's processes have used.
     pub fn processor_seconds(&self) -> Result<f64> {
-        let processes = self.process.iter().chain(&self.nodes);
+        let processes = self.processes.iter().chain(&self.nodes);
         processes.map(Process::processor_seconds).sum()
+    }
+
+    /// Returns the part of that time which the nodes of NATS have used.
+    pub fn node_seconds(&self) -> Result<f64> {
+        self.nodes.iter().map(Process::processor_seconds).sum()
     }
 
     /// Returns a metric of proglog, or `None` if the subject lacks it.
@@ -233,12 +258,12 @@ impl Server {
 
     /// Sends `SIGKILL`, and waits for the end.
     pub fn kill(&mut self) {
-        self.process = None;
+        self.processes.clear();
     }
 
     /// Sends `SIGTERM`, and waits for the end.
     pub async fn stop(&mut self) -> Result<()> {
-        let mut process = self.process.take().context("the server is not running")?;
+        let mut process = self.processes.pop().context("the server is not running")?;
         run(Command::new("sh").args(["-c", &format!("kill {}", process.0.id())]))?;
         while process.0.try_wait()?.is_none() {
             sleep(POLL).await;

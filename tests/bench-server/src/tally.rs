@@ -22,6 +22,11 @@ pub enum Figure {
     P99Ms,
     /// The subject's processor time for a unit.
     ProcessorUs,
+    /// The parts of that time in proglog and in NATS.
+    ServerUs,
+    NodeUs,
+    /// Units a second if each stream's requests go to one server.
+    RateByName,
     Seconds,
     /// How often proglog's journal has turned over.
     Turnovers,
