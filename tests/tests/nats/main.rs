@@ -3,6 +3,7 @@
 
 mod engine;
 mod faults;
+mod history;
 mod jet_stream;
 mod joined;
 mod mirror;

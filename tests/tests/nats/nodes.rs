@@ -35,20 +35,27 @@ pub(crate) struct Node {
 
 impl Nodes {
     pub(crate) fn start(count: usize, settings: &str) -> Self {
+        Self::start_routed(count, settings, |_, ports| {
+            let routes = ports.iter().map(|it| format!("nats://127.0.0.1:{it}"));
+            format!("routes: {:?}", Vec::from_iter(routes))
+        })
+    }
+
+    /// `routes` gets a node's number and the ports between the nodes, and returns the rest of that node's `cluster` block.
+    pub(crate) fn start_routed(
+        count: usize,
+        settings: &str,
+        mut routes: impl FnMut(usize, &[u16]) -> String,
+    ) -> Self {
         let ports: Vec<_> = (0..count).map(|_| free_port()).collect();
-        let routes: Vec<_> = ports
-            .iter()
-            .map(|it| format!("nats://127.0.0.1:{it}"))
-            .collect();
         let start = |(number, route)| {
             let (directory, port, monitor) = (tempdir().unwrap(), free_port(), free_port());
             let mut config = format!(
                 "server_name: n{number}\nlisten: 127.0.0.1:{port}\nhttp: 127.0.0.1:{monitor}\n{settings}\n"
             );
             if count > 1 {
-                config += &format!(
-                    "cluster {{ name: test, listen: 127.0.0.1:{route}, routes: {routes:?} }}"
-                );
+                let routes = routes(number, &ports);
+                config += &format!("cluster {{ name: test, listen: 127.0.0.1:{route}, {routes} }}");
             }
             fs::write(directory.path().join("nats.conf"), config).unwrap();
             let monitor = format!("http://127.0.0.1:{monitor}");
@@ -228,7 +235,7 @@ pub(crate) fn signal(process: u32, number: Signal) {
 }
 
 /// Returns a port below those that Linux gives to clients, so that it stays free while its node is down.
-fn free_port() -> u16 {
+pub(crate) fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     loop {
         let port = 20_000 + (process::id() * 200 + TAKEN.fetch_add(1, SeqCst)) % 12_000;

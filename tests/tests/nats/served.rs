@@ -21,11 +21,16 @@ pub(crate) struct Served {
 
 impl Served {
     pub(crate) fn start(nodes: &Nodes, words: &str) -> Self {
-        let words = format!("serve --listen 127.0.0.1:0 --engine nats {words}");
-        let mut process = Running::start(&mut nodes.proglog(&words));
+        Self::try_start(nodes, words).unwrap()
+    }
+
+    /// Returns what the server has printed, if it ends before it listens.
+    pub(crate) fn try_start(nodes: &Nodes, words: &str) -> Result<Self, String> {
+        let mut command = nodes.proglog(&format!("serve --engine nats {words}"));
+        let mut process = Running::start(command.env("PROGLOG_LISTEN", "127.0.0.1:0"));
         let (_, output, errors) = process.pipes();
         let Some(Ok(line)) = BufReader::new(output).lines().next() else {
-            panic!("{}", read_to_string(errors).unwrap());
+            return Err(read_to_string(errors).unwrap());
         };
         std::thread::spawn(|| print!("{}", read_to_string(errors).unwrap()));
         let url = line
@@ -38,11 +43,11 @@ impl Served {
             .max_idle_connections(64)
             .max_idle_connections_per_host(64)
             .timeout_global(Some(Duration::from_secs(180)));
-        Self {
+        Ok(Self {
             process,
             url,
             agent: config.build().into(),
-        }
+        })
     }
 
     /// Sends a request such as `POST /path`, and returns the status and the body of the answer.
