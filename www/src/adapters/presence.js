@@ -1,4 +1,4 @@
-// Shares the awareness of a Yjs document through a stream that keeps its records for a minute.
+// Shares the awareness of a Yjs document through a stream that keeps its records only for minutes.
 //
 // States are posted directly, so none waits in an outbox. They arrive through a replica, which shares its connection
 // with all others. A record is one byte, ARRIVED or CHANGED, followed by an awareness update.

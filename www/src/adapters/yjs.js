@@ -184,8 +184,8 @@ export class ProglogProvider extends Connector {
     apply(this.doc, undefined, refused, this);
     this.#replica = replica;
     if (hasContent || refused.length > 0) this.#queueMissing();
-    await this.#appendWaiting();
-    for (const { id } of refused) await replica.dismiss(id);
+    // On a full disk the document can still be read.
+    await this.#appendWaiting().then(() => Promise.all(refused.map(({ id }) => replica.dismiss(id)))).catch(this.#fail);
     if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
     this.doc.emit("load", [this.doc]);
     replica.onStatus(() => this.#onStatus(replica.status));
@@ -295,6 +295,8 @@ export class ProglogProvider extends Connector {
     if (state === "live" && this.#isOnline && this.#presenceUrl) {
       this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail);
     }
+    // The replica was removed, as when the user logs out.
+    if (error?.kind === "Closed") this.#closePresence().catch(this.#fail);
     if (error && error.message !== before?.error?.message) this.emit("connection-error", [error]);
     if (state !== before?.state) this.emit("status", [{ status: STATUSES[state] }]);
     if (this.synced === (state === "live")) return;
