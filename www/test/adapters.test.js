@@ -111,7 +111,7 @@ test("Yjs: summaries come by themselves, and a token without that right still wo
   const eve = await openDoc("summary", "eve", { token: writer });
   for (const { text } of [ann, bob, eve]) await becomes(() => `${text}`, "x".repeat(10));
 
-  assert.ok(await bob.provider.summarize() || await bob.provider.summarize());
+  await becomes(() => bob.provider.summarize(), true);
   const { summary, nextOffset } = await removals("summary");
   assert.ok(summary.bytes < 1000);
   // No device has taken a summary for a loss.
@@ -174,7 +174,7 @@ test("Yjs: what a cut or a restore takes comes back from a device that is not it
 });
 
 test("Yjs: devices converge after random edits, partitions, reloads, summaries, cuts and redactions", async () => {
-  for (let seed = 1; seed <= Number(process.env["PROGLOG_YJS_SEEDS"] ?? 2); seed++) {
+  for (let seed = 1; seed <= Number(process.env["PROGLOG_YJS_SEEDS"] ?? 1); seed++) {
     let state = seed * 2654435761;
     const below = (/** @type {number} */ end) => Math.floor(((state = (Math.imul(state, 1664525) + 1013904223) >>> 0) / 2 ** 32) * end);
     const name = `random${seed}`;

@@ -84,6 +84,8 @@ export class ProglogProvider extends Connector {
   #wasOffline = true;
   /** Updates that wait for the append before them. @type {Uint8Array[]} */
   #waiting = [];
+  /** The updates of the appends that have no answer yet. @type {Set<Uint8Array[]>} */
+  #unanswered = new Set();
   /** Resolves when no update waits, or an append has failed. @type {Promise<void> | undefined} */
   #appending;
 
@@ -238,11 +240,14 @@ export class ProglogProvider extends Connector {
   async #appendWaiting() {
     if (!this.#replica || this.#waiting.length === 0) return;
     const updates = merge(this.#waiting.splice(0));
+    this.#unanswered.add(updates);
     try {
       await this.#replica.appendBatch(updates.map((value) => ({ value })));
     } catch (error) {
       this.#waiting.unshift(...updates);
       throw error;
+    } finally {
+      this.#unanswered.delete(updates);
     }
   }
 
@@ -331,7 +336,8 @@ export class ProglogProvider extends Connector {
 
   #queueMissing() {
     const { summary, confirmed, pending } = this.#stored;
-    const update = missing(this.doc, summary, [...confirmed, ...pending, ...this.#waiting.map((value) => ({ value }))]);
+    const unstored = [...this.#unanswered, this.#waiting].flat().map((value) => ({ value }));
+    const update = missing(this.doc, summary, [...confirmed, ...pending, ...unstored]);
     if (update) this.#waiting.push(update);
   }
 
