@@ -319,6 +319,32 @@ test("logging out closes and removes the replicas of one user, wherever they are
   assert.deepEqual([again.shown, filesWith("logout", "of Ada"), filesWith("logout", "of Bob").length], [[], [], 1]);
 });
 
+test("a record that was sent again is not doubled when a restored summary has its original", async () => {
+  const [live, backup] = [join(scratch.path, "server"), join(scratch.path, "server-backup")];
+  const copy = async (/** @type {string} */ from, /** @type {string} */ to) => {
+    await server.stop();
+    rmSync(to, { recursive: true, force: true });
+    cpSync(from, to, { recursive: true });
+    await start(new URL(server.url).host);
+  };
+  await ask("PUT", "stream/back", ["first"]);
+  const [replica, other] = [await open("back", "back-a", { resend: true }), await open("back", "back-b")];
+  await replica.append("mine");
+  await replica.settled();
+  replica.disconnect();
+  await until(() => other.shown.length === 2);
+  assert.ok(await other.summarize(() => "first+mine"));
+  await copy(live, backup);
+  await ask("DELETE", "stream/back");
+  await ask("PUT", "stream/back");
+  replica.connect();
+  await until(async () => `${await messages("back")}` === "mine" && replica.status.pending === 0);
+  await copy(backup, live);
+  await until(() => replica.shown[0] === "first+mine");
+  await replica.settled();
+  assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [["first+mine"], ["mine"]]);
+});
+
 test("a record that is damaged on the server is skipped and reported", async () => {
   await ask("PUT", "stream/rotten", ["one", "decayed", "three"]);
   await server.stop();

@@ -6,7 +6,7 @@
 // is up to date, and those that did not come again are then lost.
 
 import { Confirmed, Outbox } from "./logs.js";
-import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
+import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./logs.js").Kept} Kept */
@@ -37,6 +37,7 @@ import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, 
  * @property {Last} receipt the last record that has left the pending ones
  * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
+ * @property {[number, number][]} [abandoned] between these sequences are the originals of records that were sent again
  * @property {Aside[]} aside
  * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
  * @property {number} lifeFrom
@@ -44,6 +45,7 @@ import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, 
  * @property {number} lowest the confirmed log has no records below this offset
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
  * @property {number[][]} [redacted]
+ * @property {number[] | undefined} [skipped] the offsets of records that were damaged on the server
  * @property {boolean} [isMissing] whether the stream is gone; undefined until it was seen
  * @property {number} epoch changes whenever subscribers have to begin again
  */
@@ -69,6 +71,7 @@ import { LOST, NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, 
 export const NONE = { sequence: -1, offset: -1 };
 /** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
 const WRITERS_MAX = 100;
+const ABANDONED_MAX = 20;
 /** The outbox is trimmed when it has this many bytes that it does not need. */
 const DEAD_BYTES_MAX = 256 << 10;
 /** The state is saved when this many records would have to be scanned on opening. */
@@ -149,9 +152,9 @@ export class Copy {
     return this.state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
   }
 
-  /** Yields the confirmed records and gaps from an offset on. @param {number} from */
-  confirmed(from) {
-    return this.#confirmed.records(Math.max(from, this.state.lowest));
+  /** Yields the confirmed records from an offset on. @param {number} from */
+  *confirmed(from) {
+    for (const record of this.#confirmed.records(Math.max(from, this.state.lowest))) if (!record.gap) yield record;
   }
 
   // What the application does.
@@ -223,9 +226,8 @@ export class Copy {
    * @param {Bytes} frames
    * @param {string} cursor after them
    * @param {boolean} isAtEnd whether no more of the last batch can follow
-   * @param {number} [cause] why the offsets between the frames and the cursor have no records
    */
-  store(frames, cursor, isAtEnd, cause = SKIPPED) {
+  store(frames, cursor, isAtEnd) {
     const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
     const end = isAtEnd ? frames.length : skim(frames).wholeBytes;
     if (life !== state.life) {
@@ -234,7 +236,7 @@ export class Copy {
     }
     const whole = frames.subarray(0, end);
     this.#confirmed.append(whole);
-    if (isAtEnd) this.#confirmed.skipTo(offset, cause);
+    if (isAtEnd) this.#confirmed.skipTo(offset, SKIPPED);
     // A device that has never pushed has no records there.
     this.#recognize(state.sources.length > 0 ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
     return frames.subarray(end);
@@ -285,16 +287,19 @@ export class Copy {
     let isChanged = summary?.id !== state.summary?.id;
     // The first offset at which the server has a record that this device has removed or skipped.
     let missing = state.lowest > start ? 0 : undefined;
-    // The server's first gap that does not end below the present record, and where the row of gaps with it begins.
-    let [n, rowFirst] = [0, gaps[0]?.[0]];
-    for (const { offset, gap, cause, source, sequence } of this.confirmed(0)) {
-      for (; Number(gaps[n]?.[1]) < offset; n++) if (gaps[n + 1]?.[0] !== Number(gaps[n]?.[1]) + 1) rowFirst = gaps[n + 1]?.[0];
-      const first = Math.max(offset + 1 - (gap || 1), state.lowest, lowestOffset);
-      const isGone = offset < lowestOffset || Number(rowFirst) <= first;
-      if (gap && !isGone && cause !== LOST) missing ??= first;
-      if (!gap && isGone) isChanged = true;
+    const covers = coverOf([...gaps, ...(state.skipped ?? []).map((offset) => [offset, offset])]);
+    let next = Math.max(state.lowest, lowestOffset);
+    const checkHole = (/** @type {number} */ end) => {
+      if (next < end && !covers(next, end - 1)) missing ??= next;
+      next = Math.max(next, end + 1);
+    };
+    for (const { offset, source, sequence } of this.confirmed(0)) {
+      checkHole(offset);
+      const isGone = offset < lowestOffset || covers(offset, offset);
+      isChanged ||= isGone;
       if (source === state.source && (isGone || offset < start)) erased = Math.max(erased, sequence);
     }
+    checkHole(this.next);
     if (missing !== undefined) this.diverge(missing);
     if (state.lowest > start) this.#confirmed.cut(0);
     const isBehind = this.next < start;
@@ -322,8 +327,9 @@ export class Copy {
   skip(frames, cursor) {
     const offset = partsOf(cursor).offset - 1;
     this.#report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
+    (this.state.skipped ??= []).push(offset);
     this.#save();
-    this.store(frames, cursor, true, LOST);
+    this.store(frames, cursor, true);
   }
 
   // What the answers to pushes say.
@@ -373,7 +379,7 @@ export class Copy {
    * @param {string} message
    */
   refuse(count, message) {
-    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason: { kind: "Refused", message } });
+    this.#setAside(count, { kind: "Refused", message });
     this.#save();
   }
 
@@ -383,8 +389,19 @@ export class Copy {
    * @param {Last} last
    */
   lost(last) {
-    const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset, gap }) => (gap ? -1 : offset)) : []);
+    const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
     return this.doubted.filter(({ sequence = -1, offset = 0 }) => sequence > last.sequence || offset >= this.next || held.has(offset));
+  }
+
+  /**
+   * Returns whether the server is back in a history whose records were sent again, and has removed some records. The
+   * originals may be among these, so a copy could double one.
+   *
+   * @param {Last} last
+   */
+  isAmbiguous(last) {
+    const { abandoned = [] } = this.state;
+    return abandoned.some((range) => isWithin(last, range)) && [...this.confirmed(0)].length < this.next;
   }
 
   /**
@@ -396,7 +413,9 @@ export class Copy {
    */
   conclude(last, lost, resent) {
     const { state, doubted } = this;
-    const message = "the server has lost this record: the stream was cut, restored from a backup or created again";
+    const isAmbiguous = this.isAmbiguous(last);
+    const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: the stream was cut, restored from a backup or created again`;
+    if (isAmbiguous) this.#setAside(this.#indexFrom(state.guarded), { kind: "Gap", message });
     for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
@@ -405,6 +424,10 @@ export class Copy {
     const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
     Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
+    if (again.length > 0 || state.abandoned) {
+      const earlier = (state.abandoned ?? []).filter((range) => !isWithin(last, range)).slice(-ABANDONED_MAX);
+      state.abandoned = [...earlier, [last.sequence, again.length > 0 ? this.#outbox.next : (this.pending[0]?.offset ?? this.#outbox.next)]];
+    }
     if (again.length > 0) this.#replace([...again, ...this.pending], true);
     this.#trim();
   }
@@ -475,6 +498,14 @@ export class Copy {
       this.state.floor = offset + 1;
     }
     return left;
+  }
+
+  /**
+   * @param {number} count of the first pending records
+   * @param {import("../error.js").SentError} reason
+   */
+  #setAside(count, reason) {
+    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason });
   }
 
   /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
@@ -550,6 +581,7 @@ export class Copy {
     }
     if (Number(state.basis) > offset) Object.assign(state, { basis: offset, isBasisCut: true });
     Object.assign(state, { scanned: Math.min(state.scanned, offset), epoch: state.epoch + 1, life: undefined, revision: undefined });
+    state.skipped = state.skipped?.filter((skipped) => skipped < offset);
     state.isInDoubt ||= own.length > 0 || state.receipt.sequence >= 0;
     this.#save();
     this.#confirmed.cut(offset);
@@ -601,6 +633,34 @@ export class Copy {
     this.#confirmed.skipTo(lowest, SKIPPED);
     this.#confirmed.remove(lowest, gaps);
   }
+}
+
+/**
+ * Returns a function that says whether gaps cover a stretch of offsets. Its stretches must ascend.
+ *
+ * @param {number[][]} gaps the first and the last offset of each
+ */
+function coverOf(gaps) {
+  /** @type {{ first: number, last: number }[]} */
+  const rows = [];
+  for (const [first = 0, last = 0] of gaps.sort(([a = 0], [b = 0]) => a - b)) {
+    const row = rows.at(-1);
+    if (row && first <= row.last + 1) row.last = Math.max(row.last, last);
+    else rows.push({ first, last });
+  }
+  let n = 0;
+  return (/** @type {number} */ first, /** @type {number} */ last) => {
+    while (Number(rows[n]?.last) < last) n++;
+    return Number(rows[n]?.first) <= first;
+  };
+}
+
+/**
+ * @param {Last} last
+ * @param {[number, number]} range
+ */
+function isWithin({ sequence }, [after, before]) {
+  return after < sequence && sequence < before;
 }
 
 function newSource() {

@@ -47,7 +47,7 @@ class Base {
   }
 
   /**
-   * Yields frames from an offset on, in pieces. The first may be a gap that begins before it.
+   * Yields frames from an offset on, in pieces. Gap frames may be left out.
    *
    * @param {number} from
    */

@@ -384,7 +384,8 @@ export class Syncing {
     const isSame = () => this.#isLive && copy.state.epoch === epoch;
     const last = yield* this.#ask();
     if (!isSame()) return;
-    const hasLoss = isInDoubt || last.sequence < receipt.sequence;
+    const isAmbiguous = copy.isAmbiguous(last);
+    const hasLoss = isInDoubt || isAmbiguous || last.sequence < receipt.sequence;
     if (last.offset >= next && (hasLoss || hasConflict)) return yield* this.#waitForPull(next);
     if (last.offset < next) copy.settle(last);
     if (!isSame()) return yield REPORT;
@@ -395,7 +396,7 @@ export class Syncing {
         throw new Passing("the server has lost records");
       }
       const [lost, known] = [copy.lost(last), copy.state.receipt];
-      const resent = lost.length > 0 && (yield { do: "call", name: "resend", args: [join(lost.map(({ bytes }) => bytes))] });
+      const resent = lost.length > 0 && !isAmbiguous && (yield { do: "call", name: "resend", args: [join(lost.map(({ bytes }) => bytes))] });
       if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
       this.#last = undefined;
     } else {
