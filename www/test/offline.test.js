@@ -1,4 +1,4 @@
-// Runs the app of docs/offline.md, the README's shared list, and the adapters in real browsers, through bundlers.
+// Runs the app of docs/offline.md, the READMEs' shared lists, and the adapters in real browsers, through bundlers.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";
@@ -142,6 +142,32 @@ test("the README's list is shared by two users, each with a profile and tokens o
   for (const page of pages) await shows(page, "body", "milkmilkricetea");
   await ann.reload();
   for (const page of pages) await shows(page, "body", "milkmilkriceteamilk");
+});
+
+test("the front page's list takes items while the server is stopped, and agrees afterwards", async (t) => {
+  const blocks = [...readFileSync(join(WWW, "../README.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
+  assert.equal(blocks.length, 1);
+  const address = `127.0.0.1:${await freePort()}`;
+  const args = ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)];
+  const start = () => Server.start(join(scratch.path, "front"), args, address);
+  let own = await start();
+  t.after(() => own.kill());
+  await bundle("front", `${blocks[0]?.[1]?.replace("127.0.0.1:8080", address)}globalThis.list = list;`);
+  const add = async (/** @type {Page} */ page, /** @type {string} */ item) => {
+    await page.waitForFunction("globalThis.list !== undefined");
+    await page.evaluate(`globalThis.prompt = () => "${item}", document.onclick()`);
+  };
+  const [ann, bob] = [await site.newProfile(), await site.newProfile()];
+  for (const page of [ann, bob]) await open(page, "front");
+  await add(ann, "milk");
+  for (const page of [ann, bob]) await shows(page, "body", "Click to add:milk");
+
+  await own.stop();
+  await add(bob, "tea");
+  await bob.reload();
+  await shows(bob, "body", "Click to add:milktea (pending)");
+  own = await start();
+  for (const page of [ann, bob]) await shows(page, "body", "Click to add:milktea");
 });
 
 test("React renders a store, and a Yjs document and its presence reach another tab and another device", async () => {

@@ -101,21 +101,6 @@ test("a directory is the native one's, byte for byte, and goes both ways", async
   assert.deepEqual(again, ["from the server", "61", 62]);
 });
 
-test("what README.md shows can be done", async () => {
-  const blocks = [...readFileSync(join(WWW, "..", "README.md"), "utf8").matchAll(/^```js\n(.*?)^```/gms)];
-  assert.equal(blocks.length, 1);
-  /** @type {string[]} */
-  const said = [];
-  page.on("console", (message) => said.push(message.text()));
-  for (const [, block = ""] of blocks) {
-    const content = `${block.replace('from "proglog"', 'from "/src/index.js"')}\nglobalThis.shown = log.nextOffset;`;
-    await page.addScriptTag({ type: "module", content });
-    await page.waitForFunction(() => "shown" in globalThis);
-  }
-  assert.equal(said.length, 3);
-  assert.match(said[2] ?? "", /Uint8Array\(4\)$/);
-});
-
 test("no file of the browser has the bytes of a removed record", async () => {
   const found = await page.evaluate(async () => {
     /** @type {Record<string, (log: import("../src/index.js").Log) => Promise<unknown>>} */

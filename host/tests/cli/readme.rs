@@ -131,7 +131,7 @@ fn every_block_is_tried() {
                 "js" | "html" | "nginx" if page.name == "docs/offline.md" => true,
                 // www/test/proxies.test.js runs these blocks.
                 "nginx" | "haproxy" | "vcl" => page.name == "docs/proxies.md",
-                // www/test/package.test.js runs these blocks in a browser.
+                // www/test/offline.test.js runs this block in a browser.
                 "js" => page.name == "README.md",
                 _ => false,
             };
