@@ -99,15 +99,23 @@ export class Server {
 }
 
 /**
+ * @param {string} directory
+ * @param {string} config the name of a file there
+ */
+export function spawnNats(directory, config) {
+  const installed = fileURLToPath(new URL("../../target/nats/bin/nats-server", import.meta.url));
+  return spawn(process.env["NATS_SERVER"] ?? installed, ["-c", config], { cwd: directory });
+}
+
+/**
  * Starts a NATS server on a free port. Returns the options that `proglog` needs for it.
  *
  * @param {string} directory a directory for its files
  */
 export async function startNats(directory) {
-  const installed = fileURLToPath(new URL("../../target/nats/bin/nats-server", import.meta.url));
   const config = "host: 127.0.0.1, port: -1, jetstream { store_dir: nats, sync_interval: always }";
   writeFileSync(join(directory, "nats.conf"), config);
-  const nats = spawn(process.env["NATS_SERVER"] ?? installed, ["-c", "nats.conf"], { cwd: directory });
+  const nats = spawnNats(directory, "nats.conf");
   for await (const line of createInterface({ input: nats.stderr })) {
     const address = line.match(/client connections on (\S+)/)?.[1];
     if (address) return { args: ["--nats-url", address, "--nats-assume-synced"], stop: () => nats.kill("SIGKILL") };

@@ -23,9 +23,10 @@ export const BARE = {
  * Returns the manual's configuration of a proxy.
  *
  * @param {Kind} kind
+ * @param {string} [page]
  */
-export function documented(kind) {
-  const manual = readFileSync(new URL("../../docs/proxies.md", import.meta.url), "utf8");
+export function documented(kind, page = "proxies") {
+  const manual = readFileSync(new URL(`../../docs/${page}.md`, import.meta.url), "utf8");
   return manual.split(`\`\`\`${kind === "varnish" ? "vcl" : kind}\n`)[1]?.split("```")[0] ?? fail(kind);
 }
 

@@ -1,4 +1,4 @@
-// The suite of the protocol Durable Streams. ../streams.test.js runs it.
+// The suite of the protocol Durable Streams. ../protocol.js runs it.
 
 import { runConformanceTests } from "@durable-streams/server-conformance-tests";
 

@@ -1,0 +1,62 @@
+// Three servers on a cluster of three pass the suite of Durable Streams behind the manual's load balancer, which gives
+// each request to the next server. `make test-long` runs this: the suite's deadlines need an idle machine.
+
+import { equal, ok } from "node:assert/strict";
+import { writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Scratch, Server, spawnNats } from "./program.js";
+import { passSuite } from "./protocol.js";
+import { documented, freePort, startProxy } from "./proxy.js";
+
+const THREE = [0, 1, 2];
+
+test("three servers behind HAProxy follow the protocol", async (t) => {
+  const scratch = new Scratch();
+  const args = ["--engine", "nats", "--join", "--allow-origin", "https://example.com", ...(await startCluster(t, scratch))];
+  const servers = await Promise.all(THREE.map(() => Server.start("shop", args)));
+  t.after(() => Promise.all(servers.map((it) => it.kill())));
+  t.after(() => scratch.remove());
+  const hosts = servers.map((it) => new URL(it.url).host);
+  const config = documented("haproxy", "scaling").replace(/10\.0\.0\.\d+:8080/g, () => hosts.shift() ?? "");
+  equal(hosts.length, 0);
+  const balancer = await startProxy("haproxy", config, servers[0]?.url ?? "");
+  t.after(balancer.stop);
+  await passSuite(t, balancer.origin, scratch);
+  for (const { url } of servers) {
+    const metrics = await (await fetch(`${url}metrics`)).text();
+    const records = Number(metrics.match(/^proglog_appended_records_total (\d+)/m)?.[1]);
+    t.diagnostic(`${url} has appended ${records} records`);
+    ok(records > 100);
+  }
+});
+
+/**
+ * Starts three nodes, and returns the options that `proglog` needs for them.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {Scratch} scratch
+ */
+async function startCluster(t, scratch) {
+  const addresses = () => Promise.all(THREE.map(async () => `127.0.0.1:${await freePort()}`));
+  const [clients, monitors, routes] = await Promise.all([addresses(), addresses(), addresses()]);
+  for (const n of THREE) {
+    const config = `server_name: n${n}, listen: "${clients[n]}", http: "${monitors[n]}", log_file: n${n}.log
+      jetstream { store_dir: n${n}, sync_interval: always }
+      cluster { name: logs, listen: "${routes[n]}", routes: ${JSON.stringify(routes.map((it) => `nats://${it}`))} }`;
+    writeFileSync(join(scratch.path, `n${n}.conf`), config);
+    const node = spawnNats(scratch.path, `n${n}.conf`);
+    t.after(() => node.kill("SIGKILL"));
+  }
+  const urls = monitors.map((it) => `http://${it}`);
+  for (const url of urls) {
+    const deadline = Date.now() + 120_000;
+    while (!(await fetch(`${url}/healthz`).then((it) => it.ok, () => false))) {
+      ok(Date.now() < deadline, `${url} is not healthy`);
+      await sleep(100);
+    }
+  }
+  return ["--nats-url", clients.join(), "--nats-monitor", urls.join()];
+}
