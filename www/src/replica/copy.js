@@ -19,7 +19,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 /**
  * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
  *
- * @typedef {Kept & { id: string, offset?: number, sequence?: number, reason?: import("../error.js").SentError }} Aside
+ * @typedef {Kept & { id: string, offset?: number, sequence?: number, original?: number, reason?: import("../error.js").SentError }} Aside
  */
 
 /**
@@ -197,11 +197,13 @@ export class Copy {
   changes(view, isHeld) {
     const { epoch, summary, lowest, guarded, floor, sources, redacted = [], isMissing } = this.state;
     const isStale = view.epoch !== epoch;
-    const reset = isStale && (view.epoch === undefined || !isHeld);
+    // The subscriber may still show the originals of copies.
+    const hasCopies = isStale && this.#indexFrom(view.sent) < this.#indexFrom(guarded);
+    const reset = isStale && (view.epoch === undefined || !isHeld || hasCopies);
     const isCurrent = reset || !isStale;
     const start = Math.max(summary?.offset ?? 0, lowest);
     const frames = isCurrent ? [...this.#confirmed.pieces(reset ? start : Math.max(view.next, start))] : [];
-    const added = this.pending.slice(this.#indexFrom(reset ? 0 : Math.max(view.sent, isStale ? guarded : 0)));
+    const added = this.pending.slice(this.#indexFrom(reset ? 0 : view.sent));
     const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0 }) => offset >= start) : [];
     Object.assign(view, { sent: (this.pending.at(-1)?.offset ?? -1) + 1 }, isCurrent && { epoch, next: this.next });
     return {
@@ -368,7 +370,7 @@ export class Copy {
   settle(last) {
     if (last.sequence < this.state.floor) return;
     if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence) this.#pass(last);
-    else this.#renew([...this.pending]);
+    else this.#renew(this.pending);
     this.#trim();
   }
 
@@ -415,7 +417,7 @@ export class Copy {
     const { state, doubted } = this;
     const isAmbiguous = this.isAmbiguous(last);
     const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: the stream was cut, restored from a backup or created again`;
-    if (isAmbiguous) this.#setAside(this.#indexFrom(state.guarded), { kind: "Gap", message });
+    while (isAmbiguous && Number(this.pending[0]?.original) <= last.sequence) this.#setAside(1, { kind: "Gap", message });
     for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
@@ -428,7 +430,7 @@ export class Copy {
       const earlier = (state.abandoned ?? []).filter((range) => !isWithin(last, range)).slice(-ABANDONED_MAX);
       state.abandoned = [...earlier, [last.sequence, again.length > 0 ? this.#outbox.next : (this.pending[0]?.offset ?? this.#outbox.next)]];
     }
-    if (again.length > 0) this.#replace([...again, ...this.pending], true);
+    if (again.length > 0) this.#copy([...again, ...this.pending]);
     this.#trim();
   }
 
@@ -449,9 +451,9 @@ export class Copy {
    * @param {number} basis
    */
   rebase(drafts, basis) {
-    const remaining = new Map(this.pending.map(({ id, remaining }) => [id, remaining]));
+    const before = new Map(this.pending.map((record) => [record.id, { remaining: record.remaining, original: originalOf(record) }]));
     Object.assign(this.state, { basis, isBasisCut: false });
-    this.#replace(drafts.map((draft) => ({ ...draft, remaining: remaining.get(draft.id) ?? 1 })), false);
+    this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), false);
   }
 
   /** The bytes that the state refers to. @returns {Kept[]} */
@@ -535,7 +537,7 @@ export class Copy {
     if (isTwin || arrived.length > expected.length) {
       const rest = pending.filter(({ id }) => !seen.has(id));
       if (isTwin) this.#renew(rest);
-      else this.#replace(rest, true);
+      else this.#copy(rest);
       isUsual = false;
     } else {
       const left = this.#leave(this.#indexFrom((expected.at(-1)?.offset ?? -1) + 1));
@@ -552,7 +554,12 @@ export class Copy {
    */
   #renew(pending) {
     Object.assign(this.state, newSource(), { epoch: this.state.epoch + 1 });
-    this.#replace(pending, true);
+    this.#copy(pending);
+  }
+
+  /** Replaces all pending records by copies of these. @param {Stored[]} records */
+  #copy(records) {
+    this.#replace(records.map((record) => ({ ...record, original: originalOf(record) })), true);
   }
 
   /**
@@ -576,8 +583,8 @@ export class Copy {
    */
   #cut(offset, own) {
     const { state } = this;
-    for (const { id, frame, offset, sequence, source } of own) {
-      state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === state.source ? sequence : -1 });
+    for (const { id, frame, offset, sequence, source, original = sequence } of own) {
+      state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === state.source ? sequence : -1, original });
     }
     if (Number(state.basis) > offset) Object.assign(state, { basis: offset, isBasisCut: true });
     Object.assign(state, { scanned: Math.min(state.scanned, offset), epoch: state.epoch + 1, life: undefined, revision: undefined });
@@ -601,7 +608,7 @@ export class Copy {
     if (!hasState) this.refuse(Infinity, "the outbox is damaged, so it is unknown whether the server has this record");
     state.epoch++;
     this.#outbox.damage = undefined;
-    this.#replace([...this.pending], true);
+    this.#copy(this.pending);
     this.#trim();
   }
 
@@ -661,6 +668,11 @@ function coverOf(gaps) {
  */
 function isWithin({ sequence }, [after, before]) {
   return after < sequence && sequence < before;
+}
+
+/** Returns the first sequence of a record of either log. @param {Stored} record */
+function originalOf({ original, source, sequence, offset }) {
+  return original ?? (source ? sequence : offset);
 }
 
 function newSource() {

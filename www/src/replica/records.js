@@ -8,7 +8,7 @@ import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
 /**
  * A record to append. Its id stays the same if it is rebased or sent again.
  *
- * @typedef {import("../../frame.js").NewRecord & { id: string }} Draft
+ * @typedef {import("../../frame.js").NewRecord & { id: string, original?: number | undefined }} Draft
  */
 
 /**
@@ -27,6 +27,7 @@ import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
  * @property {string} id empty unless a replica wrote it
  * @property {string} source the server's name for its sender, or empty
  * @property {number} sequence its offset in the sender's outbox
+ * @property {number | undefined} original if it was sent again or rebased, its first sequence
  */
 
 /** The causes of gaps; see core/FORMAT.md. */
@@ -37,8 +38,9 @@ export const REDACTED = 4;
 export const NO_BYTES = new Uint8Array();
 
 const ID_HEADER = "replica-id";
+const ORIGINAL_HEADER = "replica-original";
 /** Headers that the server or a replica adds. */
-export const RESERVED = /^(:|replica-id$|source-timestamp-ms$)/;
+export const RESERVED = /^(:|replica-(id|original)$|source-timestamp-ms$)/;
 const DECODER = new TextDecoder("utf-8", { ignoreBOM: true });
 /** Up to this length, a loop decodes ASCII faster than a call of `TextDecoder`. */
 const SHORT_BYTES = 12;
@@ -47,8 +49,9 @@ let at = 0;
 
 /** @param {Draft[]} drafts @returns {Bytes} */
 export function encode(drafts) {
-  const withId = drafts.map(({ id, value, key, headers = [], timestampMs }) => {
-    return { value, key, headers: [...headers, { name: ID_HEADER, value: id }], timestampMs };
+  const withId = drafts.map(({ id, value, key, headers = [], timestampMs, original }) => {
+    const more = original === undefined ? [] : [{ name: ORIGINAL_HEADER, value: `${original}` }];
+    return { value, key, headers: [...headers, { name: ID_HEADER, value: id }, ...more], timestampMs };
   });
   return encodeBatch(withId, Date.now());
 }
@@ -65,7 +68,7 @@ export function recordsIn(frames) {
   for (at = 0; at < frames.length; ) {
     const end = frameEnd(frames, at);
     /** @type {Stored} */
-    const record = { frame: frames.subarray(at, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", sequence: 0 };
+    const record = { frame: frames.subarray(at, end), offset: 0, gap: 0, cause: 0, value: NO_BYTES, key: undefined, headers: [], timestampMs: undefined, remaining: 0, id: "", source: "", sequence: 0, original: undefined };
     for (at += LENGTH_BYTES; at < end; ) {
       // The fields are those of core/proto/log.proto. Only the checksum has a fixed size, and it is the last.
       const tag = number(frames);
@@ -91,6 +94,7 @@ export function recordsIn(frames) {
         if (name === ID_HEADER) record.id = text(next);
         else if (name === ":source") record.source = text(next);
         else if (name === ":seq") record.sequence = Number(text(next));
+        else if (name === ORIGINAL_HEADER) record.original = Number(text(next));
         else if (!RESERVED.test(name)) record.headers.push({ name, value: frames.subarray(at, next) });
       }
       at = next;

@@ -396,7 +396,8 @@ export class Syncing {
         throw new Passing("the server has lost records");
       }
       const [lost, known] = [copy.lost(last), copy.state.receipt];
-      const resent = lost.length > 0 && !isAmbiguous && (yield { do: "call", name: "resend", args: [join(lost.map(({ bytes }) => bytes))] });
+      const offered = lost.filter(({ original = -1 }) => !isAmbiguous || original > last.sequence);
+      const resent = offered.length > 0 && (yield { do: "call", name: "resend", args: [join(offered.map(({ bytes }) => bytes))] });
       if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
       this.#last = undefined;
     } else {
