@@ -294,18 +294,19 @@ test("damage on the device: confirmed records are fetched again, and that of the
   assert.deepEqual([filesWith("damage", "ROTTEN"), filesWith("damage", "BROKEN")], [[], []]);
 });
 
-test("a device that is restored from a backup loses no new record", async () => {
-  const [live, backup] = [join(scratch.path, "twin"), join(scratch.path, "twin-backup")];
-  for (const value of ["before", "between", "after"]) {
-    const replica = await open("twin", "twin", { online: false });
-    await replica.append(value);
-    replica.connect();
-    await replica.settled();
-    await replica.close();
-    if (value === "before") cpSync(live, backup, { recursive: true });
-    if (value === "between") (rmSync(live, { recursive: true }), cpSync(backup, live, { recursive: true }));
+test("a device that is restored from a backup loses no new record, even if it had never been online", async () => {
+  for (const name of ["twin", "early-twin"]) {
+    const [live, backup] = [join(scratch.path, name), join(scratch.path, `${name}-backup`)];
+    const values = name === "twin" ? ["before", "between", "after"] : [undefined, "between", "after"];
+    for (const [n, value] of values.entries()) {
+      const replica = await open(name, name, { online: false });
+      if (value) await replica.append(value).then(() => (replica.connect(), replica.settled()));
+      await replica.close();
+      if (n === 0) cpSync(live, backup, { recursive: true });
+      if (n === 1) (rmSync(live, { recursive: true }), cpSync(backup, live, { recursive: true }));
+    }
+    assert.deepEqual(await messages(name), values.filter(Boolean));
   }
-  assert.deepEqual(await messages("twin"), ["before", "between", "after"]);
 });
 
 test("logging out closes and removes the replicas of one user, wherever they are open", async () => {

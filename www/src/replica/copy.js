@@ -157,6 +157,12 @@ export class Copy {
     for (const record of this.#confirmed.records(Math.max(from, this.state.lowest))) if (!record.gap) yield record;
   }
 
+  /** Returns a confirmed record, unless it was removed. @param {number} offset */
+  at(offset) {
+    const [record] = this.confirmed(offset);
+    return record?.offset === offset ? record : undefined;
+  }
+
   // What the application does.
 
   /** Appends batches with one sync. Leaves out those that it has. @param {Append[]} appends */
@@ -369,7 +375,7 @@ export class Copy {
    */
   settle(last) {
     if (last.sequence < this.state.floor) return;
-    if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence) this.#pass(last);
+    if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence && !this.at(last.offset)) this.#pass(last);
     else this.#renew(this.pending);
     this.#trim();
   }

@@ -387,6 +387,13 @@ export class Syncing {
     const isAmbiguous = copy.isAmbiguous(last);
     const hasLoss = isInDoubt || isAmbiguous || last.sequence < receipt.sequence;
     if (last.offset >= next && (hasLoss || hasConflict)) return yield* this.#waitForPull(next);
+    const held = last.offset < next && last.sequence >= copy.state.floor ? copy.at(last.offset) : undefined;
+    if (held && (held.source !== copy.state.source || held.sequence !== last.sequence)) {
+      // The confirmed log has another record there, so the pull has yet to notice that the server's history is another.
+      yield { do: "follow", ms: 0 };
+      this.#last = undefined;
+      return yield* this.#waitForPull(next);
+    }
     if (last.offset < next) copy.settle(last);
     if (!isSame()) return yield REPORT;
     if (hasLoss) {
