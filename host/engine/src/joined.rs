@@ -89,7 +89,8 @@ pub trait JoinedHome {
     fn version(&self) -> Result<u64>;
     /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
-    /// Replaces a file if the files still have this version.
+    /// Replaces a file if the files still have this version. A write whose answer was lost, and which another has
+    /// replaced since, counts as a lost race too.
     fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
     /// Erases the stream if its files still have this version.
     fn erase_if(&self, version: u64) -> Result<()>;

@@ -1,7 +1,7 @@
 //! A server's metadata files, such as `stream.json`, stored in one NATS stream.
 //!
 //! A file is split into parts. Part N is the latest message on the subject `{log}.{file}.N`, counting from 0. The
-//! message header holds the number of parts.
+//! header of part 0 is the number of parts; any other text there means 1.
 
 use std::sync::OnceLock;
 
@@ -11,11 +11,11 @@ use serde_json::json;
 
 use super::{
     NatsCluster,
-    cluster::{Fault, NO_RESPONDERS, WRONG_SEQUENCE},
+    cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message, number_for, token},
     notices::{Notice, Notices, decoded},
 };
-use crate::{DISCARDED, Error, ErrorKind, Result, random};
+use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
@@ -73,6 +73,16 @@ impl Files {
     }
 
     pub(super) fn read(&self, log: &str, file: &str) -> Result<Option<Vec<u8>>> {
+        self.read_start(log, file, usize::MAX)
+    }
+
+    /// Reads the parts of a file that have its first `bytes` bytes.
+    pub(super) fn read_start(
+        &self,
+        log: &str,
+        file: &str,
+        bytes: usize,
+    ) -> Result<Option<Vec<u8>>> {
         let Some(stream) = self.stream()? else {
             return Ok(None);
         };
@@ -82,6 +92,9 @@ impl Files {
             };
             let mut content = first.payload.to_vec();
             for part in 1..first.header.parse().unwrap_or(1) {
+                if content.len() >= bytes {
+                    break;
+                }
                 match stream.only(&subject(log, file, part))? {
                     Some(more) if more.sequence == first.sequence + part => {
                         content.extend(more.payload)
@@ -184,13 +197,18 @@ impl Files {
         content: &[u8],
         version: u64,
     ) -> Result<u64> {
-        let (stream, messages) = (self.stream_to_write()?, self.messages(log, file, content));
+        let (stream, mut messages) = (self.stream_to_write()?, self.messages(log, file, content));
+        let Some(last) = messages.last_mut() else {
+            return Ok(version);
+        };
+        // This number identifies the write after a lost answer or a wrong refusal.
+        last.header += &format!(" {}", random());
+        let last = last.clone();
         let (expected, all) = (version.to_string(), stream.subject(&all_of(log)));
         let condition = [
             ("Nats-Expected-Last-Subject-Sequence", &*expected),
             ("Nats-Expected-Last-Subject-Sequence-Subject", &*all),
         ];
-        let mut is_in_doubt = false;
         let written = self
             .cluster
             .retry(|| match stream.publish_if(&messages, &condition) {
@@ -199,23 +217,10 @@ impl Files {
                     if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
                         return Err(Fault::Transient(format!("{file} is changing")));
                     }
-                    // Anybody may have written a placeholder. A lease that is given up by mistake only delays others.
-                    if content != DISCARDED
-                        && let Some(last) = find(stream, log, &messages, version)?
-                    {
-                        return Ok(last);
-                    }
-                    if !is_in_doubt {
-                        return Err(lost_race().into());
-                    }
-                    let message = format!(
-                        "NATS was interrupted, so {file} may or may not be written; try again"
-                    );
-                    Err(Error::new(ErrorKind::Poisoned, message).into())
-                }
-                Err(Fault::Transient(why)) => {
-                    is_in_doubt |= why != NO_RESPONDERS;
-                    Err(Fault::Transient(why))
+                    let found = stream
+                        .last(&last.subject)?
+                        .filter(|it| it.header == last.header);
+                    Ok(found.ok_or_else(lost_race)?.sequence)
                 }
                 published => published,
             })?;
@@ -263,24 +268,6 @@ impl Files {
         self.announce(log);
         Ok(())
     }
-}
-
-/// Returns the sequence of the last of these messages, if they are the first of the log's files after a version.
-fn find(
-    stream: &JetStream,
-    log: &str,
-    messages: &[Message],
-    mut version: u64,
-) -> Result<Option<u64>, Fault> {
-    for message in messages {
-        match stream.next(version + 1, &all_of(log))? {
-            Some(it) if it.subject == message.subject && it.payload == message.payload => {
-                version = it.sequence
-            }
-            _ => return Ok(None),
-        }
-    }
-    Ok(Some(version))
 }
 
 fn all_of(log: &str) -> String {

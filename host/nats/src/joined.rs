@@ -63,8 +63,6 @@ struct Lease {
     version: u64,
     renewed: Instant,
     has_log: bool,
-    /// Whether `stream.json` may have been written.
-    may_be_finished: bool,
 }
 
 impl Joined {
@@ -93,6 +91,16 @@ impl Joined {
         Error::new(ErrorKind::NotFound, format!("{self} was deleted"))
     }
 
+    /// Returns whether `stream.json` has this id.
+    fn has_stream(&self, id: u64) -> Result<bool> {
+        #[derive(Deserialize)]
+        struct Identified {
+            id: u64,
+        }
+        let config = self.read(CONFIG_FILE)?.unwrap_or_default();
+        Ok(serde_json::from_slice(&config).is_ok_and(|it: Identified| it.id == id))
+    }
+
     /// Returns the era of the joined servers, or `None` if a single server was the last to start.
     fn stored_era(&self) -> Result<Option<u64>> {
         let owner = self.files().read(OWNER.0, OWNER.1)?.unwrap_or_default();
@@ -109,7 +117,7 @@ impl Joined {
     fn clear(&self, lease: u64) -> Result<()> {
         if let Some(stream) = self.home.find()? {
             // A later holder of the lease may have created this stream.
-            if self.files().version(&self.home.name)? != lease {
+            if self.changed_after(CONFIG_FILE, lease)?.is_some() {
                 return Err(lost_race());
             }
             stream.delete()?;
@@ -217,13 +225,14 @@ impl HomeBackend for Joined {
         self.home.read(file)
     }
 
+    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
+        self.home.read_start(file, bytes)
+    }
+
     fn write(&self, file: &str, content: &[u8]) -> Result<()> {
         if let Role::Leased(_, lease) = &self.role {
             let (lease, name) = (&mut *lock(lease), &self.home.name);
-            let written = self.files().write_if(name, file, content, lease.version);
-            lease.may_be_finished =
-                file == CONFIG_FILE && !written.as_ref().is_err_and(is_lost_race);
-            lease.version = written?;
+            lease.version = self.files().write_if(name, file, content, lease.version)?;
             return Ok(());
         }
         let (began, timeout) = (Instant::now(), self.files().cluster.options.timeout);
@@ -257,7 +266,6 @@ impl HomeBackend for Joined {
             version: self.lease_name()?,
             renewed: Instant::now(),
             has_log: false,
-            may_be_finished: false,
         };
         Ok(self.with(self.home.name.clone(), Role::Leased(id, lease.into())))
     }
@@ -275,14 +283,14 @@ impl HomeBackend for Joined {
         let Role::Leased(id, lease) = &self.role else {
             return Ok(());
         };
-        let lease = lock(lease);
-        if !lease.may_be_finished {
-            let own = self.home.find()?.filter(|it| it.number() == *id);
-            own.map_or(Ok(()), |it| it.delete())?;
+        match self.erase_if(lock(lease).version) {
+            Err(error) if is_lost_race(&error) => {}
+            erased => return erased,
         }
-        match self.erase_if(lease.version) {
-            Err(error) if is_lost_race(&error) => Ok(()),
-            erased => erased,
+        // The lease is gone. Its next holder may have missed this log.
+        match self.home.find()?.filter(|it| it.number() == *id) {
+            Some(own) if !self.has_stream(*id)? => own.delete(),
+            _ => Ok(()),
         }
     }
 
@@ -322,18 +330,11 @@ impl JoinedHome for Joined {
     }
 
     fn version(&self) -> Result<u64> {
-        #[derive(Deserialize)]
-        struct Identified {
-            id: u64,
-        }
         let version = self.files().version(&self.home.name)?;
-        if let Role::Pinned(id) = self.role {
-            let config = self.read(CONFIG_FILE)?.unwrap_or_default();
-            if !serde_json::from_slice(&config).is_ok_and(|it: Identified| it.id == id) {
-                return Err(self.gone());
-            }
+        match self.role {
+            Role::Pinned(id) if !self.has_stream(id)? => Err(self.gone()),
+            _ => Ok(version),
         }
-        Ok(version)
     }
 
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>> {

@@ -254,7 +254,11 @@ impl HomeBackend for NatsHome {
     }
 
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        let content = self.files.read(&self.name, file)?;
+        self.read_start(file, usize::MAX)
+    }
+
+    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
+        let content = self.files.read_start(&self.name, file, bytes)?;
         Ok(content.filter(|it| it != DISCARDED))
     }
 

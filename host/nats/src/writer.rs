@@ -39,6 +39,8 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// half full.
 const BATCH_BYTES_MAX: u64 = 30 << 20;
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
+/// A joined server buffers up to this many whole blocks, so that all batches of a push win or lose their race together.
+const JOINED_BLOCKS_MAX: u64 = 256;
 /// How far back from the log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
 const PRODUCERS_BYTES: u64 = 256 << 20;
 const PRODUCERS_FRAMES: u64 = 1_000_000;
@@ -193,7 +195,11 @@ impl Writer {
         let payload_bytes_max = cluster.payload_bytes_max() as u64;
         let block_bytes_max = BLOCK_BYTES_MAX.min(payload_bytes_max);
         let bytes = check_sizes(cluster, &frames)?;
-        if self.end().total_bytes - self.published.total_bytes + bytes > BUFFERED_BYTES_MAX {
+        let buffered_max = match self.race {
+            Some(_) => JOINED_BLOCKS_MAX * block_bytes_max,
+            None => BUFFERED_BYTES_MAX,
+        };
+        if self.end().total_bytes - self.published.total_bytes + bytes > buffered_max {
             self.flush()?;
         }
         if self.race.is_none() {

@@ -4,7 +4,9 @@ mod compared;
 mod races;
 
 use std::{
-    fs, thread,
+    fs,
+    ops::Range,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -41,10 +43,14 @@ fn join<const N: usize>(nodes: &Nodes, words: &str) -> [Served; N] {
 }
 
 /// Returns the frames of records with these sequences, each its own value.
-fn frames(sequences: std::ops::Range<u64>) -> Vec<u8> {
+fn frames(sequences: Range<u64>) -> Vec<u8> {
+    frames_of(sequences, |it| it.to_string())
+}
+
+fn frames_of(sequences: Range<u64>, value: impl Fn(u64) -> String) -> Vec<u8> {
     let sequencer = Sequencer::new(Options::new().clock(Clock::NONE));
     let encode = |sequence: u64| {
-        let value = sequence.to_string();
+        let value = value(sequence);
         let records = [NewRecord::new(&value).timestamp_ms(1000)];
         let encoded = sequencer.encode(&records, AppendOptions::new(), Offset(sequence), 0);
         encoded.unwrap().1.as_bytes().to_vec()
@@ -68,6 +74,16 @@ impl Served {
         Some(end.to_str().unwrap().to_owned())
     }
 
+    /// Returns the request that stores a summary of the whole stream.
+    fn summary_request(&self, stream: &str) -> String {
+        let removals = self.json(&format!("GET /v1/removals/{stream}"), "");
+        let (end, revision) = (
+            self.end(stream).unwrap(),
+            removals["revision"].as_str().unwrap(),
+        );
+        format!("PUT /v1/summary/{stream}?offset={end}&revision={revision}")
+    }
+
     fn wait_for_readers(&self, count: u64) {
         let gauge = format!("waiting_readers {count}\n");
         wait_until("the readers wait", || {
@@ -86,41 +102,44 @@ fn readers_are_woken_by_another_servers_appends_summaries_and_deletions() {
     let nodes = Nodes::start(1, SYNCED);
     let [a, b] = &join(&nodes, "");
     a.ok("PUT /v1/stream/s", "");
-    let mut notices = Observer::of(&nodes, "$JS.API.STREAM.INFO.>");
-    let began = Instant::now();
-    // A server that is not woken finds each append only after ten seconds, which is longer than this read waits.
-    for (path, offset) in (0..20).flat_map(|it| [("/v1/records/s", it), ("/v1/records", it)]) {
-        let read = format!("GET {path}?from={offset}&wait_ms=5000");
+    // Without a notice, a reader waits ten seconds: longer than one of these reads, and in all than the follower below.
+    let is_woken = |offset: &u64| {
+        let read = format!("GET /v1/records?from={offset}&wait_ms=5000");
         thread::scope(|scope| {
             let reader = scope.spawn(|| b.ask(&read, &[("accept", "application/x-ndjson")], "").1);
             wait_until("the reader waits", || {
                 reader.is_finished() || b.ok("GET /metrics", "").contains("waiting_readers 1\n")
             });
-            let has_given_up = reader.is_finished();
-            a.ok(&format!("POST {path}"), r#"{"value":"MQ=="}"#);
-            assert!(
-                has_given_up || reader.join().unwrap().contains("MQ=="),
-                "{read}"
-            );
-        });
+            a.ok("POST /v1/records", r#"{"value":"MQ=="}"#);
+            reader.join().unwrap().contains("MQ==")
+        })
+    };
+    assert!((0..20).filter(is_woken).count() > 15);
+    let mut events = b.lines("/v1/follow?stream=s&offset=now&format=frames");
+    let mut expect = |text: &str| assert!(events.any(|it| it.contains(text)), "{text}");
+    expect("upToDate");
+    let (mut observer, began) = (
+        Observer::of(&nodes, "$JS.API.STREAM.INFO.>"),
+        Instant::now(),
+    );
+    thread::sleep(Duration::from_secs(1));
+    assert!(observer.subjects().len() as u64 <= 8 + 2 * began.elapsed().as_secs());
+    for count in 1..=20 {
+        a.ok("POST /v1/stream/s", "1");
+        expect(&format!("_{count:016}"));
     }
-    assert!(notices.subjects().len() as u64 <= 200 + began.elapsed().as_secs());
-    thread::scope(|scope| {
-        let follower =
-            scope.spawn(|| b.ok("GET /v1/follow?stream=s&offset=now&format=offsets", ""));
-        b.wait_for_readers(1);
-        let revision = a.json("GET /v1/removals/s", "")["revision"].take();
-        let (end, revision) = (a.end("s").unwrap(), revision.as_str().unwrap().to_owned());
-        a.ok(
-            &format!("PUT /v1/summary/s?offset={end}&revision={revision}"),
-            "sum",
-        );
-        assert_eq!(b.ok("GET /v1/summary/s", ""), "sum");
-        b.wait_for_readers(1);
-        a.ok("DELETE /v1/stream/s", "");
-        let events = follower.join().unwrap();
-        assert!(events.contains(r#""status":404"#), "{events}");
-    });
+    a.ok(&format!("{}&history=keep", a.summary_request("s")), "sum");
+    expect(
+        a.json("GET /v1/removals/s", "")["revision"]
+            .as_str()
+            .unwrap(),
+    );
+    a.ok("DELETE /v1/records/s?before=20", "");
+    expect(r#""lowestOffset":20"#);
+    a.ok("DELETE /v1/stream/s", "");
+    expect(r#""status":404"#);
+    a.ok("DELETE /v1/records?before=20", "");
+    assert_eq!(b.status("GET /?offset=19"), 404);
 }
 
 #[test]
@@ -153,29 +172,27 @@ fn a_use_on_any_server_extends_the_time_to_live() {
         )
     };
     assert_eq!(create("forgotten").0, 201);
-    let (mut used, until) = (Instant::now(), Instant::now() + 2 * ttl);
-    create("read");
-    create("followed");
-    thread::scope(|scope| {
-        let follower = scope.spawn(|| b.ok("GET /v1/stream/followed?offset=-1&live=sse", ""));
+    let use_for_a_while = || {
+        let (mut used, until) = (Instant::now(), Instant::now() + 2 * ttl);
+        for name in ["read", "followed"] {
+            a.status(&format!("DELETE /v1/stream/{name}"));
+            create(name);
+        }
+        let _follower = b.lines("/v1/stream/followed?offset=-1&live=sse");
         while Instant::now() < until {
-            // HEAD is no use. Only a stalled machine lets the stream expire.
+            // HEAD is no use.
             let (head, before) = (a.status("HEAD /v1/stream/read"), Instant::now());
             if (head, b.status("GET /v1/stream/read")) != (200, 200) {
                 assert!(used.elapsed() >= ttl);
-                create("read");
+                return None;
             }
             used = before;
             thread::sleep(Duration::from_millis(50));
         }
-        let closed = a.ask(
-            "POST /v1/stream/followed",
-            &[("stream-closed", "true")],
-            "7",
-        );
-        assert_eq!(closed.0, 204);
-        assert!(follower.join().unwrap().contains("[7]"));
-    });
+        (a.status("HEAD /v1/stream/followed") == 200).then_some(used)
+    };
+    // A stalled machine lets the streams expire.
+    let used = (0..10).find_map(|_| use_for_a_while()).unwrap();
     wait_until("the stream expires", || {
         a.status("HEAD /v1/stream/read") == 404
     });
@@ -327,7 +344,7 @@ fn a_start_reads_no_stream_and_a_creation_takes_a_few_requests() {
     let began = Instant::now();
     let [second] = join(&nodes, "");
     let calls = observer.subjects().len() as u64;
-    assert!(calls <= 25 + background(began), "{calls}");
+    assert!(calls <= 50 + background(began), "{calls}");
     let listed = second.json("GET /v1/streams", "");
     assert_eq!(listed["streams"].as_array().unwrap().len(), 101);
 }

@@ -77,6 +77,13 @@ impl Served {
         answer.map(|mut body| body.read_to_string().unwrap())
     }
 
+    /// Returns the lines of a response as they arrive.
+    pub(crate) fn lines(&self, path: &str) -> impl Iterator<Item = String> + use<> {
+        let answer = self.agent.get(format!("{}{path}", self.url)).call();
+        let body = BufReader::new(answer.unwrap().into_body().into_reader());
+        body.lines().map(Result::unwrap)
+    }
+
     /// Sends a request that must succeed.
     pub(crate) fn ok(&self, line: &str, body: &str) -> String {
         let (status, answer) = self.ask(line, &[], body);

@@ -322,7 +322,10 @@ impl Streams {
             let mut reviewed = lock(&account.reviewed);
             let must_measure = account.must_be_measured(this.quotas().of(&account.owner));
             if must_measure || is_due(*reviewed) {
-                this.confirm_all()?;
+                if !must_measure {
+                    // The account is at a limit, and other servers may have deleted some of its streams.
+                    this.confirm_all()?;
+                }
                 let streams = lock(&account.slots).streams.clone();
                 for stream in streams.iter().filter_map(Weak::upgrade) {
                     // Ignore errors: `tidy` tries again, and reports them.

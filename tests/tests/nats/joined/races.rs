@@ -4,7 +4,7 @@ use std::{sync::Barrier, thread};
 
 use serde_json::json;
 
-use super::{deaf_node, frames, join, stream_count};
+use super::{deaf_node, frames, frames_of, join, stream_count};
 use crate::{
     nodes::{Nodes, SYNCED, wait_until},
     served::Served,
@@ -51,8 +51,9 @@ fn run_races(nodes: &Nodes) {
     appends(servers);
     metadata(servers);
     retention(servers);
+    large(servers);
     lifecycle(servers);
-    for name in ["s", "m", "r"] {
+    for name in ["s", "m", "r", "big"] {
         servers[0].ok(&format!("DELETE /v1/stream/{name}"), "");
     }
     wait_until("only the log at / and the files are left", || {
@@ -145,14 +146,7 @@ fn metadata(servers: &[Served]) {
             servers[2].json("POST /v1/positions/m", r#"{"origins":["here"]}"#)["files"].take();
         let counts = [readers, files].map(|it| it.as_array().unwrap().len() as u64);
         assert_eq!(counts, [round * CLIENTS as u64; 2]);
-        let (end, removals) = (
-            servers[0].end("m").unwrap(),
-            servers[1].json("GET /v1/removals/m", ""),
-        );
-        let store = format!(
-            "PUT /v1/summary/m?offset={end}&revision={}",
-            removals["revision"].as_str().unwrap()
-        );
+        let store = servers[1].summary_request("m");
         let stored = winner(
             &race(servers, |at, it| it.ask(&store, &[], &at.to_string()).0),
             200,
@@ -178,6 +172,39 @@ fn retention(servers: &[Served]) {
         let other = (at + 1) % CLIENTS;
         (0..ROUNDS).for_each(|round| assert_eq!(it.produce("r", &name(other, round), 0, "1"), 204));
     });
+}
+
+/// Pushes and summaries that take several messages win or lose as a whole.
+fn large(servers: &[Served]) {
+    servers[0].ok("PUT /v1/stream/big", "");
+    let text = |at: usize, bytes| format!("\"{}\"", at.to_string().repeat(bytes));
+    let end = servers[0].end("big").unwrap();
+    let push = |at: usize, it: &Served| {
+        let frames = frames_of(0..12, |_| text(at, 100_000));
+        let path = format!("POST /v1/producers/{at}{at}{at}{at}/big");
+        it.exchange(&path, &[("if-match", &end)], &frames)
+            .status()
+            .as_u16()
+    };
+    winner(&race(servers, push), 200, 412);
+    assert_eq!(servers[1].json("GET /v1/info/big", "")["next_offset"], 12);
+    let store = servers[2].summary_request("big");
+    let stored = winner(
+        &race(servers, |at, it| {
+            it.ask(&store, &[], &text(at, 1_200_000)).0
+        }),
+        200,
+        412,
+    );
+    servers[0].ask(
+        "PUT /v1/stream/heir",
+        &[("stream-forked-from", "/v1/stream/big")],
+        "",
+    );
+    for (server, name) in servers.iter().zip(["big", "heir", "heir"]) {
+        assert!(server.ok(&format!("GET /v1/summary/{name}"), "") == text(stored, 1_200_000));
+    }
+    servers[1].ok("DELETE /v1/stream/heir", "");
 }
 
 fn lifecycle(servers: &[Served]) {
