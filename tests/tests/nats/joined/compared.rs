@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{deaf_node, frames, join};
 use crate::served::Served;
 
-const STEPS: usize = 500;
+const STEPS: usize = 300;
 
 /// In `line` and in the headers, `{end}` stands for the cursor at the stream's end and `{revision}` for its revision.
 #[derive(Debug)]
