@@ -10,6 +10,7 @@ mod forks;
 use std::{
     num::NonZero,
     sync::{Arc, atomic::Ordering::SeqCst},
+    thread,
     time::{Duration, Instant},
 };
 
@@ -25,6 +26,10 @@ use crate::{
     home::{CONFIG_FILE, until_won},
     lock,
 };
+
+/// How long a stream's log must be absent to count as lost. NATS may list a new log late, and a concurrent request may
+/// put an erased stream back into the cache.
+const MISSING_AFTER: Duration = Duration::from_secs(2);
 
 /// What a request needs to know of its log.
 #[derive(Clone, Copy)]
@@ -54,7 +59,7 @@ impl Streams {
 
     /// Makes [`Streams::get`] and the stream's bounds as new as the cluster's. Removes the stream if it has expired.
     pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
-        let mut without_log = None;
+        let mut without_log: Option<(u64, Instant)> = None;
         until_won(|| {
             let cached = self.named().get(name).cloned();
             let is_fresh = cached.is_none();
@@ -69,13 +74,17 @@ impl Streams {
             };
             self.forget(&stream);
             // A log is erased after its configuration.
-            if is_fresh && without_log.replace(stream.config.id) == Some(stream.config.id) {
+            without_log.take_if(|(id, _)| *id != stream.config.id);
+            let (_, first_missed) = without_log.get_or_insert((stream.config.id, need.since));
+            let missed = need.since - *first_missed;
+            if is_fresh && missed >= MISSING_AFTER {
                 let message = format!(
                     "the log of {} is missing; restore it, or delete the stream",
                     stream.file.home
                 );
                 return Err(Error::new(ErrorKind::Corrupt, message).into());
             }
+            thread::sleep(missed.min(MISSING_AFTER / 8));
             Err(lost_race().into())
         })
     }
