@@ -22,6 +22,7 @@ use serde::Deserialize;
 use crate::{
     CONFIG_FILE, DISCARDED, Engine, Error, ErrorKind, HomeBackend, Mode, NatsHome, OutageReporter,
     Result, STREAMS,
+    block::Head,
     claim::Claim,
     files::{Files, OWNER},
     jet_stream::JetStream,
@@ -139,6 +140,7 @@ impl Joined {
         match (self.files().read(name, CONFIG_FILE)?, found) {
             (Some(content), _) if content != DISCARDED => return Err(lost_race()),
             (Some(_), _) => {}
+            (None, Some(found)) if is_leftover(&found)? => {}
             (None, Some(found)) if self.home.find()?.is_some_and(|it| it.name == found.name) => {
                 let message = format!("a log already exists at {self}; choose another name");
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -375,6 +377,17 @@ impl JoinedHome for Joined {
             content: Some(content).filter(|it| it != DISCARDED),
         }))
     }
+}
+
+/// Returns whether a log has ended, or has never had a record. A creation or an erasure can leave such a log behind, if
+/// NATS creates it late or fails to list it.
+fn is_leftover(stream: &JetStream) -> Result<bool> {
+    stream.cluster.retry(|| {
+        let sequence = stream.status()?.state.last_seq;
+        let last = stream.next(sequence.max(1), ">")?;
+        let head = last.and_then(|it| Head::of(&it).ok().flatten());
+        Ok(sequence == 0 || head.is_some_and(|it| it.is_end || it.total_frames == 0))
+    })
 }
 
 impl fmt::Display for Joined {

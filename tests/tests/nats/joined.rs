@@ -353,17 +353,22 @@ fn a_start_reads_no_stream_and_a_creation_takes_a_few_requests() {
 fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
     let nodes = Nodes::start(1, SYNCED);
     let [server] = join(&nodes, "");
-    for name in ["abandoned", "foreign"] {
+    for (name, records) in [("abandoned", 1), ("foreign", 1), ("empty", 0)] {
         let log = nodes.home(&format!("shop/streams/{name}"));
         let log = log.open(proglog_host::Mode::Write, Options::new()).unwrap();
-        log.append_batch(&[NewRecord::new("0")]).unwrap();
+        log.append_batch(&[NewRecord::new("0")][..records]).unwrap();
     }
     let placeholder = "proglog.files.shop.shop/streams/abandoned.stream%2Ejson.0";
     assert!(nodes.request(placeholder, "Proglog: 1\r\n", b"null")["seq"].is_u64());
     assert_eq!(server.status("GET /v1/stream/abandoned"), 404);
     assert_eq!(server.json("GET /v1/streams", ""), json!({"streams": []}));
-    assert_eq!(server.ask("PUT /v1/stream/abandoned", &[], "1").0, 201);
-    assert_eq!(server.ok("GET /v1/stream/abandoned", ""), "[1]");
+    for name in ["abandoned", "empty"] {
+        assert_eq!(
+            server.ask(&format!("PUT /v1/stream/{name}"), &[], "1").0,
+            201
+        );
+        assert_eq!(server.ok(&format!("GET /v1/stream/{name}"), ""), "[1]");
+    }
     for _ in 0..2 {
         assert!(
             server
