@@ -1,0 +1,75 @@
+// The seeded search of the replica (see search/run.js), and the bugs that it has to find when they are planted.
+
+import assert from "node:assert/strict";
+import { cpSync, existsSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, test } from "node:test";
+import { fileURLToPath, pathToFileURL } from "node:url";
+
+import { Run } from "./search/run.js";
+
+const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
+const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
+const WWW = fileURLToPath(new URL("..", import.meta.url));
+/** In memory if possible, where a sync costs nothing. */
+const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
+
+/** Each with its file, the text that is replaced, the replacement, and the failure that must be found. */
+const BUGS = /** @type {const} */ ([
+  ["an append is repeated for a new leader", "copy.js", "appends.filter((append) => !this.has(append))", "appends", /twice/],
+  ["a push ignores what its device has seen", "syncing.js", "...this.#receipt(last), cursor }", "...this.#receipt(last) }", /twice|has not seen/],
+  ["the outbox keeps confirmed records", "copy.js", "this.#outbox.remove(", "void (", /is redacted, and in/],
+  ["lost records are dropped", "copy.js", "if (!resent.has(one.id)) one.reason", "if (false) one.reason", /lost without a report/],
+  ["pending records stay on top of a summary that has them", "copy.js", "if (passed) this.#pass(passed);", "", /shown twice/],
+  ["a record stops pending when its push is answered", "syncing.js", "this.#last = this.#lastIn(answer);", "copy.settle((this.#last = this.#lastIn(answer))); yield REPORT;", /flickers/],
+]);
+
+after(() => rmSync(scratch, { recursive: true, force: true }));
+
+test(`five devices converge on the server's records, whatever happens, with ${SEEDS} seeds`, async () => {
+  const modules = await load(WWW);
+  for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) await search(modules, seed);
+});
+
+for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
+  test(`it finds a planted bug: ${bug}`, async () => {
+    const copy = join(scratch, `bug-${n}`);
+    for (const name of ["src", "frame.js", "package.json"]) cpSync(join(WWW, name), join(copy, name), { recursive: true });
+    symlinkSync(join(WWW, "dist"), join(copy, "dist"));
+    const path = join(copy, "src/replica", file);
+    assert.ok(readFileSync(path, "utf8").includes(right), right);
+    writeFileSync(path, readFileSync(path, "utf8").replace(right, wrong));
+    const modules = await load(copy);
+    // It takes a few seeds.
+    for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
+      if (await search(modules, seed).catch((error) => failure.test(error.cause.message))) return;
+    }
+    assert.fail("no seed finds it");
+  });
+}
+
+/**
+ * @param {string} www
+ * @returns {Promise<import("./search/world.js").Package>}
+ */
+async function load(www) {
+  const files = ["replica/base.js", "replica/hub.js", "node/hub.js", "node/wasi.js"];
+  return Object.assign({}, ...(await Promise.all(files.map((file) => import(`${pathToFileURL(join(www, "src", file))}`)))));
+}
+
+/**
+ * @param {import("./search/world.js").Package} modules
+ * @param {number} seed
+ */
+async function search(modules, seed) {
+  const directory = mkdtempSync(join(scratch, "run-"));
+  const run = new Run(modules, directory, seed);
+  try {
+    await run.run();
+  } catch (cause) {
+    throw new Error(`PROGLOG_SEED=${seed} PROGLOG_SEEDS=1: ${cause}\n${run.story.join("\n")}`, { cause });
+  } finally {
+    rmSync(directory, { recursive: true, force: true });
+  }
+}

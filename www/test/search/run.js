@@ -1,0 +1,403 @@
+// One run of the seeded search: five devices write to a stream while everything goes wrong, and must then agree with the
+// server. A seed fixes the choices. The real server's timing can still change their order.
+
+import assert from "node:assert/strict";
+import { readFileSync, readdirSync } from "node:fs";
+import { join } from "node:path";
+import { setImmediate as tick, setTimeout as sleep } from "node:timers/promises";
+
+import { decodeFrames } from "../../frame.js";
+import { seeded } from "../order.js";
+import { Clock, Device, Host, Network } from "./world.js";
+
+/** @typedef {{ name: string, on: number, padding?: string }} Value `on` is the confirmed end that its tab had seen */
+/** @typedef {import("../../src/replica/base.js").ReplicaBase<Value>} Replica */
+/** @typedef {{ device: number, batch: string[], isAcknowledged: boolean }} Written */
+
+/**
+ * An open replica, and what its subscriber has got.
+ *
+ * @typedef {object} Page
+ * @property {number} device
+ * @property {Replica} [replica]
+ * @property {Replica | undefined} [other] a replica of another stream, which shares the connection
+ * @property {() => Promise<import("../../src/replica/client.js").Home>} homeOf
+ * @property {() => void} kill
+ * @property {string[]} [confirmed] with those in the summary
+ * @property {string[]} pending
+ * @property {number} next
+ */
+
+const DEVICES = 5;
+const STEPS = 70;
+/** Real time, which only a run that fails uses up. */
+const CONVERGED_WITHIN_MS = Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000);
+
+export class Run {
+  #package;
+  #below;
+  #host;
+  #clock;
+  #network;
+  /** @type {Device[]} */
+  #devices;
+  /** For each device, whether it rebases, and whether it sends lost records again. */
+  #modes;
+  /** @type {Set<Page>} */
+  #pages = new Set();
+  /** @type {Map<string, Written>} */
+  #written = new Map();
+  /** Removed on purpose: by a redaction, a compaction or a rebase, or with a summary. @type {Set<string>} */
+  #removed = new Set();
+  /** Lost by the server, at least for a while. @type {Set<string>} */
+  #lost = new Set();
+  /** Gone from the subscribers for a good reason, at least for a while. @type {Set<string>} */
+  #excused = new Set();
+  /** Redacted since the server last lost records. @type {Set<string>} */
+  #redacted = new Set();
+  /** Lost once, and back in a restored summary. @type {Set<string>} */
+  #returned = new Set();
+  #hasOneHistory = true;
+  /** The devices whose disk was full. @type {Set<number>} */
+  #wasFull = new Set();
+  /** @type {unknown[]} */
+  #failures = [];
+  /** What has happened, for the report of a failure. @type {string[]} */
+  story = [];
+
+  /**
+   * @param {import("./world.js").Package} modules
+   * @param {string} directory an empty one
+   * @param {number} seed
+   */
+  constructor(modules, directory, seed) {
+    const below = (this.#below = seeded(seed));
+    this.#package = modules;
+    this.#host = new Host(directory);
+    this.#devices = Array.from({ length: DEVICES }, (_, n) => new Device(modules, join(directory, `device-${n}`), below));
+    this.#modes = this.#devices.map(() => ({ rebases: below(3) === 0, resends: below(2) === 0 }));
+    this.#clock = new Clock(below);
+    this.#network = new Network(this.#host, below, this.#devices);
+  }
+
+  async run() {
+    try {
+      await this.#host.restart();
+      await this.#create("s");
+      await this.#create("other");
+      for (let device = 0; device < DEVICES; device++) this.#open(device);
+      const losesRecords = this.#below(3) > 0;
+      for (let step = 0; step < STEPS; step++) {
+        await this.#act(losesRecords);
+        for (let rounds = this.#below(5); rounds > 0; rounds--) await this.#round();
+      }
+      await this.#heal();
+      await this.#checkEnd();
+    } finally {
+      for (const device of this.#devices) await device.end();
+      this.#network.end();
+      this.#clock.end();
+      await this.#host.stop();
+    }
+  }
+
+  /** @param {string} name */
+  #create(name) {
+    return this.#host.ask(`stream/${name}`, { method: "PUT", headers: { "content-type": "application/json", "stream-compact": "key" } });
+  }
+
+  /** Lets the messages take one step. Returns whether there were any. */
+  async #round() {
+    this.#clock.advance(20);
+    let isBusy = await this.#network.deliver();
+    await tick();
+    for (const device of this.#devices) isBusy = (await device.deliver()) || isBusy;
+    await tick();
+    if (this.#failures.length > 0) throw this.#failures[0];
+    return isBusy;
+  }
+
+  /** @template T @param {T[]} all */
+  #pick(all) {
+    return all[this.#below(all.length || 1)];
+  }
+
+  /** @param {boolean} losesRecords */
+  async #act(losesRecords) {
+    const below = this.#below;
+    const page = this.#pick([...this.#pages].filter(({ confirmed }) => confirmed));
+    if (!page?.replica) return void (await sleep(1));
+    const { replica } = page;
+    const device = /** @type {Device} */ (this.#devices[page.device]);
+    const host = this.#host;
+    const remove = (/** @type {string} */ query) => host.ask(`records/s?${query}`, { method: "DELETE" });
+    /** @type {[number, string, () => unknown][]} */
+    const acts = [
+      [44, "appends", () => this.#append(page)],
+      [4, "opens a tab", () => this.#open(page.device)],
+      [3, "kills a tab", () => (this.#pages.delete(page), page.kill(), this.#open(page.device))],
+      [12, "kills its worker", () => (device.fault = { after: below(below(3) ? 8 : 60), is: "kill" })],
+      [2, "fills its disk", () => (this.#wasFull.add(page.device), (device.fault = { after: below(30), is: "full" }))],
+      [4, "loses its network", () => (device.network = below(3) ? "down" : "silent") === "down" && this.#network.interrupt(device)],
+      [8, "all get their network", () => this.#devices.forEach((one) => (one.network = "up"))],
+      [2, "disconnects", () => replica.disconnect()],
+      [3, "connects", () => replica.connect()],
+      [2, "opens or closes another stream", () => this.#toggleOther(page)],
+      [2, "has its token expire", () => (device.token++, this.#network.interrupt(device, 'event: error\ndata:{"kind":"token_expired"}\n\n'))],
+      [6, "waits", () => this.#clock.advance(below(4) ? 1000 : 45_000)],
+      [4, "summarizes", () => this.#summarize(replica)],
+      [1, "the server is killed", () => host.restart()],
+      [2, "the server compacts", () => this.#change(this.#removed, () => host.ask("compact/s", { method: "POST" }))],
+      [4, "the server redacts", () => this.#redact(remove)],
+    ];
+    const lose = (/** @type {(next: number) => Promise<unknown>} */ change) => () => this.#change(this.#lost, change);
+    if (losesRecords) {
+      acts.push(
+        [2, "the server is cut", lose((next) => remove(`after=${Math.max(next - 2 - below(6), 0)}`))],
+        [3, "the server is backed up or restored", () => (host.hasBackup ? lose(() => host.restart("restore"))() : host.restart("back up"))],
+        [1, "the stream is created again", lose(() => this.#createAgain())],
+      );
+    }
+    let lot = below(acts.reduce((sum, [weight]) => sum + weight, 0));
+    const [, name, act] = acts.find(([weight]) => (lot -= weight) < 0) ?? assert.fail();
+    this.story.push(`${page.device}: ${name}`);
+    await act();
+  }
+
+  /** @param {number} device */
+  #open(device) {
+    const own = /** @type {Device} */ (this.#devices[device]);
+    /** @type {Page} */
+    const page = { device, ...own.newTab(), pending: [], next: 0 };
+    this.#pages.add(page);
+    const { rebases, resends } = this.#modes[device] ?? assert.fail();
+    /** @type {import("../../src/replica/base.js").Options<Value>["rebase"]} */
+    const rebase = (pending, confirmed) => {
+      const on = Math.max(page.next, Number(confirmed.at(-1)?.offset ?? -1) + 1, page.confirmed ? 0 : Number.MAX_SAFE_INTEGER);
+      const isDropped = (/** @type {string} */ name) => name.includes("7") && this.#written.get(name)?.batch.length === 1;
+      for (const { value } of pending) if (value && isDropped(value.name)) [this.#removed, this.#excused].forEach((set) => set.add(value.name));
+      return pending.flatMap(({ value, ...entry }) => (value && !isDropped(value.name) ? [{ ...entry, value: { ...value, on } }] : []));
+    };
+    const opened = this.#openReplica(page, "s", { resend: resends, ...(rebases && { rebase }) });
+    const subscribe = (/** @type {Replica} */ replica) => {
+      (page.replica = replica).subscribe((change) => {
+        try {
+          this.#checkChange(page, change);
+        } catch (error) {
+          this.#failures.push(error);
+        }
+      });
+    };
+    // It fails if the disk is full.
+    opened.then(subscribe).catch(() => this.#pages.delete(page) && this.#open(device));
+  }
+
+  /**
+   * @param {Page} page
+   * @param {string} stream
+   * @param {import("../../src/replica/base.js").Options<Value>} options
+   * @returns {Promise<Replica>}
+   */
+  #openReplica({ device, homeOf }, stream, options) {
+    const token = () => `${this.#devices[device]?.token}`;
+    return new Promise((resolve) => new this.#package.ReplicaBase(`http://127.0.0.1/${device}/v1/stream/${stream}`, { token, ...options }, homeOf, resolve));
+  }
+
+  /** @param {Page} page */
+  #toggleOther(page) {
+    if (page.other) void page.other.close();
+    else this.#openReplica(page, "other", {}).then((other) => (page.other = other), () => {});
+    page.other = undefined;
+  }
+
+  /** @param {Page} page */
+  #append(page) {
+    const { device, replica, next } = page;
+    const below = this.#below;
+    const batch = Array.from({ length: below(4) ? 1 : 2 + below(3) }, (_, n) => `<${this.#written.size + n}>`);
+    const isTooLarge = below(25) === 0;
+    const written = { device, batch, isAcknowledged: false };
+    for (const name of batch) this.#written.set(name, written);
+    if (isTooLarge) batch.forEach((name) => this.#excused.add(name));
+    const records = batch.map((name, n) => {
+      return { value: { name, on: next, ...(isTooLarge && n === 0 && { padding: "x".repeat(3000) }) }, key: below(4) ? undefined : `key ${below(3)}` };
+    });
+    this.story.push(`  ${batch}`);
+    const acknowledge = () => {
+      written.isAcknowledged = true;
+      const missing = batch.filter((name) => !this.#excused.has(name) && !page.pending.includes(name) && !page.confirmed?.includes(name));
+      // With a full disk, a new leader may fail to open the replica for the subscriber, which then tries again.
+      if (missing.length > 0 && !this.#wasFull.has(device)) this.#failures.push(new Error(`${missing} is acknowledged before device ${device} shows it`));
+    };
+    replica?.appendBatch(records).then(acknowledge, () => {});
+  }
+
+  /** @param {Replica} replica */
+  #summarize(replica) {
+    const made = replica.summarize(({ summary, confirmed }) => JSON.stringify([...namesIn(summary?.bytes), ...confirmed.map(nameOf)]), {
+      history: this.#below(2) ? "keep" : undefined,
+    });
+    made.then((isStored) => this.story.push(`  a summary is ${isStored ? "" : "not "}stored`), () => {});
+  }
+
+  /** @param {(query: string) => Promise<{ status: number }>} remove */
+  #redact(remove) {
+    return this.#change(this.#removed, async () => {
+      const { records } = await this.#contents();
+      // Recent records may not have been pulled yet.
+      const record = this.#pick(this.#below(2) ? records : records.slice(-2));
+      if (!record) return;
+      assert.equal((await remove(`offset=${record.offset}`)).status, 200);
+      this.story.push(`  ${record.name} at ${record.offset}`);
+      this.#redacted.add(record.name);
+    });
+  }
+
+  async #createAgain() {
+    await this.#host.ask("stream/s", { method: "DELETE" });
+    // Until it is created, the devices have to do without all records.
+    for (const name of this.#written.keys()) this.#excused.add(name);
+    for (let rounds = this.#below(6); rounds > 0; rounds--) await this.#round();
+    await this.#create("s");
+  }
+
+  /**
+   * Changes the stream, and notes which values it no longer has.
+   *
+   * @param {Set<string>} gone
+   * @param {(next: number) => Promise<unknown>} change
+   */
+  async #change(gone, change) {
+    const before = await this.#contents();
+    if (gone === this.#lost) this.#hasOneHistory = false;
+    if (gone === this.#lost) this.#redacted.clear();
+    await change(before.next);
+    const after = await this.#contents();
+    for (const name of after.summarized) if (gone === this.#lost && (gone.has(name) || this.#removed.has(name))) this.#returned.add(name);
+    const missing = before.names.filter((name) => !after.names.includes(name));
+    // A cut that withdraws a summary also takes the records below it that only the summary had.
+    const isCut = gone === this.#lost && before.summary && !after.summary;
+    for (const name of missing) (isCut && before.summarized.includes(name) ? this.#removed : gone).add(name);
+    // A device that began at a summary has to download its records again.
+    for (const name of [...missing, ...(before.summary?.id === after.summary?.id ? [] : before.summarized)]) this.#excused.add(name);
+    this.story.push(`  gone: ${missing}; summary ${before.summary?.offset} -> ${after.summary?.offset}; end ${before.next} -> ${after.next}`);
+  }
+
+  /** Returns what the server has. */
+  async #contents() {
+    const host = this.#host;
+    const { summary, lowestOffset, nextOffset } = JSON.parse(`${(await host.ask("removals/s")).body}`);
+    const summarized = namesIn(summary ? (await host.ask("summary/s")).body : undefined);
+    const records = decodeFrames(new Uint8Array((await host.ask(`records/s?from=${lowestOffset}`)).body)).map(({ offset, value, frame }) => {
+      return { .../** @type {Value} */ (JSON.parse(`${Buffer.from(value)}`)), offset: Number(offset), frame };
+    });
+    const later = records.filter(({ offset }) => offset >= (summary?.offset ?? 0));
+    const names = [...summarized, ...later.map(({ name }) => name)];
+    assert.deepEqual(twice(names), [], "the server has a record twice");
+    assert.deepEqual(twice(records.map(({ name }) => name)), [], "the server has a record twice");
+    return { summary, summarized, records, later, names, next: /** @type {number} */ (nextOffset) };
+  }
+
+  /**
+   * @param {Page} page
+   * @param {import("../../src/replica/base.js").Change<Value>} change
+   */
+  #checkChange(page, { reset, summary, confirmed, pending }) {
+    const before = { confirmed: page.confirmed ?? [], pending: page.pending };
+    page.confirmed = [...(reset ? namesIn(summary?.bytes) : before.confirmed), ...confirmed.map(nameOf)];
+    page.pending = pending.map(nameOf);
+    page.next = Number(confirmed.at(-1)?.offset ?? (reset ? (summary?.offset ?? 0n) : BigInt(page.next)) - 1n) + 1;
+    const shown = [...page.confirmed, ...page.pending];
+    const where = `on device ${page.device}: ${before.confirmed} | ${before.pending} -> ${page.confirmed} | ${page.pending}`;
+    // Until it has asked, a device cannot know that a restored summary has the original of a record that it sent again.
+    const isCopy = (/** @type {string} */ name) => this.#returned.has(name) && page.pending.includes(name);
+    assert.deepEqual(twice(shown).filter((name) => !isCopy(name)), [], `shown twice ${where}`);
+    const isKept = (/** @type {string} */ name) => !this.#excused.has(name);
+    const own = [...before.confirmed, ...before.pending].filter((name) => this.#written.get(name)?.device === page.device);
+    assert.deepEqual(own.filter((name) => isKept(name) && !shown.includes(name)), [], `a record flickers ${where}`);
+    for (const entry of confirmed) assert.equal(entry.isMine, this.#written.get(nameOf(entry))?.device === page.device, `isMine ${where}`);
+    const batches = confirmed.flatMap((entry) => this.#written.get(nameOf(entry))?.batch ?? []);
+    if (this.#hasOneHistory) assert.deepEqual(batches.filter((name) => isKept(name) && !page.confirmed?.includes(name)), [], `a batch is torn ${where}`);
+  }
+
+  /** Ends all trouble, and waits until every tab shows what the server has. */
+  async #heal() {
+    this.story.push("all is well");
+    this.#network.isTroubled = false;
+    for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined });
+    const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];
+    for (let idle = 0; ; ) {
+      for (const { replica } of this.#pages) if (replica && !connected.has(replica) && connected.add(replica)) replica.connect();
+      idle = (await this.#round()) ? 0 : idle + 1;
+      if (idle < 2 && Date.now() < untilMs) continue;
+      const { names, summary } = await this.#contents();
+      const { revision } = JSON.parse(`${(await this.#host.ask("removals/s")).body}`);
+      const isDone = async (/** @type {Page} */ { replica, confirmed, pending, device }) => {
+        if (replica?.status.state !== "live" || replica.status.pending + pending.length > 0 || `${confirmed}` !== `${names}`) return false;
+        return (await this.#stored(device).catch(() => undefined))?.query.revision === revision;
+      };
+      const pages = [...this.#pages];
+      const done = await Promise.all(pages.map(isDone));
+      const page = pages[done.indexOf(false)];
+      if (!page) return;
+      const { state, pending, error } = page.replica?.status ?? {};
+      assert.ok(Date.now() < untilMs, `device ${page.device} does not converge: ${state}, ${pending}, ${error}: ${page.confirmed} | ${page.pending}, not ${names} (${summary?.offset})`);
+      this.#clock.advance(Math.min(250 * 2 ** idle, 10_000));
+      await sleep(1);
+    }
+  }
+
+  /** Returns the frames and the summary in a device's files. @param {number} device */
+  async #stored(device) {
+    const url = `http://127.0.0.1/${device}/v1/stream/s`;
+    const name = Buffer.from(await crypto.subtle.digest("SHA-256", Buffer.from(url))).toString("hex").slice(0, 32);
+    return this.#devices[device]?.ask("contents", { name, url });
+  }
+
+  async #checkEnd() {
+    const { names, records, later, summarized } = await this.#contents();
+    for (const [n, { directory }] of this.#devices.entries()) {
+      const { frames, reset, sources } = await this.#stored(n);
+      assert.ok(sources.length <= 1, `device ${n} has taken itself for a backup`);
+      const stored = decodeFrames(new Uint8Array(Buffer.concat(frames))).map(({ frame }) => frame);
+      assert.deepEqual(stored, later.map(({ frame }) => frame), `device ${n} has other bytes`);
+      assert.deepEqual(namesIn(reset.summary?.bytes), summarized);
+
+      /** @type {Awaited<ReturnType<Replica["refused"]>> | undefined} */
+      let refused;
+      void [...this.#pages].find(({ device }) => device === n)?.replica?.refused().then((all) => (refused = all));
+      while (!refused) await this.#round();
+      const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ value }) => !value)];
+      for (const [name, { device, isAcknowledged }] of this.#written) {
+        if (device !== n || !isAcknowledged || names.includes(name) || this.#removed.has(name)) continue;
+        assert.ok(reported.includes(name) || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
+      }
+      if (this.#hasOneHistory) assert.deepEqual(refused.filter(({ reason }) => !/413/.test(reason.message)), [], "a report has no reason");
+
+      for (const file of readdirSync(directory, { recursive: true, encoding: "utf8" }).filter((file) => file.includes("/"))) {
+        const bytes = readFileSync(join(directory, file));
+        for (const name of this.#redacted) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
+      }
+    }
+    for (const { name, on, offset } of this.#hasOneHistory ? records : []) {
+      const device = this.#written.get(name)?.device ?? assert.fail();
+      const unseen = records.filter((other) => other.offset >= on && other.offset < offset && this.#written.get(other.name)?.device !== device);
+      if (this.#modes[device]?.rebases) assert.deepEqual(unseen.map(({ name }) => name), [], `${name} is on top of records that it has not seen`);
+    }
+  }
+}
+
+/** @param {Uint8Array | undefined} summary @returns {string[]} */
+function namesIn(summary) {
+  return summary ? JSON.parse(`${Buffer.from(summary)}`) : [];
+}
+
+/** @param {{ value: Value | undefined }} entry */
+function nameOf({ value }) {
+  return value?.name ?? "";
+}
+
+/** @param {string[]} names */
+function twice(names) {
+  return names.filter((name, n) => names.indexOf(name) !== n);
+}

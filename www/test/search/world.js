@@ -1,0 +1,447 @@
+// The surroundings of the replicas in the seeded search: a clock, a network to a real server, and devices whose workers
+// can be killed between any two calls of the file system.
+
+import { cpSync, rmSync } from "node:fs";
+import { Agent, request } from "node:http";
+import { join } from "node:path";
+import { setImmediate as tick } from "node:timers/promises";
+
+import { Server } from "../program.js";
+
+/** @typedef {(end: number) => number} Below */
+
+/**
+ * The package's modules, which may have a planted bug.
+ *
+ * @typedef {object} Package
+ * @property {typeof import("../../src/replica/base.js").ReplicaBase} ReplicaBase
+ * @property {typeof import("../../src/replica/hub.js").Hub} Hub
+ * @property {typeof import("../../src/node/hub.js").openStorage} openStorage
+ * @property {typeof import("../../src/node/wasi.js").Wasi} Wasi
+ */
+
+/** Replaces the timers and `Math.random`. Time passes only in `advance`. */
+export class Clock {
+  #nowMs = 0;
+  /** @type {Set<{ atMs: number, run: () => void }>} */
+  #timers = new Set();
+  #real = { setTimeout, clearTimeout, random: Math.random };
+
+  /** @param {Below} below */
+  constructor(below) {
+    const set = (/** @type {() => void} */ run, ms = 0) => {
+      const timer = { atMs: this.#nowMs + ms, run };
+      this.#timers.add(timer);
+      return timer;
+    };
+    Object.assign(globalThis, { setTimeout: set, clearTimeout: (/** @type {any} */ timer) => this.#timers.delete(timer) });
+    performance.now = () => this.#nowMs;
+    Math.random = () => below(1000) / 1000;
+  }
+
+  /** @param {number} ms */
+  advance(ms) {
+    this.#nowMs += ms;
+    const due = [...this.#timers].filter(({ atMs }) => atMs <= this.#nowMs).sort((a, b) => a.atMs - b.atMs);
+    for (const timer of due) if (this.#timers.delete(timer)) timer.run();
+  }
+
+  end() {
+    const { random, ...timers } = this.#real;
+    Object.assign(globalThis, timers);
+    Math.random = random;
+    Reflect.deleteProperty(performance, "now");
+  }
+}
+
+/** A real server that can be killed, backed up and restored. */
+export class Host {
+  #directory;
+  /** @type {Server | undefined} */
+  #server;
+  #agent = new Agent({ keepAlive: true });
+  hasBackup = false;
+
+  /** @param {string} directory */
+  constructor(directory) {
+    this.#directory = directory;
+  }
+
+  /** Kills the server if it runs, and starts it. @param {"back up" | "restore"} [between] */
+  async restart(between) {
+    await this.stop();
+    const [live, backup] = [join(this.#directory, "server"), join(this.#directory, "backup")];
+    if (between) {
+      const [from, to] = between === "restore" ? [backup, live] : [live, backup];
+      rmSync(to, { recursive: true, force: true });
+      cpSync(from, to, { recursive: true });
+      this.hasBackup = true;
+    }
+    const limits = ["--record-bytes-max", "2000", "--body-bytes-max", "1M", "--disk-reserve", "1M"];
+    this.#server = await Server.start(live, ["--engine", "native", ...limits], undefined, "ignore");
+  }
+
+  async stop() {
+    await this.#server?.kill();
+    this.#agent.destroy();
+  }
+
+  /**
+   * Resolves when the answer begins.
+   *
+   * @param {string} path below `/v1/`
+   * @param {{ method?: string | undefined, headers?: any, body?: any }} [init]
+   * @returns {Promise<import("node:http").IncomingMessage>}
+   */
+  begin(path, { method = "GET", headers = {}, body } = {}) {
+    return new Promise((resolve, reject) => {
+      request(`${this.#server?.url}v1/${path}`, { method, headers, agent: this.#agent }, resolve).on("error", reject).end(body ?? undefined);
+    });
+  }
+
+  /**
+   * @param {string} path
+   * @param {Parameters<Host["begin"]>[1]} [init]
+   */
+  async ask(path, init) {
+    const answer = await this.begin(path, init);
+    return { status: answer.statusCode ?? 0, headers: answer.headers, body: Buffer.concat(await answer.toArray()) };
+  }
+}
+
+/** The body of a response, which gets its pieces one by one. */
+class Body {
+  /** @type {(Uint8Array | Error | undefined)[]} */
+  #pieces = [];
+  #wake = () => {};
+
+  /** @param {Uint8Array | Error | undefined} piece undefined at the end */
+  add(piece) {
+    this.#pieces.push(piece);
+    this.#wake();
+  }
+
+  getReader() {
+    const read = async () => {
+      while (this.#pieces.length === 0) await new Promise((/** @type {(value: void) => void} */ wake) => (this.#wake = wake));
+      const value = this.#pieces.shift();
+      if (value instanceof Error) throw value;
+      return { value };
+    };
+    return { read, cancel: async () => {} };
+  }
+}
+
+/** Replaces `fetch`. A URL's path begins with the number of its device, and no request goes anywhere but to the host. */
+export class Network {
+  #host;
+  #below;
+  #devices;
+  #real = fetch;
+  /** Requests and answers that are on their way. @type {{ isLate: boolean, go: () => Promise<unknown> | void }[]} */
+  #travelling = [];
+  /** @type {Set<{ device: Device, body: Body, pieces: (Uint8Array | Error | undefined)[] }>} */
+  #follows = new Set();
+  isTroubled = true;
+
+  /**
+   * @param {Host} host
+   * @param {Below} below
+   * @param {Device[]} devices
+   */
+  constructor(host, below, devices) {
+    this.#host = host;
+    this.#below = below;
+    this.#devices = devices;
+    Object.assign(globalThis, { fetch: (/** @type {URL} */ url, /** @type {any} */ init) => this.#fetch(url, init) });
+  }
+
+  /** Delivers most of what is on its way. Returns whether there was anything. */
+  async deliver() {
+    let isBusy = false;
+    for (const one of this.#travelling.splice(0)) {
+      if (this.isTroubled && this.#below(one.isLate ? 40 : 8) >= (one.isLate ? 1 : 7)) this.#travelling.push(one);
+      else [isBusy] = [true, await one.go()];
+    }
+    for (const { device, body, pieces } of this.#follows) {
+      if (device.network !== "up" || this.#happens(4)) continue;
+      isBusy ||= pieces.length > 0;
+      for (const piece of pieces.splice(0)) body.add(piece);
+    }
+    return isBusy;
+  }
+
+  /** Ends the live reads of a device. @param {Device} device @param {string} [event] the last one; by default they break */
+  interrupt(device, event) {
+    for (const follow of this.#follows) {
+      if (follow.device !== device) continue;
+      if (event) follow.pieces.push(Buffer.from(event), undefined);
+      else follow.body.add(new Error("the connection is reset"));
+    }
+  }
+
+  end() {
+    Object.assign(globalThis, { fetch: this.#real });
+  }
+
+  /** @param {number} oneIn */
+  #happens(oneIn) {
+    return this.isTroubled && this.#below(oneIn) === 0;
+  }
+
+  /**
+   * @param {URL} url
+   * @param {{ method?: string, headers: any, body?: any, signal: AbortSignal }} init
+   */
+  #fetch(url, { method, body, signal, ...init }) {
+    const [, number, path = ""] = /^\/(\d)\/v1\/(.*)$/.exec(url.pathname + url.search) ?? [];
+    const device = /** @type {Device} */ (this.#devices[Number(number)]);
+    const { authorization, ...headers } = init.headers instanceof Headers ? Object.fromEntries(init.headers) : init.headers;
+    const request = { method, headers, body };
+    return new Promise((resolve, reject) => {
+      const fail = () => reject(new Error("the network fails"));
+      const answer = (/** @type {number} */ status, /** @type {any} */ headers, /** @type {Body} */ body) => {
+        resolve({ status, ok: status < 300, body, headers: { get: (/** @type {string} */ name) => headers[name] ?? null } });
+      };
+      const whole = (/** @type {{ status: number, headers: object, body: Uint8Array }} */ { status, headers, body: bytes }) => {
+        const body = new Body();
+        [bytes, undefined].forEach((piece) => body.add(piece));
+        answer(status, headers, body);
+      };
+      const go = async () => {
+        if (device.network !== "up") return device.network === "down" ? fail() : undefined;
+        if (authorization !== `Bearer ${device.token}`) return whole({ status: 401, headers: {}, body: Buffer.from("{}") });
+        if (this.#happens(40)) return fail();
+        if (path === "follow") return signal.aborted || answer(200, {}, await this.#follow(device, request, signal));
+        // The request arrives long after its sender has given up, or a second time.
+        const isLate = path.startsWith("producers") && this.#happens(8);
+        if (isLate) this.#travelling.push({ isLate, go: () => this.#host.ask(path, request) });
+        if (isLate && this.#happens(2)) return fail();
+        const answered = await this.#host.ask(path, request);
+        if (this.#happens(15)) fail();
+        else if (this.#happens(3)) this.#travelling.push({ isLate: this.#happens(6), go: () => whole(answered) });
+        else whole(answered);
+      };
+      if (!device.isDying) this.#travelling.push({ isLate: false, go });
+    });
+  }
+
+  /**
+   * @param {Device} device
+   * @param {object} request
+   * @param {AbortSignal} signal
+   */
+  async #follow(device, request, signal) {
+    const answer = await this.#host.begin("follow", request);
+    const follow = { device, body: new Body(), pieces: /** @type {(Uint8Array | Error | undefined)[]} */ ([]) };
+    this.#follows.add(follow);
+    let rest = "";
+    // Whole events, so that `interrupt` can add one.
+    answer.on("data", (piece) => {
+      const events = (rest + piece).split("\n\n");
+      rest = events.pop() ?? "";
+      follow.pieces.push(...events.map((event) => Buffer.from(`${event}\n\n`)));
+    });
+    answer.on("end", () => follow.pieces.push(undefined)).on("error", (error) => follow.pieces.push(error));
+    const end = () => (this.#follows.delete(follow), answer.destroy());
+    if (signal.aborted) end();
+    signal.addEventListener("abort", end);
+    return follow.body;
+  }
+}
+
+/** The calls of the file system that change something. */
+const CHANGES = ["fd_pwrite", "fd_write", "fd_sync", "fd_datasync", "fd_filestat_set_size", "path_rename", "path_unlink_file"];
+const EIO = 29;
+const ENOSPC = 51;
+/** The devices by their directories. @type {Map<string, Device>} */
+const devices = new Map();
+const patched = new WeakSet();
+
+/** A browser profile: a directory, tabs, and the worker that leads them. */
+export class Device {
+  #package;
+  #below;
+  /** @type {{ hub: import("../../src/replica/hub.js").Hub, end: () => void, done: Promise<unknown> } | undefined} */
+  #worker;
+  /** @type {Set<Tab>} */
+  #tabs = new Set();
+  directory;
+  /** @type {"up" | "down" | "silent"} */
+  network = "up";
+  token = 0;
+  /** What happens after this many more changes of files. @type {{ after: number, is: "kill" | "full" } | undefined} */
+  fault;
+  /** Whether the worker is dead, and only its JavaScript has not noticed. */
+  isDying = false;
+
+  /**
+   * @param {Package} modules
+   * @param {string} directory
+   * @param {Below} below
+   */
+  constructor(modules, directory, below) {
+    this.#package = modules;
+    this.#below = below;
+    this.directory = directory;
+    devices.set(directory, this);
+    const { prototype } = modules.Wasi;
+    if (patched.has(prototype)) return;
+    patched.add(prototype);
+    const real = Object.getOwnPropertyDescriptor(prototype, "imports")?.get;
+    Object.defineProperty(prototype, "imports", {
+      get() {
+        const [imports, device] = [real?.call(this), devices.get(this.directory)];
+        const calls = imports.wasi_snapshot_preview1;
+        for (const name of device ? CHANGES : []) {
+          const call = calls[name];
+          calls[name] = (/** @type {any[]} */ ...args) => device?.errno() ?? call(...args);
+        }
+        return imports;
+      },
+    });
+  }
+
+  /** Returns the error of the next change of a file, if it has one. */
+  errno() {
+    const { fault } = this;
+    if (this.isDying) return EIO;
+    if (!fault || fault.after-- > 0) return undefined;
+    [this.fault, this.isDying] = [undefined, fault.is === "kill"];
+    return this.isDying ? EIO : ENOSPC;
+  }
+
+  /** Returns where a new tab finds its hub, and a function that kills the tab. */
+  newTab() {
+    const tab = new Tab(this);
+    this.#tabs.add(tab);
+    const home = { key: crypto.randomUUID(), connect: async () => tab };
+    const kill = () => {
+      this.#tabs.delete(tab);
+      this.#perform("leave", [], tab.post).catch(() => {});
+      tab.kill();
+    };
+    return { homeOf: async () => home, kill };
+  }
+
+  /** Carries the messages between the tabs and the worker, which it replaces if it is dead. Returns whether there were any. */
+  async deliver() {
+    if (this.isDying || !this.#worker) await this.#replaceWorker();
+    let isBusy = false;
+    for (const tab of this.#tabs) {
+      const { post } = tab;
+      for (const { id, call, args } of tab.unsent.splice(0)) {
+        isBusy = true;
+        const performed = this.#perform(call, structuredClone(args), post).then((result) => (typeof result === "function" ? result() : result));
+        performed.then((result) => post({ id, result }), (error) => post({ id, error }));
+      }
+      if (this.#below(4) > 0) isBusy = tab.receive() || isBusy;
+      else isBusy ||= tab.inbox.length > 0;
+    }
+    return isBusy;
+  }
+
+  /** Makes a call as a tab would. @param {string} call @param {any[]} args */
+  ask(call, ...args) {
+    return this.#perform(call, args, () => {});
+  }
+
+  async end() {
+    this.isDying = true;
+    this.#tabs.forEach((tab) => tab.kill());
+    await this.#endWorker();
+    devices.delete(this.directory);
+  }
+
+  /**
+   * @param {string} call
+   * @param {any[]} args
+   * @param {import("../../src/leader.js").Post} post
+   */
+  async #perform(call, args, post) {
+    const worker = this.#worker;
+    const performed = worker?.done.then(() => worker.hub.perform(call, args, post));
+    if (worker && performed) worker.done = performed.catch(() => {});
+    return performed;
+  }
+
+  async #endWorker() {
+    await this.#worker?.done;
+    await this.#worker?.hub.close();
+    await tick();
+    this.#worker?.end();
+  }
+
+  async #replaceWorker() {
+    await this.#endWorker();
+    const { storage, end } = await this.#package.openStorage(this.directory);
+    const isFirst = !this.#worker;
+    this.#worker = { hub: new this.#package.Hub(storage), end, done: Promise.resolve() };
+    this.isDying = false;
+    for (const tab of this.#tabs) tab.follow(isFirst || this.#below(2) === 0);
+  }
+}
+
+/** Does what `Tab` of src/tabs.js does: it sends a new leader the calls that have no answer. */
+class Tab {
+  /** @type {import("../../src/queue.js").Listener | undefined} */
+  listener;
+  /** @type {{ id: number, call: string, args: any[] }[]} */
+  unsent = [];
+  /** @type {any[]} */
+  inbox = [];
+  /** @type {Map<number, { call: string, args: any[], resolve: (result: any) => void, reject: (error: unknown) => void }>} */
+  #waiting = new Map();
+  #calls = 0;
+  #device;
+  post = this.#newPost();
+
+  /** @param {Device} device */
+  constructor(device) {
+    this.#device = device;
+  }
+
+  /** @param {string} call @param {any[]} args */
+  call(call, args) {
+    const id = this.#calls++;
+    this.unsent.push({ id, call, args });
+    return new Promise((resolve, reject) => this.#waiting.set(id, { call, args, resolve, reject }));
+  }
+
+  receive() {
+    const messages = this.inbox.splice(0);
+    for (const { news, id, result, error } of messages) {
+      const waiting = this.#waiting.get(id);
+      this.#waiting.delete(id);
+      if (news) this.listener?.hear(news);
+      else if (error) waiting?.reject(error);
+      else waiting?.resolve(result);
+    }
+    return messages.length > 0;
+  }
+
+  /** Turns to a new worker. @param {boolean} areLastWordsHeard */
+  follow(areLastWordsHeard) {
+    if (areLastWordsHeard) this.receive();
+    [this.inbox, this.post] = [[], this.#newPost()];
+    const unanswered = Array.from(this.#waiting, ([id, { call, args }]) => ({ id, call, args }));
+    this.unsent = [];
+    this.listener?.rejoin();
+    this.unsent.push(...unanswered);
+  }
+
+  end() {}
+
+  kill() {
+    [this.inbox, this.unsent, this.post] = [[], [], this.#newPost()];
+    this.listener?.end(/** @type {any} */ (Object.assign(new Error("the tab is killed"), { kind: "Closed" })));
+  }
+
+  /** @returns {import("../../src/leader.js").Post} */
+  #newPost() {
+    const post = (/** @type {any} */ message) => {
+      if (post === this.post && !this.#device.isDying) this.inbox.push(message.error ? message : structuredClone(message));
+    };
+    return post;
+  }
+}
