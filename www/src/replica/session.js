@@ -28,6 +28,8 @@ import { Syncing, checked } from "./syncing.js";
 /** Time limit for a function of the application. After that, another tab's is called. */
 const CALLBACK_MS_MAX = 20_000;
 const UPLOAD_MS_MAX = 300_000;
+/** If the logs cannot be opened again, a new connection tries after this time. */
+const RELOADED_MS = 5000;
 
 export class Session {
   copy;
@@ -241,10 +243,11 @@ export class Session {
     try {
       this.copy.load(error);
       this.#failure = undefined;
-      if (this.#online && !this.isFailing) this.#link.restart(0);
     } catch (failure) {
       this.#failure = failure;
     }
+    // If it is offline, the next attempt is scheduled already.
+    if (this.#online && this.#online.syncing.state !== "offline") this.#link.restart(this.#failure ? RELOADED_MS : 0);
   }
 
   /**
