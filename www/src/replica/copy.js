@@ -18,8 +18,9 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 
 /**
  * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
+ * An uncertain one may be among the records that the server has removed.
  *
- * @typedef {Kept & { id: string, offset?: number, sequence?: number, original?: number, reason?: import("../error.js").SentError }} Aside
+ * @typedef {Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean, reason?: import("../error.js").SentError }} Aside
  */
 
 /**
@@ -423,7 +424,8 @@ export class Copy {
     const { state, doubted } = this;
     const isAmbiguous = this.isAmbiguous(last);
     const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: the stream was cut, restored from a backup or created again`;
-    while (isAmbiguous && Number(this.pending[0]?.original) <= last.sequence) this.#setAside(1, { kind: "Gap", message });
+    while (isAmbiguous && Number(this.pending[0]?.original) <= last.sequence) this.#setAside(1, { kind: "Gap", message }, true);
+    for (const one of lost) one.isUncertain = isAmbiguous && Number(one.original) <= last.sequence;
     for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
@@ -511,9 +513,10 @@ export class Copy {
   /**
    * @param {number} count of the first pending records
    * @param {import("../error.js").SentError} reason
+   * @param {boolean} [isUncertain]
    */
-  #setAside(count, reason) {
-    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason });
+  #setAside(count, reason, isUncertain = false) {
+    for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
   }
 
   /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
@@ -630,6 +633,7 @@ export class Copy {
    * @param {number[][]} [gaps] of the confirmed log
    */
   #trim(gaps) {
+    for (const one of this.state.aside) if (one.isUncertain && this.state.redacted?.length) one.bytes = NO_BYTES;
     for (const kept of this.#kept) kept.at = undefined;
     this.state.trimmed = this.#outbox.next;
     this.#save();
