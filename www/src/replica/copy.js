@@ -38,6 +38,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @property {Last} receipt the last record that has left the pending ones
  * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
+ * @property {boolean} [hasLost] whether it ever has
  * @property {[number, number][]} [abandoned] between these sequences are the originals of records that were sent again
  * @property {Aside[]} aside
  * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
@@ -399,7 +400,11 @@ export class Copy {
    */
   lost(last) {
     const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
-    return this.doubted.filter(({ sequence = -1, offset = 0 }) => sequence > last.sequence || offset >= this.next || held.has(offset));
+    return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
+      // Until the first loss, a server that has a sequence has had all earlier ones. Later only the offset tells.
+      const isPrefix = !this.state.hasLost && sequence >= 0;
+      return sequence > last.sequence || (!isPrefix && (offset >= this.next || held.has(offset)));
+    });
   }
 
   /**
@@ -431,6 +436,7 @@ export class Copy {
     if (state.erased > last.sequence) {
       this.#report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
     }
+    state.hasLost ||= last.sequence < state.receipt.sequence;
     const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
     Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
