@@ -203,10 +203,10 @@ export class Copy {
    * @param {boolean} isHeld whether a new beginning can wait, because more is being downloaded
    */
   changes(view, isHeld) {
-    const { epoch, summary, lowest, guarded, floor, sources, redacted = [], isMissing } = this.state;
+    const { epoch, summary, lowest, floor, sources, redacted = [], isMissing } = this.state;
     const isStale = view.epoch !== epoch;
     // The subscriber may still show the originals of copies.
-    const hasCopies = isStale && this.#indexFrom(view.sent) < this.#indexFrom(guarded);
+    const hasCopies = isStale && this.pending.slice(this.#indexFrom(view.sent)).some(({ original }) => original !== undefined);
     const reset = isStale && (view.epoch === undefined || !isHeld || hasCopies);
     const isCurrent = reset || !isStale;
     const start = Math.max(summary?.offset ?? 0, lowest);

@@ -249,7 +249,8 @@ export class Run {
       if (!record) return;
       assert.equal((await remove(`offset=${record.offset}`)).status, 200);
       this.story.push(`  ${record.name} at ${record.offset}`);
-      this.#redacted.add(record.name);
+      // Its device may have set it aside as lost before it came back, and cannot tell that this gap is that record's.
+      if (!this.#lost.has(record.name)) this.#redacted.add(record.name);
     });
   }
 
