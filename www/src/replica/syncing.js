@@ -43,7 +43,7 @@ import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.
  */
 
 /** The size of a push. */
-const BATCH_BYTES = 1 << 20;
+const BATCH_BYTES = 4 << 20;
 /** While more frames are coming, they share a sync for this long. */
 const GATHERED_MS = 100;
 /** If acknowledged records are not pulled within this time, the server is asked whether it still has them. */
