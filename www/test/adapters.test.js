@@ -146,6 +146,28 @@ for (const [where, offset, left] of /** @type {const} */ ([["in the middle", 1, 
   });
 }
 
+test("Yjs: a redacted update is not sent again after its gap has gone with the history", async (t) => {
+  const real = fetch;
+  t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
+    const answer = await real(url, init);
+    if (!`${url}`.includes("/removals/forgotten")) return answer;
+    const json = await answer.json();
+    return Response.json({ ...(json.lowestOffset > 1 && { redacted: [[1, 1]] }), ...json });
+  });
+  let ann = await openDoc("forgotten", "ann");
+  for (const word of ["hello ", "forgotten-private"]) ann.text.insert(ann.text.length, word), await ann.provider.settled();
+  await ann.provider.destroy();
+  await request("DELETE", "records/forgotten?offset=1");
+  const bob = await openDoc("forgotten", "bob");
+  for (const n of [1, 2]) bob.doc.getMap("other").set("n", n), await becomes(() => bob.provider.summarize(), true);
+  assert.ok((await removals("forgotten")).lowestOffset > 1);
+  ann = await openDoc("forgotten", "ann");
+  await ann.provider.settled();
+  ann.text.insert(0, "!");
+  for (const { text } of [ann, bob]) await becomes(() => `${text}`, "!hello ");
+  assert.deepEqual(filesWith("forgotten-private", ["ann", "bob"]), []);
+});
+
 test("Yjs: what a cut or a restore takes comes back from a device that is not its author", async () => {
   const [ann, bob] = [await openDoc("lost", "ann"), await openDoc("lost", "bob")];
   ann.text.insert(0, "kept, gone");

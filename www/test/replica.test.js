@@ -73,6 +73,40 @@ async function until(holds) {
   for (const end = Date.now() + 120_000; !(await holds()); await sleep(5)) assert.ok(Date.now() < end, `${holds}`);
 }
 
+/** Disconnects a replica, and waits until its hub has heard of it. @param {Replica} replica */
+async function disconnect(replica) {
+  replica.disconnect();
+  await until(() => replica.status.state === "offline");
+}
+
+/**
+ * Makes a stream again from an export, which drops the sources of its records.
+ *
+ * @param {string} stream
+ */
+async function restoreAsFork(stream) {
+  const [url, file] = [`${server.url}v1/stream/${stream}`, join(scratch.path, `${stream}.export`)];
+  const run = (/** @type {string[]} */ ...args) => execFileSync(PROGRAM, args, { env: { ...process.env, PROGLOG_TOKEN: admin }, stdio: "pipe" });
+  run("export", url, file);
+  await ask("PUT", `stream/${stream}-backup`);
+  run("import", `${url}-backup`, file, "--append");
+  run("delete", url);
+  run("create", url, "--fork", `${stream}-backup`);
+}
+
+/**
+ * Lets a function answer in the server's place, or return undefined.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer
+ */
+function intercept(t, answer) {
+  const real = fetch;
+  t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
+    return (await answer(`${url}`, init, () => real(url, init))) ?? real(url, init);
+  });
+}
+
 /** Returns the files of a device that have a text. @param {string} device @param {string} text */
 function filesWith(device, text) {
   const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
@@ -119,7 +153,7 @@ test("bad arguments are refused, and say what to do", async () => {
   const any = /** @type {any} */ (replica);
   const calls = [
     ...[server.url, "no URL", `${url}%`, url.replace("//", "//name:secret@")].map((url) => () => Replica.open(url, { directory })),
-    ...[{ tokn: "" }, { token: 7 }, { rebase: true }, { create: { ttl: 1 } }, { create: { ttlSeconds: -1 } }, { directory: undefined }].map((options) => {
+    ...[{ tokn: "" }, { token: 7 }, { rebase: true }, { create: { ttl: 1 } }, { create: { ttlSeconds: -1 } }, { create: { compact: "no" } }, { directory: undefined }].map((options) => {
       return () => Replica.open(url, /** @type {any} */ ({ directory, ...options }));
     }),
     ...[[undefined], [1n], [() => {}], [1, { key: "" }], [1, { key: 7 }], [1, { headers: {} }], [1, { headers: [{ name: ":seq", value: "1" }] }]].map((args) => () => any.append(...args)),
@@ -130,6 +164,7 @@ test("bad arguments are refused, and say what to do", async () => {
     () => any.summarize(() => "", { history: "drop" }),
   ];
   for (const call of calls) await assert.rejects(call, { name: "ProglogError", kind: "InvalidArgument" }, `${call}`);
+  await assert.rejects(any.append(1, { headers: { h: "v" } }), /\[{ name, value }\]/);
   await assert.rejects(replica.summarize(() => "x"), { kind: "Unavailable" });
   const settled = assert.rejects(replica.settled(), { kind: "Closed" });
   await replica.close();
@@ -276,6 +311,148 @@ test("a summary replaces the history, and a redaction withdraws it", async () =>
   assert.equal(await first.summarize(async () => (await ask("DELETE", "records/summary?offset=1"), "public+secret")), false);
   await until(() => `${first.shown}${second.shown}` === "publicpublic");
   assert.deepEqual([filesWith("summary-a", "secret"), filesWith("summary-b", "secret"), redacted], [[], [], [[1n, 1n]]]);
+});
+
+test("a watch that cannot read a summary stops rendering and says so, until the summary is withdrawn", async (t) => {
+  t.mock.method(console, "error", () => {});
+  const replica = await open("unread", "unread");
+  /** @type {number[]} */
+  const counts = [];
+  await replica.appendBatch([{ value: 1 }, { value: 2 }]);
+  await replica.settled();
+  replica.watch((count) => count + 1, 0, (count) => counts.push(count));
+  assert.ok(await replica.summarize(() => "two", { history: "keep" }));
+  await until(() => replica.shown[0] === "two");
+  await replica.append(3);
+  await replica.settled();
+  assert.deepEqual(counts, [2]);
+  assert.match(`${replica.status.error}`, /fromSummary/);
+  await ask("DELETE", "summary/unread");
+  await until(() => counts.at(-1) === 3 && !replica.status.error);
+
+  const other = await open("unread-too", "unread");
+  await other.append(1);
+  await other.settled();
+  const stop = other.watch(() => 0, 0, () => {}, { fromSummary: () => assert.fail("no JSON") });
+  assert.ok(await other.summarize(() => "one"));
+  await until(() => /summary: no JSON/.test(`${other.status.error}`));
+  stop();
+  assert.equal(other.status.error, undefined);
+});
+
+test("a rebase gets the summary of records that came first; one that cannot is not asked, and nothing is appended", async () => {
+  const other = await open("seats", "seats-a");
+  /** @type {unknown[]} */
+  const calls = [];
+  const blind = await open("seats", "seats-b", { online: false, rebase: (pending, confirmed) => (calls.push(confirmed), pending) });
+  /** @type {Options["rebase"]} */
+  const rebase = (_, confirmed, missed) => {
+    calls.push([missed?.summary?.offset, `${Buffer.from(missed?.summary?.bytes ?? [])}`, confirmed.map(({ value }) => value)]);
+    return [{ value: "seat 9" }];
+  };
+  const seeing = await open("seats", "seats-c", { online: false, rebase });
+  for (const replica of [blind, seeing, other]) await replica.append("seat 7");
+  await other.settled();
+  assert.ok(await other.summarize(() => "seat 7"));
+  await other.append("seat 8");
+  await other.settled();
+  for (const replica of [blind, seeing]) replica.connect(), await replica.settled();
+  assert.deepEqual([calls, seeing.shown], [[[1n, "seat 7", ["seat 8"]]], ["seat 7", "seat 8", "seat 9"]]);
+  const refused = await blind.refused();
+  assert.deepEqual(refused.map(({ value, reason }) => [value, reason.kind, /third parameter/.test(reason.message)]), [["seat 7", "Refused", true]]);
+});
+
+test("a device with pending records that may only read now follows a summary and a redaction", async () => {
+  const owner = await open("demoted", "demoted-a");
+  let replica = await open("demoted", "demoted-b");
+  await owner.append("secret");
+  await owner.settled();
+  await replica.append("sent");
+  await replica.settled();
+  await disconnect(replica);
+  await replica.append("waits");
+  await replica.close();
+  await ask("DELETE", "records/demoted?offset=0");
+  await owner.append("later");
+  await until(() => `${owner.shown}` === "sent,later");
+  await until(() => owner.summarize(() => "sent+later"));
+  replica = await open("demoted", "demoted-b", { token: await tokenFor({ read: ["demoted"] }) });
+  await until(() => replica.status.state === "live" && /403/.test(`${replica.status.error}`));
+  assert.deepEqual([replica.shown, filesWith("demoted-b", "secret")], [["sent+later", "waits?"], []]);
+});
+
+test("a nearly full stream gets the records that fit, and the error ends with the last pending record", async (t) => {
+  let [spaceBytes, isAnswered] = [5000, true];
+  intercept(t, async (url, { body, signal }, real) => {
+    if (!url.includes("/producers/") || !(body instanceof Uint8Array) || body.length === 0) return undefined;
+    if (body.length > spaceBytes) return new Response("{}", { status: 507 });
+    spaceBytes -= body.length;
+    const answer = await real();
+    return isAnswered ? answer : new Promise((_, reject) => signal?.addEventListener("abort", reject));
+  });
+  const replica = await open("full", "full", { online: false });
+  await Promise.all(Array.from({ length: 10 }, () => replica.append("x".repeat(1000))));
+  replica.connect();
+  await until(() => replica.status.error?.kind === "StorageFull");
+  assert.equal((await messages("full")).length, 4);
+  spaceBytes = 5500;
+  await until(() => replica.status.pending === 1 && replica.status.error);
+  [spaceBytes, isAnswered] = [Infinity, false];
+  await replica.settled();
+  assert.deepEqual([replica.status.error, (await messages("full")).length], [undefined, 10]);
+});
+
+test("errors say what is too large, too old or unsupported", async (t) => {
+  const replica = await open("errors", "errors");
+  await replica.append(1);
+  await replica.settled();
+  await assert.rejects(replica.summarize(() => "x".repeat(220_000)), { kind: "Refused", message: /413/ });
+  let isOld = false;
+  intercept(t, (url, { method }) => {
+    if (isOld && url.endsWith("/follow")) return new Response("{}", { status: 404 });
+    return method === "PUT" ? new Response("{}", { status: 501 }) : undefined;
+  });
+  const compacting = await open("no-compaction", "errors-b", { create: { compact: true } });
+  await until(() => compacting.status.error?.kind === "Refused" && /`compact`/.test(`${compacting.status.error}`));
+  isOld = true;
+  await until(() => /too old/.test(`${compacting.status.error}`));
+});
+
+test("a stream that is made again from an export gets no record twice", async () => {
+  const replica = await open("export", "export", { resend: true });
+  await replica.appendBatch([{ value: 1 }, { value: 2 }]);
+  await replica.settled();
+  await disconnect(replica);
+  const id = await replica.append(3);
+  // This has only the id of a pending record.
+  const base64 = (/** @type {string} */ text) => Buffer.from(text).toString("base64");
+  await ask("POST", "records/export", { value: base64("9"), headers: [{ name: "replica-id", value: base64(id) }] });
+  await restoreAsFork("export");
+  replica.connect();
+  await replica.settled();
+  assert.deepEqual([await messages("export"), replica.shown, await replica.refused()], [[1, 2, 9, 3], [1, 2, 9, 3], []]);
+});
+
+test("a record is not sent again if its offset is redacted, unless the history is clearly another", async (t) => {
+  /** @type {[number, number][] | undefined} */
+  let redacted;
+  intercept(t, async (url, _, real) => (url.includes("/removals/") ? Response.json({ ...(await (await real()).json()), redacted }) : undefined));
+  for (const [name, first, expected] of /** @type {const} */ ([["same", undefined, ["last"]], ["another", "other", ["other", "one", "secret", "last"]]])) {
+    redacted = undefined;
+    const replica = await open(name, name, { resend: true });
+    await replica.appendBatch(["one", "secret", "last"].map((value) => ({ value })));
+    await replica.settled();
+    await disconnect(replica);
+    // The new stream knows nothing of the device.
+    await ask("DELETE", `stream/${name}`);
+    await ask("PUT", `stream/${name}`, [first ?? "one", "secret"]);
+    if (first) await ask("DELETE", `records/${name}?offset=1`);
+    else redacted = [[0, 1]], await ask("DELETE", `records/${name}?before=2`);
+    replica.connect();
+    await until(() => `${replica.shown}` === `${expected}`);
+    const reports = (await replica.refused()).map(({ value, reason }) => [value, reason.kind]);
+    assert.deepEqual([reports, filesWith(name, "secret").length > 0], first ? [[], true] : [[[undefined, "Gap"], [undefined, "Gap"]], false]);
+  }
 });
 
 test("damage on the device: confirmed records are fetched again, and that of the outbox is reported", async () => {

@@ -12,6 +12,7 @@ import { NO_BYTES, encode } from "./records.js";
 /** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
 /** @typedef {import("./client.js").Home} Home */
 /** @typedef {{ offset: bigint, bytes: import("../../frame.js").Bytes }} Summary the state of all records below the offset */
+/** @typedef {{ summary: Summary | undefined }} Missed says that records are gone, with the summary that has them, if any */
 
 /**
  * @template [T=any]
@@ -23,8 +24,9 @@ import { NO_BYTES, encode } from "./records.js";
  * @property {boolean | { compact?: boolean | "key", retainBytes?: number, retainSeconds?: number, ttlSeconds?: number }} [create]
  *   creates the stream if this device has never seen it, or if it has `ttlSeconds`
  * @property {boolean} [online] false opens it disconnected
- * @property {(pending: Entry<T>[], confirmed: Entry<T>[]) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase] makes appends go
- *   only on top of what this device has seen. Gets the records that came first, and returns those to send instead
+ * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
+ *   makes appends go only on top of what this device has seen. Gets the records that came first, and returns those to send
+ *   instead. If some of the former are gone and it has no parameter `missed`, the pending records are set aside
  * @property {boolean | ((lost: Entry<T>[]) => Entry<T>[] | Promise<Entry<T>[]>)} [resend] which of this device's records are
  *   sent again if the server has lost them; none by default
  * @property {string} [directory] Node.js only, and required there: where the replicas are stored
@@ -38,7 +40,7 @@ import { NO_BYTES, encode } from "./records.js";
  * @typedef {object} Status
  * @property {"offline" | "catching-up" | "live"} state
  * @property {number} pending how many records the server has not confirmed
- * @property {ProglogError | undefined} error why syncing fails, or else why the last record was set aside
+ * @property {ProglogError | undefined} error why a `watch` has stopped or syncing fails, or else why the last record was set aside
  */
 
 /**
@@ -71,6 +73,10 @@ export class ReplicaBase {
   #target = { name: "", url: "" };
   /** @type {Status} */
   #status = { state: "offline", pending: 0, error: undefined };
+  /** The error that the hub has reported. @type {ProglogError | undefined} */
+  #syncError;
+  /** Why watches cannot render, by their reducing functions. @type {Map<unknown, ProglogError>} */
+  #watchErrors = new Map();
   /** @type {Set<(status: Status) => void>} */
   #statusListeners = new Set();
   /** The functions that stop the subscribers. @type {Set<() => void>} */
@@ -184,7 +190,8 @@ export class ReplicaBase {
 
   /**
    * Renders the state of everybody's records in the server's order, and then of this device's pending ones, soon and
-   * after each change. Returns a function that stops it.
+   * after each change. Returns a function that stops it. While the stream has a summary that it cannot read, it renders
+   * nothing, and `status.error` says so.
    *
    * @template S
    * @param {(state: S, entry: Entry<T>) => S} reduce must not change the state that it gets, unless `copy` is given. An entry
@@ -204,15 +211,25 @@ export class ReplicaBase {
       return state;
     };
     let [base, shown, count] = [initial, initial, 0];
-    return this.subscribe(({ reset, summary, confirmed, added, pending }) => {
-      if (reset) base = copy(initial);
-      if (summary) attempt(() => (base = (fromSummary ?? noSummary)(summary.bytes)));
+    const stop = this.subscribe(({ reset, summary, confirmed, added, pending }) => {
+      try {
+        if (reset) base = summary ? (fromSummary ?? noSummary)(summary.bytes) : copy(initial);
+      } catch (error) {
+        this.#showWatchError(fold, invalid(`\`watch\` cannot read the stream's summary: ${/** @type {Error | undefined} */ (error)?.message ?? error}`));
+        throw error;
+      }
+      if (reset) this.#showWatchError(fold);
+      if (this.#watchErrors.has(fold)) return;
       base = fold(base, confirmed);
       const isOnTop = !reset && confirmed.length === 0 && pending.length === count + added.length;
       shown = isOnTop ? fold(copy(shown), added) : fold(copy(base), pending);
       count = pending.length;
       render(shown);
     });
+    return () => {
+      stop();
+      this.#showWatchError(fold);
+    };
   }
 
   /**
@@ -380,15 +397,19 @@ export class ReplicaBase {
         reply = { result };
       } else if (name === "resend") {
         reply = { result: asList(typeof resend === "function" ? await resend(entries) : entries).map(({ id }) => id) };
+      } else if (args[2] && Number(rebase?.length) < 3) {
+        // It would take the records that are gone for no conflict.
+        reply = { result: {} };
       } else {
         const unused = new Map(entries.map((entry) => [entry.id, entry]));
-        const result = asList(await rebase?.(entries, codec.entries(args[1], sources))).map((record) => {
+        const missed = args[2] && { summary: summaryOf(args[2].summary) };
+        const drafts = asList(await rebase?.(entries, codec.entries(args[1], sources), missed)).map((record) => {
           const { id = this.#client.newId(), timestampMs } = unused.get(record?.id) ?? {};
           unused.delete(id);
           return { ...codec.draft(record, id), timestampMs };
         });
-        encode(result);
-        reply = { result };
+        encode(drafts);
+        reply = { result: { drafts } };
       }
     } catch (error) {
       reply = { error: `${/** @type {Error | undefined} */ (error)?.message ?? error}` };
@@ -396,9 +417,22 @@ export class ReplicaBase {
     await this.#client.connection.call("reply", [this.#target, call, reply]).catch(() => {});
   }
 
-  /** @param {Status} status */
-  #show(status) {
+  /**
+   * @param {unknown} watch
+   * @param {ProglogError} [error] none if the watch renders again, or has ended
+   */
+  #showWatchError(watch, error) {
+    if (error) this.#watchErrors.set(watch, error);
+    else if (!this.#watchErrors.delete(watch)) return;
+    if (!this.#ended) this.#show({ ...this.#status, error: this.#syncError });
+  }
+
+  /** @param {Status} reported */
+  #show(reported) {
     const { state, pending, error } = this.#status;
+    const [watchError] = this.#watchErrors.values();
+    const status = { ...reported, error: watchError ?? reported.error };
+    this.#syncError = reported.error;
     if (status.state === state && status.pending === pending && status.error?.message === error?.message) return;
     this.#status = status;
     for (const listener of [...this.#statusListeners]) attempt(() => listener(status));
@@ -409,7 +443,7 @@ export class ReplicaBase {
     /** @type {Entry<T>[]} */
     const confirmed = [];
     for (const piece of frames) this.#codec.entries(piece, sources, confirmed);
-    return { confirmed, summary: reset?.summary && { ...reset.summary, offset: BigInt(reset.summary.offset) } };
+    return { confirmed, summary: summaryOf(reset?.summary) };
   }
 
   /**
@@ -497,6 +531,7 @@ function headersOf(type, create) {
   /** @type {Record<string, string>} */
   const headers = { "content-type": type };
   if (create !== true) checkOptions(create, "create", ["compact", ...Object.keys(LIMITS)]);
+  if (![undefined, false, true, "key"].includes(create.compact)) throw invalid("compact must be true or false");
   if (create.compact) headers["stream-compact"] = "key";
   for (const [option, header] of Object.entries(LIMITS)) {
     if (create[option] === undefined) continue;
@@ -504,6 +539,11 @@ function headersOf(type, create) {
     headers[header] = `${create[option]}`;
   }
   return headers;
+}
+
+/** @param {{ offset: number, bytes: Summary["bytes"] } | undefined} sent @returns {Summary | undefined} */
+function summaryOf(sent) {
+  return sent && { offset: BigInt(sent.offset), bytes: sent.bytes };
 }
 
 /** @param {unknown} records @returns {any[]} */
@@ -537,5 +577,5 @@ function attempt(task) {
 
 /** @returns {never} */
 function noSummary() {
-  throw invalid("the stream has a summary; give `watch` the option `fromSummary`");
+  throw invalid("give `watch` the option `fromSummary`");
 }

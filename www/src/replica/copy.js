@@ -66,6 +66,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @property {number} lowestOffset
  * @property {{ id: string, offset: number, streamNextOffset: string, bytes: Bytes } | null} summary
  * @property {[number, number, number][]} gaps
+ * @property {[number, number][]} [redacted] the first and last offsets of redacted records below `lowestOffset`
  */
 
 /** @typedef {{ epoch?: number, next: number, sent: number }} View what a subscriber has of the two logs */
@@ -74,6 +75,7 @@ export const NONE = { sequence: -1, offset: -1 };
 /** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
 const WRITERS_MAX = 100;
 const ABANDONED_MAX = 20;
+const LOST_OR_REDACTED = "the server has lost or redacted this record, so it is erased";
 /** The outbox is trimmed when it has this many bytes that it does not need. */
 const DEAD_BYTES_MAX = 256 << 10;
 /** The state is saved when this many records would have to be scanned on opening. */
@@ -290,7 +292,7 @@ export class Copy {
    * @param {Removals} removals
    * @param {Last} [passed] the last pending record that lies before the server's first record
    */
-  remove({ revision, lowestOffset, summary, gaps }, passed) {
+  remove({ revision, lowestOffset, summary, gaps, redacted = [] }, passed) {
     const { state } = this;
     const start = Math.max(summary?.offset ?? 0, lowestOffset);
     let { erased } = state;
@@ -315,7 +317,7 @@ export class Copy {
     const isBehind = this.next < start;
     const lowest = isBehind ? start : Math.max(lowestOffset, Math.min(state.lowest, start));
     if (isBehind) Object.assign(state, { life: summary?.offset === start ? partsOf(summary.streamNextOffset).life : undefined, lifeFrom: start });
-    Object.assign(state, { erased, isMissing: false, redacted: gaps.filter((gap) => gap[2] === REDACTED) });
+    Object.assign(state, { erased, isMissing: false, redacted: [...redacted, ...gaps.filter((gap) => gap[2] === REDACTED)] });
     if (isChanged || lowest !== state.lowest || passed) {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
       Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1, revision: undefined });
@@ -394,12 +396,18 @@ export class Copy {
   }
 
   /**
-   * Returns the doubted records that the server has lost, and not removed.
+   * Returns the doubted records that the server has lost, and not removed. Those that it may have redacted lose their bytes.
    *
    * @param {Last} last
    */
   lost(last) {
     const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
+    for (const one of this.doubted) {
+      const { offset = 0 } = one;
+      // Another record is in its place, so later redactions are those of another history.
+      if (held.has(offset)) break;
+      if (this.state.redacted?.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
+    }
     return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
       // Until the first loss, a server that has a sequence has had all earlier ones. Later only the offset tells.
       const isPrefix = !this.state.hasLost && sequence >= 0;
@@ -431,7 +439,7 @@ export class Copy {
     const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: the stream was cut, restored from a backup or created again`;
     while (isAmbiguous && Number(this.pending[0]?.original) <= last.sequence) this.#setAside(1, { kind: "Gap", message }, true);
     for (const one of lost) one.isUncertain = isAmbiguous && Number(one.original) <= last.sequence;
-    for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message };
+    for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length > 0 ? message : LOST_OR_REDACTED };
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
       this.#report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
@@ -448,12 +456,17 @@ export class Copy {
     this.#trim();
   }
 
-  /** With `rebase`: returns the confirmed frames that the pending records have not seen, unless all are this device's. */
+  /**
+   * With `rebase`: returns the confirmed frames that the pending records have not seen, unless all are this device's. If
+   * some of those records are gone, the frames are partial: they begin after the summary, if there is one.
+   */
   conflict() {
     const { state } = this;
     if (state.basis === undefined || this.pending.length === 0) return undefined;
-    const frames = join([...this.#confirmed.pieces(Math.max(state.basis, state.lowest))]);
-    if (state.isBasisCut || state.basis < state.lowest || recordsIn(frames).some(({ source }) => !state.sources.includes(source))) return frames;
+    const { basis, lowest, summary } = state;
+    const isPartial = basis < lowest;
+    const frames = join([...this.#confirmed.pieces(isPartial ? Math.max(summary?.offset ?? 0, lowest) : basis)]);
+    if (state.isBasisCut || isPartial || recordsIn(frames).some(({ source }) => !state.sources.includes(source))) return { frames, isPartial };
     state.basis = this.next;
     return undefined;
   }
@@ -536,7 +549,18 @@ export class Copy {
     const { state, pending } = this;
     /** @type {Map<string, Stored>} */
     const seen = new Map();
-    for (const record of records) if (state.sources.includes(record.source)) seen.set(record.id, record);
+    /** @type {Map<string, Bytes> | undefined} */
+    let unconfirmed;
+    for (const record of records) {
+      if (state.sources.includes(record.source)) {
+        seen.set(record.id, record);
+      } else if (record.id) {
+        // An import drops the source. Anybody can write an id, so the content has to agree too.
+        unconfirmed ??= new Map([...state.aside, ...pending].map((one) => [one.id, "frame" in one ? one.frame : one.bytes]));
+        const frame = unconfirmed.get(record.id);
+        if (frame && hasContent(frame, record)) seen.set(record.id, { ...record, sequence: -1 });
+      }
+    }
     state.scanned = this.next;
     if (seen.size === 0) return;
     const own = [...seen.values()].filter(({ source }) => source === state.source);
@@ -684,6 +708,17 @@ function coverOf(gaps) {
  */
 function isWithin({ sequence }, [after, before]) {
   return after < sequence && sequence < before;
+}
+
+/**
+ * Returns whether a frame has the key and the value of a record.
+ *
+ * @param {Bytes} frame
+ * @param {Stored} record
+ */
+function hasContent(frame, { key, value }) {
+  const [own] = recordsIn(frame);
+  return own?.value.length === value.length && own.key === key && own.value.every((byte, at) => byte === value[at]);
 }
 
 /** Returns the first sequence of a record of either log. @param {Stored} record */

@@ -51,6 +51,7 @@ export class Codec {
     const { value, key, headers = [] } = entry;
     const kind = this.#kind;
     if (key !== undefined && (typeof key !== "string" || !key)) throw invalid("a key must be a string that is not empty");
+    if (!Array.isArray(headers)) throw invalid("the headers must be an array like [{ name, value }]");
     if (headers.some(({ name }) => RESERVED.test(name))) throw invalid("a header has a reserved name; give another");
     const encoded = kind === "JSON" ? JSON.stringify(value) : value;
     const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;

@@ -4,7 +4,7 @@ import { Passing } from "../answer.js";
 import { retryMs } from "../sending.js";
 import { varied } from "../waiting.js";
 import { NO_BYTES } from "./records.js";
-import { checked } from "./syncing.js";
+import { checked, failure } from "./syncing.js";
 
 /** @typedef {import("../answer.js").Answer} Answer */
 /** @typedef {import("./session.js").Session} Session */
@@ -125,7 +125,9 @@ export class Link {
     let waitMs = 0;
     try {
       const [{ remote }] = /** @type {[Session]} */ ([...this.sessions]);
-      checked(await this.authorized(() => remote(this).request("follow", { method: "POST", body }, SILENT_MS_MAX, signal, take)));
+      const answer = await this.authorized(() => remote(this).request("follow", { method: "POST", body }, SILENT_MS_MAX, signal, take));
+      if (answer.status === 404) throw failure(answer, "it is too old for replicas, or no `proglog serve`; upgrade it, or check the URL");
+      checked(answer);
       if (!isHeard) throw new Passing("the server sends no events; check the URL, and that no proxy holds them back");
       // Each replica whose stream has ended asks for a connection itself.
       if (feeds.size === 0) return;

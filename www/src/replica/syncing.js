@@ -33,7 +33,7 @@ import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.
  * - `report` tells the tabs what has changed. `reload` first opens the logs again, after an error.
  *
  * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object }
- *   | { do: "call", name: "rebase" | "resend", args: Bytes[] } | { do: "wait", ms?: number } | { do: "pause" | "follow", ms: number }
+ *   | { do: "call", name: "rebase" | "resend", args: unknown[] } | { do: "wait", ms?: number } | { do: "pause" | "follow", ms: number }
  *   | { do: "report" } | { do: "reload", error: unknown }} Step
  */
 
@@ -68,6 +68,8 @@ export class Syncing {
   #comparison;
   /** What the server has of this device, if that is known. @type {Last | undefined} */
   #last;
+  /** Limits a push after the server had no space for a larger one. */
+  #spaceBytes = Infinity;
   #isLive = false;
   #pullFailures = 0;
   #pushFailures = 0;
@@ -91,7 +93,12 @@ export class Syncing {
   }
 
   get error() {
-    return this.#pullError ?? this.#pushError;
+    return this.#pullError ?? (this.#isPushed ? undefined : this.#pushError);
+  }
+
+  /** Whether nothing is left to push. The pull may show this before the push has its answer. */
+  get #isPushed() {
+    return this.#copy.pending.length === 0 && !this.#copy.state.isInDoubt;
   }
 
   /** Begins a connection. Returns where it reads from, and its queue of notices. */
@@ -154,8 +161,8 @@ export class Syncing {
 
   /** Sends the pending records, for ever. @returns {Steps} */
   *push() {
-    for (const copy = this.#copy; ; ) {
-      const isDone = copy.pending.length === 0 && !copy.state.isInDoubt;
+    for (;;) {
+      const isDone = this.#isPushed;
       try {
         if (isDone && this.#pushError) yield* this.#succeed();
         else if (isDone || !this.#isLive) yield { do: "wait" };
@@ -243,6 +250,7 @@ export class Syncing {
       // A stream that was seen is created again only if it expires by itself.
       if (headers && (!copy.state.isMissing || headers["stream-ttl"])) {
         const answer = yield { do: "fetch", route: "stream", request: { method: "PUT", headers } };
+        if (answer.status === 501 && headers["stream-compact"]) throw failure(answer, "it cannot compact streams; leave `compact` out of the option `create`");
         if (kindOf(answer) !== "exists") checked(answer);
         return false;
       }
@@ -298,12 +306,13 @@ export class Syncing {
     const { epoch } = copy.state;
     /** @type {import("./copy.js").Removals["gaps"]} */
     let gaps = [];
-    let removals;
+    let removals, redacted;
     for (let from = 0; from !== undefined; from = removals.more ?? undefined) {
       removals = JSON.parse(textOf(checked(yield { do: "fetch", route: "removals", query: `from=${from}` }).bytes));
       // The stream may have been cut since the notice.
       if (removals.revision !== revision) return false;
       gaps = gaps.concat(removals.gaps);
+      redacted ??= removals.redacted;
     }
     const { summary } = removals;
     if (summary && summary.id !== copy.state.summary?.id) {
@@ -316,7 +325,7 @@ export class Syncing {
     if (copy.state.epoch !== epoch) return false;
     this.#last = undefined;
     const next = copy.next;
-    const isShort = copy.remove({ ...removals, gaps }, passed);
+    const isShort = copy.remove({ ...removals, gaps, redacted }, passed);
     if (isShort || copy.next !== next) this.#isLive = false;
     return !isShort;
   }
@@ -328,7 +337,8 @@ export class Syncing {
    * @returns {Steps<Last>}
    */
   *#lastBelow(start) {
-    const last = yield* this.#ask();
+    // Pulling must not depend on the right to append.
+    const last = yield* this.#ask(true);
     for (let from = start; from <= last.offset; ) {
       const records = recordsIn(checked(yield { do: "fetch", route: "records", query: `from=${from}` }).bytes);
       const own = records.find(({ source }) => source === this.#copy.state.source);
@@ -348,7 +358,7 @@ export class Syncing {
     if (!last || state.isInDoubt || hasConflict || (isAhead && last.offset < next)) return yield* this.#settle(hasConflict);
     // A copy goes only on top of all that was pulled, so that it is dropped if its original has arrived.
     const cursor = state.basis !== undefined || first < state.guarded ? copy.cursor : undefined;
-    const shipment = copy.shipment(last.sequence + 1, this.#sending.bytesMax);
+    const shipment = copy.shipment(last.sequence + 1, Math.min(this.#sending.bytesMax, this.#spaceBytes));
     if (shipment.batches === 0 || (cursor && isAhead)) return yield* this.#waitForPull(next);
     const { epoch } = state;
     const answer = yield* this.#sending.send({ ...this.#receipt(last), cursor }, shipment);
@@ -358,6 +368,8 @@ export class Syncing {
       this.#last = undefined;
     } else if (answer.status === 412 || kind === "offset_out_of_range") {
       yield* this.#waitForPull(next);
+    } else if (answer.status === 507 && shipment.batches > 1) {
+      this.#spaceBytes = shipment.frames.length >> 1;
     } else if (FOR_GOOD.includes(kind)) {
       // Only the first pending records can be set aside.
       if (copy.pending[0] !== shipment.records[0]) return yield* this.#waitForPull(next);
@@ -367,6 +379,7 @@ export class Syncing {
     } else {
       this.#last = this.#lastIn(answer);
       if (this.#last.sequence < shipment.last) throw new Passing("the server has not taken all records");
+      this.#spaceBytes *= 2;
       if (this.#pushError) yield* this.#succeed();
     }
   }
@@ -403,32 +416,50 @@ export class Syncing {
         throw new Passing("the server has lost records");
       }
       const [lost, known] = [copy.lost(last), copy.state.receipt];
-      const offered = lost.filter(({ original = -1 }) => !isAmbiguous || original > last.sequence);
+      const offered = lost.filter(({ original = -1, bytes }) => bytes.length > 0 && (!isAmbiguous || original > last.sequence));
       const resent = offered.length > 0 && (yield { do: "call", name: "resend", args: [join(offered.map(({ bytes }) => bytes))] });
       if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
       this.#last = undefined;
     } else {
       this.#last = last;
-      const [frames, basis, { pending }] = [hasConflict && copy.conflict(), copy.next, copy];
-      const [first, count] = [pending[0], pending.length];
-      if (frames) {
-        const drafts = yield { do: "call", name: "rebase", args: [join(pending.map(({ frame }) => frame)), frames] };
-        if (!drafts) throw new Passing("the pending records have a conflict; open the replica with the option `rebase`");
-        if (isSame() && copy.pending[0] === first && copy.pending.length === count) copy.rebase(drafts, basis);
-      }
+      if (hasConflict) yield* this.#rebase(isSame);
     }
     yield REPORT;
   }
 
-  /** Returns the last record that the server has of this device. @returns {Steps<Last>} */
-  *#ask() {
+  /**
+   * Has the application replace the pending records. Sets them aside if it cannot see what came first.
+   *
+   * @param {() => boolean} isSame whether the confirmed log has at most grown meanwhile
+   * @returns {Steps}
+   */
+  *#rebase(isSame) {
+    const copy = this.#copy;
+    const [conflict, basis, { pending }] = [copy.conflict(), copy.next, copy];
+    const [first, count] = [pending[0], pending.length];
+    if (!conflict) return;
+    const { summary } = copy.state;
+    const missed = conflict.isPartial && { summary: summary && { offset: summary.offset, bytes: summary.bytes.slice() } };
+    const reply = yield { do: "call", name: "rebase", args: [join(pending.map(({ frame }) => frame)), conflict.frames, missed || undefined] };
+    if (!reply) throw new Passing("the pending records have a conflict; open the replica with the option `rebase`");
+    if (!isSame() || copy.pending[0] !== first || copy.pending.length !== count) return;
+    if (reply.drafts) copy.rebase(reply.drafts, basis);
+    else copy.refuse(count, "records that came first were summarized or removed; to decide in that case, give `rebase` a third parameter");
+  }
+
+  /**
+   * Returns the last record that the server has of this device.
+   *
+   * @param {boolean} [mayGuess] whether a device that may only read now goes by what it has seen
+   * @returns {Steps<Last>}
+   */
+  *#ask(mayGuess = false) {
     const copy = this.#copy;
     const { id, receipt } = copy.state;
     let answer = yield { do: "request", request: { ...this.#receipt(receipt), body: NO_BYTES } };
     if (isLoss(answer)) answer = yield { do: "request", request: { ...this.#receipt(NONE), body: NO_BYTES } };
     if (`${copy.state.id}` !== `${id}`) throw new Passing("the device has a new source");
-    // A device that may only read now has to go by what it has seen.
-    return answer.status === 403 && copy.pending.length === 0 ? receipt : this.#lastIn(answer);
+    return answer.status === 403 && (mayGuess || copy.pending.length === 0) ? receipt : this.#lastIn(answer);
   }
 
   /** Returns the part of a request that makes the server refuse it if it has lost this record. @param {Last} last */
@@ -468,11 +499,17 @@ export function checked(answer) {
   return answer;
 }
 
-/** Returns the error for an answer. All are worth another try: a stream, a right or space may come. @param {Answer} answer */
-function failure(answer) {
+/**
+ * Returns the error for an answer. All are worth another try: a stream, a right or space may come.
+ *
+ * @param {Answer} answer
+ * @param {string} [reason] by default the server's
+ */
+export function failure(answer, reason = errorIn(answer).error ?? answer.text.slice(0, 200)) {
   const { status, waitMs = 0 } = answer;
-  const error = new Passing(`the server answers with ${status}: ${errorIn(answer).error ?? answer.text.slice(0, 200)}`);
-  return Object.assign(error, { waitMs, kind: status === 507 ? "StorageFull" : status < 408 || status === 410 ? "Refused" : "Unavailable" });
+  const isRefused = status < 408 || ([410, 413, 501].includes(status) && !waitMs);
+  const error = new Passing(`the server answers with ${status}: ${reason}`);
+  return Object.assign(error, { waitMs, kind: status === 507 ? "StorageFull" : isRefused ? "Refused" : "Unavailable" });
 }
 
 /** @param {Answer} answer @returns {{ error?: string, kind?: string }} */

@@ -172,8 +172,8 @@ export class Run {
     this.#pages.add(page);
     const { rebases, resends } = this.#modes[device] ?? assert.fail();
     /** @type {import("../../src/replica/base.js").Options<Value>["rebase"]} */
-    const rebase = (pending, confirmed) => {
-      const on = Math.max(page.next, Number(confirmed.at(-1)?.offset ?? -1) + 1, page.confirmed ? 0 : Number.MAX_SAFE_INTEGER);
+    const rebase = (pending, confirmed, missed) => {
+      const on = Math.max(page.next, Number(missed?.summary?.offset ?? 0), Number(confirmed.at(-1)?.offset ?? -1) + 1, page.confirmed ? 0 : Number.MAX_SAFE_INTEGER);
       const isDropped = (/** @type {string} */ name) => name.includes("7") && this.#written.get(name)?.batch.length === 1;
       for (const { value } of pending) if (value && isDropped(value.name)) [this.#removed, this.#excused].forEach((set) => set.add(value.name));
       return pending.flatMap(({ value, ...entry }) => (value && !isDropped(value.name) ? [{ ...entry, value: { ...value, on } }] : []));
