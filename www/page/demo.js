@@ -73,8 +73,7 @@ class Demo {
     try {
       // Open the devices first, so that a browser that cannot keep them leaves nothing on the server.
       await this.#open(stream);
-      const headers = { "content-type": "application/json", "stream-compact": "key", "stream-ttl": `${TTL_SECONDS}` };
-      await request(pathOf("stream", stream), { method: "PUT", headers });
+      await create(stream);
       await this.#laptop.addFirstItems();
     } catch (error) {
       await this.#close();
@@ -150,6 +149,17 @@ class Demo {
     this.root.classList.toggle("started", isStarted);
     [start.hidden, reset.hidden] = [isStarted, !isStarted];
     if (hadFocus) (isStarted ? control(this.#laptop.root, "network") : start).focus();
+  }
+}
+
+/** Creates the demo's stream. It compacts itself, unless the server's engine cannot do that. @param {string} stream */
+async function create(stream) {
+  const headers = { "content-type": "application/json", "stream-ttl": `${TTL_SECONDS}` };
+  try {
+    await request(pathOf("stream", stream), { method: "PUT", headers: { ...headers, "stream-compact": "key" } });
+  } catch (error) {
+    if (!(error instanceof ServerError && error.status === 501)) throw error;
+    await request(pathOf("stream", stream), { method: "PUT", headers });
   }
 }
 

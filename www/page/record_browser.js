@@ -228,6 +228,7 @@ export class RecordBrowser {
     this.#slider.ariaValueText = `offset ${lowest + BigInt(this.#slider.valueAsNumber)}`;
     const searched = isFiltered && this.#from < this.#to ? `Searched the offsets ${this.#from} to ${this.#to - 1n}${isBusy ? " …" : "."}` : "";
     setText(find(this.#root, ".progress"), searched);
-    setText(find(this.#scrolled, ".none"), isBusy ? "Reading …" : isFiltered ? "No record matches." : "No records.");
+    const none = lowest > 0n ? `No records from offset ${lowest} on.` : "No records.";
+    setText(find(this.#scrolled, ".none"), isBusy ? "Reading …" : isFiltered ? "No record matches." : none);
   }
 }

@@ -196,7 +196,7 @@ function rowOf({ offset, timestampMs, key, value, frame }) {
     element("td", { class: "number" }, element("button", { type: "button" }, `${offset}`)),
     element("td", { class: "time" }, element("span", { class: "date" }, `${date} `), time ?? ""),
     element("td", { class: "text" }, key ? excerptText(key) : ""),
-    element("td", { class: "text" }, value?.length ? excerptText(value) : element("i", {}, value ? "empty" : "damaged")),
+    element("td", { class: "text" }, value?.length ? excerptText(value) : element("i", {}, !value ? "damaged" : key?.length ? "deleted" : "empty")),
     element("td", { class: "number" }, frame.length < COUNTED_BYTES_MAX ? count(frame.length) : size(frame.length)),
   );
 }

@@ -68,7 +68,7 @@ export async function requestJson(...what) {
 /**
  * Returns the path of a stream in the server's API.
  *
- * @param {"stream" | "records" | "info"} route
+ * @param {"stream" | "records" | "info" | "removals"} route
  * @param {string} name
  * @throws {RangeError} if a browser cannot request the path
  */

@@ -32,6 +32,8 @@ export class Stream {
   #settings;
   /** @type {number | undefined} */
   #bytes;
+  /** @type {{ offset: bigint, bytes: number } | null} */
+  #summary = null;
   /** Ends the updates of the size and the readers. @type {AbortController | undefined} */
   #described;
 
@@ -105,19 +107,23 @@ export class Stream {
     setText(find(this.root, ".problem"), isGone ? "There is no such stream. It may have been deleted, or have expired." : reason(error));
   }
 
-  /** Gets the settings, and regularly the size and the readers. Ends the updates of earlier calls. */
+  /** Gets the settings and the summary, and regularly the size and the readers. Ends the updates of earlier calls. */
   async #describe() {
     this.#described?.abort();
     const { signal } = (this.#described = new AbortController());
     /** @type {Headers | undefined} */
     let settings;
+    /** @type {{ summary: { offset: bigint, bytes: number } | null } | undefined} */
+    let removals;
     while (this.#bounds && !signal.aborted) {
       try {
         /** @type {{ segments: { store_bytes: number }[], readers: Reader[], readers_error?: string }} */
         const { segments, readers, readers_error } = await requestJson(pathOf("info", this.name), { signal });
         settings ??= (await request(pathOf("stream", this.name), { method: "HEAD", signal })).headers;
+        removals ??= await requestJson(pathOf("removals", this.name), { signal });
         if (signal.aborted) return;
         this.#settings = settings;
+        this.#summary = removals?.summary ?? null;
         this.#bytes = segments.reduce((bytes, segment) => bytes + segment.store_bytes, 0);
         this.#drawFacts();
         this.#drawReaders(readers, readers_error);
@@ -146,6 +152,16 @@ export class Stream {
       ["expires", known(ttl ? `if idle for ${span(Number(ttl))}` : setting("stream-expires-at") || "never")],
     ]);
     control(this.root, "message").placeholder = /^application\/json/i.test(setting("content-type")) ? '{"hello": "world"}' : "";
+    this.#drawSummary(lowest);
+  }
+
+  /** @param {bigint} lowest */
+  #drawSummary(lowest) {
+    const [note, summary] = [find(this.root, ".summarized"), this.#summary];
+    note.hidden = !summary;
+    if (!summary) return;
+    const fate = lowest < summary.offset ? "are also in" : "were replaced by";
+    setText(note, `The records below ${summary.offset} ${fate} a summary of ${size(summary.bytes)}.`);
   }
 
   /**

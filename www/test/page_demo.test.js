@@ -86,6 +86,15 @@ test("the demo finds a name that the token allows, or says what to do, as it doe
   assert.deepEqual(complaintsBut(401), []);
 });
 
+test("the demo starts on a server that cannot compact streams", async () => {
+  await startServer(NATIVE);
+  await context.route("**/v1/stream/**", (route) => (route.request().headers()["stream-compact"] ? route.fulfill({ status: 501, json: {} }) : route.fallback()));
+  await newTab("");
+  await button("Start the demo").click();
+  await shows(FIRST, "live 0 pending", FIRST, "live 0 pending");
+  assert.deepEqual(complaintsBut(501), []);
+});
+
 test("the demo works with the browser's own login", async () => {
   const { args, team } = makeTokens();
   await startServer(args, { httpCredentials: { username: "anyone", password: team } });

@@ -63,6 +63,21 @@ test("a stream is created, appended to, followed, redacted, forked, closed and d
   assert.deepEqual(complaintsBut(...DELETED), []);
 });
 
+test("a summary and a tombstone are called by their names", async () => {
+  await startServer(NATIVE);
+  await send("PUT", "stream/a", "[0, 1]");
+  await send("POST", "records/a", JSON.stringify({ key: btoa("milk"), value: "" }));
+  await newTab("#/streams/a");
+  await becomes(values, ["0", "1", "deleted"]);
+  await region("Streams").getByRole("columnheader", { name: "Live readers" }).waitFor();
+  const { revision } = await (await fetch(`${server.url}v1/removals/a`)).json();
+  const offset = (await send("HEAD", "stream/a")).headers.get("stream-next-offset");
+  await send("PUT", `summary/a?offset=${offset}&revision=${revision}`, "x".repeat(20));
+  await region("a").getByText(/^The records below 3 were replaced by a summary of 20.B\.$/).waitFor();
+  await region("a").getByText("No records from offset 3 on.").waitFor();
+  await checkLooks("summary");
+});
+
 test("the shown records follow what others do to their stream, and refusals are said in the server's words", async () => {
   await startServer(NATIVE);
   await send("PUT", "stream/a", "[0, 1, 2, 3]");
