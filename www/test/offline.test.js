@@ -74,7 +74,7 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
 
   const visit = async (/** @type {string} */ user, origin = `http://127.0.0.1:${port}`) => {
     const page = await site.newProfile();
-    page.on("dialog", (dialog) => dialog.accept(user));
+    page.on("dialog", (dialog) => dialog.accept(user).catch(() => {}));
     await page.goto(origin);
     await shows(page, "[role=status]", "live, 0 to send");
     await page.evaluate(() => navigator.serviceWorker.ready);
@@ -112,10 +112,18 @@ test("the manual's app opens and changes offline, agrees afterwards, logs out, a
 
   // After logging out, this browser opens an empty list: the server's answers do not reach it any more.
   await bob.evaluate(() => navigator.serviceWorker.ready);
+  const tab = await site.newTabBeside(bob);
+  tab.on("dialog", (dialog) => dialog.accept("bob").catch(() => {}));
+  await tab.goto(bob.url());
+  await shows(tab, "ul", "tea (ann)rice (eve)");
+  await tab.evaluate("globalThis.isOld = true");
   await bob.context().setOffline(true);
   await Promise.all([bob.waitForEvent("load"), bob.click("#out")]);
-  await bob.waitForSelector("text=offline, 0 to send");
-  await shows(bob, "ul", "");
+  // Either tab may be reloaded once more, when the other logs in.
+  await tab.waitForFunction("!globalThis.isOld");
+  for (const page of [bob, tab]) {
+    await page.waitForFunction("/^offline, 0 to send/.test(document.querySelector('[role=status]')?.textContent) && !document.querySelector('li')");
+  }
 });
 
 test("the README's list is shared by two users, each with a profile and tokens of her own", async () => {
@@ -159,6 +167,8 @@ test("the front page's list takes items while the server is stopped, and agrees 
   };
   const [ann, bob] = [await site.newProfile(), await site.newProfile()];
   for (const page of [ann, bob]) await open(page, "front");
+  await ann.waitForFunction("globalThis.list !== undefined");
+  await ann.evaluate("globalThis.prompt = () => null, document.onclick()");
   await add(ann, "milk");
   for (const page of [ann, bob]) await shows(page, "body", "Click to add:milk");
 
