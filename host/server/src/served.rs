@@ -17,6 +17,7 @@ mod policy;
 mod queue;
 mod read;
 mod readers;
+mod redacted;
 mod resting;
 mod tail;
 mod writer;
@@ -43,6 +44,7 @@ pub(crate) use self::{
     policy::{Change, Policy, Summary},
     read::{Read, Scope, Start, sound_records, sound_records_while},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
+    redacted::{OffsetRange, Redacted},
     resting::Resting,
     tail::Tail,
     writer::{Append, Appended, flush},
@@ -123,6 +125,7 @@ pub(crate) struct Bounds {
     pub(crate) revision: u64,
     pub(crate) summary: Option<Arc<Summary>>,
     pub(crate) may_have_gaps: bool,
+    pub(crate) redacted: Redacted,
     /// Incremented before offsets are reused for new records.
     cuts: u64,
     is_deleted: bool,

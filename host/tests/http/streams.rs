@@ -693,6 +693,42 @@ fn a_stream_that_drops_old_messages_is_never_full() {
 }
 
 #[test]
+fn one_large_append_does_not_fill_a_stream_that_drops_old_messages() {
+    let limits = StreamLimits {
+        bytes_max: Some(80_000),
+        disk_reserve_bytes: 0,
+    };
+    let logs = Logs::new("native", limits);
+    logs.ask(
+        "PUT",
+        "/v1/stream/s",
+        &[TEXT, ("stream-retain-bytes", "40000")],
+        "",
+    );
+    let append = |seq: &str, bytes| {
+        let headers = [
+            TEXT,
+            ("producer-id", "p"),
+            ("producer-epoch", "0"),
+            ("producer-seq", seq),
+        ];
+        let status = logs
+            .ask("POST", "/v1/stream/s", &headers, &"x".repeat(bytes))
+            .0;
+        (
+            status,
+            logs.json("GET", "/v1/info/s", "")["lowest_offset"].clone(),
+        )
+    };
+    assert_eq!(append("0", 79_000), (200, json!(0)));
+    // Nothing is removed for an append that cannot fit.
+    assert_eq!(append("1", 81_000), (507, json!(0)));
+    assert_eq!(append("1", 76_000), (200, json!(1)));
+    assert_eq!(append("2", 8_000), (200, json!(2)));
+    assert_eq!(append("2", 8_000), (204, json!(2)));
+}
+
+#[test]
 fn the_files_of_deleted_streams_are_kept_until_the_disk_is_full() {
     let mut logs = Logs::new("native", StreamLimits::default());
     logs.ask("PUT", "/v1/stream/s", &[TEXT], "kept");

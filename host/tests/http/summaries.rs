@@ -23,6 +23,7 @@ on_both_engines!(
     a_summary_is_refused_unless_it_is_of_the_present_stream,
     the_revision_changes_with_removals_and_only_with_them,
     a_redaction_withdraws_the_summaries_that_may_have_the_record,
+    redacted_offsets_outlast_their_gaps,
     frames_have_the_gaps_between_their_records,
     a_push_can_be_conditional,
     a_stream_compacts_itself_and_stays_small,
@@ -317,6 +318,78 @@ fn a_redaction_withdraws_the_summaries_that_may_have_the_record(engine: &str) {
     log.close().unwrap();
     logs.restart();
     assert_eq!(logs.summary("a"), None);
+}
+
+fn redacted_offsets_outlast_their_gaps(engine: &str) {
+    let mut logs = with_stream(engine, 10);
+    let redacted = |logs: &Logs, name| logs.removals(name)["redacted"].clone();
+    for offset in [1, 2, 9] {
+        logs.json("DELETE", &format!("/v1/records/a?offset={offset}"), "");
+    }
+    assert_eq!(redacted(&logs, "a"), json!([]));
+    // A cut gives offset 9 to another record, and another program redacts offset 4.
+    logs.json("DELETE", "/v1/records/a?after=7", "");
+    logs.append("a", 2);
+    logs.streams.close().unwrap();
+    let log = Log::open(logs.home(), Options::new()).unwrap();
+    log.redact(Offset(4)).unwrap();
+    drop(log);
+    logs.restart();
+    assert_eq!(logs.fork("before", &logs.end("a")), 201);
+    logs.json("DELETE", "/v1/records/before?before=10", "");
+    assert_eq!(logs.summarize("a", &logs.end("a"), "x").0, 200);
+    assert_eq!(logs.fork("after", &logs.end("a")), 201);
+    for name in ["a", "before", "after"] {
+        assert_eq!(redacted(&logs, name), json!([[1, 2], [4, 4]]), "{name}");
+    }
+
+    // Only the summaries have this record.
+    logs.json("DELETE", "/v1/records/a?offset=6", "");
+    logs.ask("PUT", "/v1/stream/copy", &[JSON], "");
+    logs.json("POST", "/v1/records/copy?skip_to=10", "");
+    let effects = logs.json("GET", "/v1/effects/a", "").to_string();
+    logs.json("POST", "/v1/effects/copy", &effects);
+    logs.json("DELETE", "/v1/records/copy?before=10", "");
+    logs.restart();
+    for name in ["a", "before", "after", "copy"] {
+        assert_eq!(
+            redacted(&logs, name),
+            json!([[1, 2], [4, 4], [6, 6]]),
+            "{name}"
+        );
+    }
+    assert_eq!(
+        logs.json("GET", "/v1/removals/a?from=11", "")
+            .get("redacted"),
+        None
+    );
+}
+
+#[test]
+fn a_stream_keeps_its_highest_redacted_ranges_and_adopts_none_with_a_record() {
+    let logs = with_stream("native", 0);
+    logs.json("POST", "/v1/records/a?skip_to=30000", "");
+    logs.append("a", 1);
+    let adopt = |ranges: Vec<(u64, u64)>| {
+        let remnant = |(first, last)| json!({"redacted_from": first, "offset": last});
+        let remnants = Value::from_iter(ranges.into_iter().map(remnant));
+        logs.json("POST", "/v1/effects/a", &remnants.to_string());
+    };
+    for start in (0..10_000).step_by(2500) {
+        adopt((start..start + 2500).map(|it| (2 * it, 2 * it)).collect());
+    }
+    adopt(vec![
+        (25_000, 25_001),
+        (27_000, 26_000),
+        (29_999, 30_000),
+        (40_000, u64::MAX),
+    ]);
+    logs.json("DELETE", "/v1/records/a?before=30001", "");
+    let redacted = &logs.removals("a")["redacted"];
+    assert_eq!(
+        [&redacted[0], &redacted[9999], &redacted[10_000]],
+        [&json!([2, 2]), &json!([25_000, 25_001]), &Value::Null]
+    );
 }
 
 fn frames_have_the_gaps_between_their_records(engine: &str) {

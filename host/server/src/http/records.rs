@@ -24,7 +24,7 @@ use crate::{
     budget::BUDGET,
     home::until_won,
     posted::PostedRecord,
-    served::{Append, Bounds, Change, Format, Read, Scope, ServedLog, Start, Stored},
+    served::{Append, Bounds, Change, Format, Read, Redacted, Scope, ServedLog, Start, Stored},
     streams::{Effect, is_reserved, without_state},
     tenant,
 };
@@ -348,28 +348,45 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     json(&compacted.await?)
 }
 
-/// Something that a stream keeps of its removed records: the effect of one, or its summary.
-#[derive(Serialize, Deserialize)]
+/// Something that a stream keeps of its removed records: the effect of one, a range of redacted ones, or its summary.
+#[derive(Default, Serialize, Deserialize)]
 struct Remnant {
     #[serde(flatten)]
     effect: Effect,
     /// The bytes of the summary that ends at the effect's offset, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
     summary: Option<String>,
+    /// The first of the redacted offsets that end with the effect's offset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    redacted_from: Option<u64>,
+}
+
+impl Remnant {
+    fn at(offset: Offset) -> Self {
+        let mut remnant = Self::default();
+        remnant.effect.offset = offset;
+        remnant
+    }
 }
 
 pub(super) async fn effects(call: Call) -> Outcome<Response> {
     let (stream, (log, _)) = (call.stream()?, call.log()?);
-    let summary_bytes = log.bounds().await?.summary.map_or(0, |it| it.bytes);
+    let bounds = log.bounds().await?;
+    let redacted = bounds.redacted.below(bounds.lowest);
+    let summary_bytes = bounds.summary.map_or(0, |it| it.bytes);
     let _memory = append_memory(summary_bytes.try_into().unwrap_or(usize::MAX), 0).await?;
     log.call(move |_| {
         let effects = stream.removed_effects()?.into_iter();
         let mut all: Vec<_> = effects
             .map(|effect| Remnant {
                 effect,
-                summary: None,
+                ..Remnant::default()
             })
             .collect();
+        all.extend(redacted.ranges().iter().map(|&(first, last)| Remnant {
+            redacted_from: Some(first),
+            ..Remnant::at(Offset(last))
+        }));
         if let Some((
             Bounds {
                 summary: Some(summary),
@@ -379,11 +396,8 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
         )) = stream.read_summary()?
         {
             all.push(Remnant {
-                effect: Effect {
-                    offset: stream.summary_offset(&summary)?,
-                    ..Effect::default()
-                },
                 summary: Some(BASE64_STANDARD.encode(bytes)),
+                ..Remnant::at(stream.summary_offset(&summary)?)
             });
         }
         json(&all)
@@ -407,13 +421,19 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
             .find_map(|it| Some((it.effect.offset, it.summary.take()?)));
         let summary =
             summary.map(|(offset, text)| BASE64_STANDARD.decode(text).map(|it| (offset, it)));
+        let range = |it: &Remnant| Some((it.redacted_from?, it.effect.offset.0));
+        let redacted = Redacted::from(Vec::from_iter(all.iter().filter_map(range)));
         let effects: Vec<_> = all.into_iter().map(|it| it.effect).collect();
-        Ok((effects, summary.transpose().map_err(|it| invalid(&it))?))
+        Ok((
+            effects,
+            redacted,
+            summary.transpose().map_err(|it| invalid(&it))?,
+        ))
     };
-    let ((effects, summary), _memory) = call.parse(body, true, parse).await?;
+    let ((effects, redacted, summary), _memory) = call.parse(body, true, parse).await?;
     let (log, _) = call.log()?;
     log.call(move |_| {
-        stream.adopt_effects(effects)?;
+        stream.adopt_effects(effects, &redacted)?;
         summary.map_or(Ok(()), |(offset, bytes)| {
             stream.adopt_summary(offset, &bytes)
         })

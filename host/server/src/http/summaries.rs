@@ -20,7 +20,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     budget::{BUDGET, Charged},
-    served::{Bounds, Cursor, Summary},
+    served::{Bounds, Cursor, Redacted, Summary},
     streams::{Gap, Stream, Summarize},
 };
 
@@ -66,6 +66,8 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
         summary: Option<SummaryJson>,
         gaps: Vec<Gap>,
         #[serde(skip_serializing_if = "Option::is_none")]
+        redacted: Option<Redacted>,
+        #[serde(skip_serializing_if = "Option::is_none")]
         more: Option<u64>,
     }
     let (stream, mut query) = (call.stream()?, call.query()?);
@@ -88,6 +90,7 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
         next_offset: bounds.next,
         summary: summary.map(|(summary, next)| SummaryJson::new(&summary, next)),
         gaps: gaps.by_ref().take(GAPS_MAX).collect(),
+        redacted: (from <= bounds.lowest).then(|| bounds.redacted.below(bounds.lowest)),
         more: gaps.next().map(|it| it.0),
     })?;
     let memory = BUDGET.responses(body.len()).take(body.len()).await?;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Stream,
     accounts::store_bytes,
+    gaps::find_redacted,
     revision::Revision,
     state::{Effect, State, drop_overridden},
     summary::is_redacted,
@@ -21,7 +22,7 @@ use crate::{
     Engine, ErrorKind, Home, Outcome, Result, ServerError,
     access::sha256,
     metrics::METRICS,
-    served::{Change, flush, sound_records},
+    served::{Change, OffsetRange, Redacted, flush, sound_records},
 };
 
 pub(crate) const FILE: &str = "state.json";
@@ -36,6 +37,9 @@ pub(crate) struct Checkpoint {
     last: Option<String>,
     /// The effects of removed records, in offset order. Missing in files written by the first release.
     removed: Option<Vec<Effect>>,
+    /// Has at least the redacted offsets below the log's lowest.
+    #[serde(default, skip_serializing_if = "Redacted::is_empty")]
+    pub(super) redacted: Redacted,
     #[serde(default)]
     pub(super) revision: Revision,
     /// The size of the stores after the last compaction.
@@ -87,6 +91,12 @@ impl Checkpoint {
             && fingerprint_before(engine, this.end)?
                 .is_some_and(|now| this.last.as_ref().is_some_and(|then| *then != now));
         this.missing = was_cut.then_some(next..this.end);
+        let same_below = if was_replaced {
+            engine.lowest_offset()?
+        } else {
+            next
+        };
+        this.redacted = this.redacted.below(same_below);
         // NATS rewrites nothing, and has no segments to compare.
         let is_rewritten =
             home.backend.path().is_some() && !this.revision.matches(engine, this.end.max(own))?;
@@ -123,6 +133,47 @@ impl Checkpoint {
         Ok(this)
     }
 
+    /// Gives a new fork the redacted offsets that it inherits.
+    pub(super) fn bequeath(redacted: Redacted, fork: &Home) -> Result<()> {
+        if !redacted.is_empty() {
+            let first = Self {
+                version: VERSION,
+                redacted,
+                ..Self::default()
+            };
+            fork.write_json(FILE, &first)?;
+        }
+        Ok(())
+    }
+
+    /// Notes a redaction, unless the log still has the record.
+    pub(super) fn note_redaction(&mut self, engine: &dyn Engine, offset: Offset) -> Result<()> {
+        if offset < engine.next_offset()? && is_absent(engine, offset) {
+            self.redacted.add(&[(offset.0, offset.0)]);
+        }
+        Ok(())
+    }
+
+    /// Notes the redactions in offsets that are about to be removed, including those of other programs. Returns whether
+    /// there are any.
+    fn note_gaps(
+        &mut self,
+        engine: &dyn Engine,
+        offsets: Range<Offset>,
+        own: Offset,
+    ) -> Result<bool> {
+        let end = match self.revision.number {
+            0 => offsets.end.min(own),
+            _ => offsets.end.min(engine.next_offset()?),
+        };
+        if offsets.start >= end {
+            return Ok(false);
+        }
+        let found = find_redacted(engine, offsets.start..end)?;
+        self.redacted.add(&found);
+        Ok(!found.is_empty())
+    }
+
     /// Begins a new revision. It is durable once the file is stored.
     pub(super) fn revise(&mut self) {
         self.revision.renew();
@@ -143,23 +194,24 @@ impl Checkpoint {
     ) -> Result<bool> {
         match change {
             Change::RemoveBefore(offset) => {
-                let mut has_effects = false;
-                if offset <= engine.lowest_offset()? {
+                let lowest = engine.lowest_offset()?;
+                if offset <= lowest {
                     return Ok(false);
                 }
                 // NATS has one segment, and removes blocks of it.
                 let kept = engine
                     .locate(offset)
                     .map_or(offset, |it| it.segment.min(offset));
+                let mut is_noted = self.note_gaps(engine, lowest..kept, own)?;
                 // A crash may interrupt the removal, so note each segment's effects separately.
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
-                    has_effects |= self.note_removal(
+                    is_noted |= self.note_removal(
                         engine,
                         segment.base.max(own)..segment.next.min(kept),
                         true,
                     )?;
                 }
-                Ok(has_effects)
+                Ok(is_noted)
             }
             Change::Redact(offset) => {
                 self.note_removal(engine, offset.max(own)..offset.next(), false)
@@ -253,9 +305,13 @@ impl Stream {
             .unwrap_or_default())
     }
 
-    /// Stores the effects of the source's removed records in this copy of the stream. Ignores effects at offsets where
-    /// the copy has a record.
-    pub(crate) fn adopt_effects(&self, mut effects: Vec<Effect>) -> Outcome<()> {
+    /// Stores the effects of the source's removed records, and its redacted offsets, in this copy of the stream. Ignores
+    /// those at offsets where the copy has a record.
+    pub(crate) fn adopt_effects(
+        &self,
+        mut effects: Vec<Effect>,
+        redacted: &Redacted,
+    ) -> Outcome<()> {
         if self.file.home.is_joined() {
             let message = "servers with --join cannot import the state of removed records; import through a single server";
             let error = ServerError::protocol(501, "unsupported", message);
@@ -267,20 +323,17 @@ impl Stream {
                 self.file.get().own_start(),
                 engine.next_offset()?,
             );
-            let is_absent = |offset| {
-                engine.read(offset).is_err_and(|it| {
-                    matches!(it.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange)
-                })
-            };
             effects.retain(|it| {
-                (own..next).contains(&it.offset) && !it.is_none() && is_absent(it.offset)
+                (own..next).contains(&it.offset) && !it.is_none() && is_absent(engine, it.offset)
             });
             if let Err(error) = self.check_room_for_effects(engine, &effects) {
                 return Ok(Err(error));
             }
-            Checkpoint::load(engine, home, own, effects)?
-                .store(engine, home)
-                .map(Ok)
+            let (lowest, mut redacted) = (engine.lowest_offset()?, Vec::from(redacted.clone()));
+            redacted.retain(|&it| has_no_record(engine, lowest, it));
+            let mut checkpoint = Checkpoint::load(engine, home, own, effects)?;
+            checkpoint.redacted.add(&redacted);
+            checkpoint.store(engine, home).map(Ok)
         };
         let adopted = self.log().mutate(Change::ReplaceState, adopt)?;
         adopted.unwrap_or(Ok(()))
@@ -297,6 +350,23 @@ impl Stream {
             _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
         }
     }
+}
+
+fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
+    let read = engine.read(offset);
+    read.is_err_and(|it| matches!(it.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange))
+}
+
+/// Returns whether all offsets of a range are below `lowest` or in gaps.
+fn has_no_record(engine: &dyn Engine, lowest: Offset, (first, last): OffsetRange) -> bool {
+    let mut offset = Offset(first).max(lowest);
+    while offset.0 <= last {
+        match engine.locate(offset).ok().and_then(|it| it.gap) {
+            Some(gap) => offset = gap.next().max(offset.next()),
+            None => return false,
+        }
+    }
+    true
 }
 
 /// Returns the hash of a record, or `None` if it is missing, removed or damaged.

@@ -17,6 +17,7 @@ use tokio::{sync::Semaphore, time::Instant};
 use super::{
     Config, Effect, Expiry, OwnerKey, Stream, StreamRetention, Streams,
     accounts::Usage,
+    checkpoint::Checkpoint,
     config::{Fork, home_of, media_type},
     joined::{Need, add_fork, binding},
     policy::as_race,
@@ -346,6 +347,7 @@ impl Streams {
             add_fork(self.home(), config)?;
             source.log().inspect(|engine, bounds| {
                 self.copy(source, engine, home, config)?;
+                Checkpoint::bequeath(bounds.redacted.below(config.own_start()), home)?;
                 source.bequeath_summary(&bounds, config.own_start(), home)
             })?;
         }

@@ -3,13 +3,13 @@
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
 
-use proglog::{Offset, SegmentSummary};
+use proglog::{GapCause, Offset, SegmentSummary};
 use serde::{Deserialize, Serialize};
 
 use super::Stream;
 use crate::{
     Engine, ErrorKind, Outcome, Result, lock,
-    served::{Bounds, sound_records},
+    served::{Bounds, OffsetRange, sound_records},
 };
 
 pub(crate) const FILE: &str = "gaps.json";
@@ -72,6 +72,16 @@ impl Gaps {
         let revision = bounds.revision;
         Ok(Self { segments, revision })
     }
+}
+
+/// Reads the gaps of redacted records within a range of offsets.
+pub(super) fn find_redacted(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+) -> Result<Vec<OffsetRange>> {
+    let mut gaps = find(engine, offsets)?;
+    gaps.retain(|it| it.2 == GapCause::Redacted.code());
+    Ok(gaps.iter().map(|it| (it.0, it.1)).collect())
 }
 
 /// Reads the gaps within a range of offsets. Damage is no gap.

@@ -57,6 +57,9 @@ pub fn remove_records<T>(
             Removal::At(offset) => offset < end && summary::may_contain(it, log, offset),
             _ => false,
         });
+        if let (Removal::At(offset), Some(_)) = (removal, &summary) {
+            checkpoint.note_redaction(log, offset)?;
+        }
         let is_revised = matches!(removal, Removal::At(_) | Removal::Outdated);
         if is_revised {
             checkpoint.revise();

@@ -110,18 +110,44 @@ impl StreamPolicy {
             self.retain(engine, &self.config.retention.of_log())?;
         }
         let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
+        let mut retention = self.config.retention.of_log();
         if self.store_bytes.saturating_add(bytes) > bytes_max {
-            let mut retention = self.config.retention.of_log();
             // With retention by size, also make room for this append, unless the append exceeds half the limit.
             if bytes <= bytes_max / 2 {
                 retention.bytes_max = retention.bytes_max.map(|it| it.min(bytes_max - bytes));
             }
             self.retain(engine, &retention)?;
         }
+        let fits = |freed: u64| {
+            (self.store_bytes - freed).saturating_add(bytes) <= bytes_max
+                && self.check_owner(bytes.saturating_sub(freed)).is_ok()
+        };
+        // Retention spares the active segment, which one large append can make as large as a limit.
+        let is_spared = self.bytes_since_retention == 0 && self.exceeds(&retention);
+        if is_spared && !fits(0) && fits(self.record_bytes()) {
+            self.remove_all(engine)?;
+        }
         match self.store_bytes.saturating_add(bytes) > bytes_max {
             true => Err(ServerError::StreamFull { bytes_max }),
             false => Ok(()),
         }
+    }
+
+    fn record_bytes(&self) -> u64 {
+        (self.store_bytes).saturating_sub(self.summary.as_ref().map_or(0, |it| it.bytes))
+    }
+
+    fn exceeds(&self, retention: &Retention) -> bool {
+        retention
+            .bytes_max
+            .is_some_and(|it| self.record_bytes() > it)
+    }
+
+    fn remove_all(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        let end = engine.joined().map_or(self.next, |it| it.published());
+        self.prepare(engine, Change::RemoveBefore(end))?;
+        engine.truncate_before(end)?;
+        self.changed(engine)
     }
 
     /// Fails unless the stream's owner may store `bytes` more.
@@ -131,8 +157,9 @@ impl StreamPolicy {
 
     /// Returns whether the stream's owner has no room for `bytes` more, but retention may make some.
     fn must_retain_for_owner(&self, bytes: u64) -> bool {
-        self.config.retention.of_log() != Retention::new()
-            && self.bytes_since_retention > 0
+        let retention = self.config.retention.of_log();
+        retention != Retention::new()
+            && (self.bytes_since_retention > 0 || self.exceeds(&retention))
             && self.check_owner(bytes).is_err()
     }
 
@@ -514,6 +541,9 @@ impl Policy for StreamPolicy {
             // No crash may bring back an earlier revision, in which a replica could store what is removed now.
             Change::WithdrawSummary | Change::Redact(_) => {
                 (self.checkpoint).note_change(engine, self.config.own_start(), change)?;
+                if let Change::Redact(offset) = change {
+                    self.checkpoint.note_redaction(engine, offset)?;
+                }
                 self.checkpoint.revise();
                 self.store_checkpoint(engine)?;
             }
@@ -533,7 +563,11 @@ impl Policy for StreamPolicy {
             return self.finish_joined(engine, change);
         }
         match change {
-            Change::Redact(_) | Change::Skip => self.checkpoint.revise(),
+            Change::Redact(offset) => {
+                self.checkpoint.revise();
+                self.checkpoint.note_redaction(engine, offset)?;
+            }
+            Change::Skip => self.checkpoint.revise(),
             Change::Compact => {
                 self.checkpoint.revise();
                 // `changed` lowers this to the present size.
@@ -596,6 +630,7 @@ impl Policy for StreamPolicy {
         let (number, summary) = (self.checkpoint.revision.number, bounds.summary.as_ref());
         bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
         bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
+        bounds.redacted.clone_from(&self.checkpoint.redacted);
         if !Arc::ptr_eq(&bounds.lives, &self.lives) {
             bounds.lives = Arc::clone(&self.lives);
         }

@@ -354,6 +354,10 @@ fn redact_in(
             record.map_or(Ok(()), |_| check_segment(engine, offset))?;
             Ok(bounds.lowest > Offset(0))
         })?;
+        if record.is_none() {
+            // Note the offset first: after the withdrawal, a repeated request would find nothing to redact.
+            log.mutate_alone(&alone, Change::Redact(offset), |_| Ok(()))?;
+        }
         stream.withdraw_summary(&log, &alone)?;
         copies.is_summary_withdrawn = true;
         copies.is_history_gone |= is_history_gone;

@@ -14,6 +14,7 @@ impl Checkpoint {
             let version = home.version()?;
             let mut stored = Self::read(home)?;
             self.revision.number = stored.revision.number;
+            self.redacted.add(stored.redacted.ranges());
             let before = stored.removed.take().unwrap_or_default();
             let removed = self.removed.get_or_insert_default();
             removed.extend(before.iter().cloned());
@@ -24,8 +25,8 @@ impl Checkpoint {
             }
             stored.removed = self.removed.clone();
             stored.tidy(lowest);
-            if stored.removed != Some(before) {
-                stored.version = VERSION;
+            if stored.removed != Some(before) || stored.redacted != self.redacted {
+                (stored.version, stored.redacted) = (VERSION, self.redacted.clone());
                 home.write_json_if(FILE, &stored, version)?;
             }
             self.removed = stored.removed;
@@ -34,8 +35,10 @@ impl Checkpoint {
         .inspect(|()| self.is_stale = false)
     }
 
-    pub(in crate::streams) fn read_revision(&mut self, home: &Home) -> Result<()> {
-        self.revision.number = Self::read(home)?.revision.number;
+    /// Reads the revision and the redacted offsets.
+    pub(in crate::streams) fn read_removals(&mut self, home: &Home) -> Result<()> {
+        let stored = Self::read(home)?;
+        (self.revision.number, self.redacted) = (stored.revision.number, stored.redacted);
         Ok(())
     }
 

@@ -89,7 +89,7 @@ impl StreamPolicy {
         if let Some(version) =
             joined.changed_after(checkpoint::FILE, following.checkpoint_version)?
         {
-            self.checkpoint.read_revision(home)?;
+            self.checkpoint.read_removals(home)?;
             following.checkpoint_version = version;
         }
         following.lowest = lowest;
