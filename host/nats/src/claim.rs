@@ -39,21 +39,18 @@ impl Claim {
         Self::answering(stream, JOINED)
     }
 
+    /// Returns whether joined servers have claimed a log.
+    pub(super) fn is_shared(stream: &JetStream) -> bool {
+        ask(stream).flatten().is_some_and(|it| it == JOINED)
+    }
+
     fn answering(stream: &JetStream, own: &'static [u8]) -> Result<Self, Fault> {
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
-        let subject = format!("proglog.writer.{}", stream.name);
-        let asked = async {
-            tokio::select! {
-                biased;
-                answer = client.request(subject.clone(), Bytes::new()) => Some(answer),
-                () = only_observers_listen(stream) => None,
-            }
-        };
-        let answer = cluster.wait(ANSWER_WAIT, asked).flatten();
-        if let Some(Ok(answer)) = &answer
-            && (own != JOINED || answer.payload != JOINED)
+        let (subject, answer) = (subject(stream), ask(stream));
+        if let Some(Some(answer)) = &answer
+            && (own != JOINED || *answer != JOINED)
         {
-            let rival = match (own, &*answer.payload) {
+            let rival = match (own, &**answer) {
                 (_, JOINED) => "servers with --join; give --join too, or stop them first",
                 (JOINED, _) => "a writer without --join; stop it first",
                 _ => "another writer; stop it first",
@@ -85,6 +82,24 @@ impl Claim {
             cluster,
         })
     }
+}
+
+fn subject(stream: &JetStream) -> String {
+    format!("proglog.writer.{}", stream.name)
+}
+
+/// Returns the reply of the log's writer, `Some(None)` if there is no writer, and `None` after silence.
+fn ask(stream: &JetStream) -> Option<Option<Bytes>> {
+    let asked = async {
+        tokio::select! {
+            biased;
+            answer = stream.cluster.client.request(subject(stream), Bytes::new()) => {
+                Some(answer.ok().map(|it| it.payload))
+            }
+            () = only_observers_listen(stream) => None,
+        }
+    };
+    stream.cluster.wait(ANSWER_WAIT, asked).flatten()
 }
 
 /// Ends if the silence after a request is explained by a subscriber to a wildcard, as in `nats sub ">"`. NATS reports

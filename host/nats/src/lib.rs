@@ -134,6 +134,21 @@ impl NatsHome {
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
+    /// Fails if this is a stream of joined servers that are running. They claim only their log at `/`.
+    fn check_not_shared(&self) -> Result<()> {
+        for (at, _) in self.name.match_indices(&format!("/{STREAMS}/")) {
+            let (name, files) = (self.name[..at].to_owned(), Arc::clone(&self.files));
+            let root = Self { name, files }.find()?;
+            if root.is_some_and(|it| claim::Claim::is_shared(&it)) {
+                let message = format!(
+                    "{self} is in use by servers with --join; give the stream's URL, or stop them first"
+                );
+                return Err(Error::new(ErrorKind::Locked, message));
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes the log and its files.
     fn erase(&self) -> Result<()> {
         if let Some(stream) = self.find()? {
@@ -231,6 +246,9 @@ impl HomeBackend for NatsHome {
     ) -> Result<Box<dyn Engine>> {
         options.validate()?;
         self.check_in_charge()?;
+        if mode == Mode::Write && !self.files.is_taken_over() {
+            self.check_not_shared()?;
+        }
         let mut stream = self.find_or_create(mode, &options)?;
         stream.is_served = self.files.is_taken_over();
         self.open_stream(stream, mode, options, report)

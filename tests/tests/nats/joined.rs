@@ -248,6 +248,89 @@ fn a_token_of_one_server_is_valid_on_the_others_and_limits_count_all_streams() {
 }
 
 #[test]
+fn bytes_that_retention_or_another_server_frees_count_no_longer() {
+    let (nodes, directory) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
+    let file = directory.path().join("tokens").display().to_string();
+    let output = nodes
+        .proglog(&format!("token {file} ops --admin *"))
+        .output();
+    let token = String::from_utf8(output.unwrap().stdout).unwrap();
+    let bearer = format!("Bearer {}", token.trim());
+    let ops = ("authorization", &*bearer);
+    let [a, b] = &join(&nodes, &format!("--tokens {file} --token-bytes-max 200K"));
+    let append = |name: &str, bytes| {
+        let body = format!("\"{}\"", "x".repeat(bytes));
+        a.ask(&format!("POST /v1/stream/{name}"), &[ops], &body).0
+    };
+    a.ask("PUT /v1/stream/large", &[ops], "");
+    a.ask(
+        "PUT /v1/stream/ring",
+        &[ops, ("stream-retain-bytes", "100000")],
+        "",
+    );
+    assert_eq!(
+        [append("large", 150_000), append("ring", 150_000)],
+        [204, 507]
+    );
+    assert_eq!(
+        b.ask("DELETE /v1/records/large?before=1", &[ops], "").0,
+        200
+    );
+    wait_until("there is room", || append("ring", 150_000) == 204);
+    assert_eq!(
+        [append("ring", 150_000), append("ring", 90_000)],
+        [204, 204]
+    );
+}
+
+#[test]
+fn a_command_cannot_write_to_a_stream_behind_the_servers() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [server] = join(&nodes, "");
+    server.ok("PUT /v1/stream/s", "1");
+    let run = |words: &str| {
+        let output = nodes.proglog(&format!("{words} --engine nats")).output();
+        output.unwrap().status.code()
+    };
+    let truncate = "truncate shop/streams/s --before 1";
+    assert_eq!([run("append shop/streams/s"), run(truncate)], [Some(5); 2]);
+    assert_eq!(run("read shop/streams/s 0"), Some(0));
+    drop(server);
+    wait_until("the claim is gone", || run(truncate) == Some(0));
+}
+
+#[test]
+fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream() {
+    let (nodes, directory) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
+    let single = Served::start(&nodes, "--dir old");
+    single.ok("PUT /v1/stream/s", "[0,1,2]");
+    drop(single);
+    let path = directory.path().display();
+    for words in [
+        format!("mirror {path} --from old"),
+        format!("redact {path}/streams/s 1 --engine native"),
+        format!("mirror {path} --to shop"),
+    ] {
+        let output = nodes.proglog(&words).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let [a, b] = &join(&nodes, "");
+    let redacted = |server: &Served, name: &str| {
+        server.json(&format!("GET /v1/removals/{name}"), "")["redacted"].clone()
+    };
+    assert_eq!(redacted(b, "s"), json!([]));
+    a.ok(&a.summary_request("s"), "sum");
+    b.ask(
+        "PUT /v1/stream/fork",
+        &[("stream-forked-from", "/v1/stream/s")],
+        "",
+    );
+    for (server, name) in [(a, "s"), (b, "s"), (a, "fork")] {
+        assert_eq!(redacted(server, name), json!([[1, 1]]), "{name}");
+    }
+}
+
+#[test]
 fn the_two_kinds_of_server_take_turns_but_do_not_mix() {
     let nodes = Nodes::start(1, SYNCED);
     let refusal = |words: &str| {
@@ -352,12 +435,12 @@ fn a_start_reads_no_stream_and_a_creation_takes_a_few_requests() {
 #[test]
 fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
     let nodes = Nodes::start(1, SYNCED);
-    let [server] = join(&nodes, "");
     for (name, records) in [("abandoned", 1), ("foreign", 1), ("empty", 0)] {
         let log = nodes.home(&format!("shop/streams/{name}"));
         let log = log.open(proglog_host::Mode::Write, Options::new()).unwrap();
         log.append_batch(&[NewRecord::new("0")][..records]).unwrap();
     }
+    let [server] = join(&nodes, "");
     let placeholder = "proglog.files.shop.shop/streams/abandoned.stream%2Ejson.0";
     assert!(nodes.request(placeholder, "Proglog: 1\r\n", b"null")["seq"].is_u64());
     assert_eq!(server.status("GET /v1/stream/abandoned"), 404);

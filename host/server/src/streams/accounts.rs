@@ -16,7 +16,7 @@ use proglog::Options;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Config, Stream, Streams, summary};
+use super::{Config, Need, Stream, Streams, summary};
 use crate::{
     Engine, Mode, Outcome, Quota, Quotas, Result, blocking, lock,
     quota::{exceeded, noun, raise},
@@ -24,6 +24,8 @@ use crate::{
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
+/// How many streams a joined server measures again in one review.
+const CONFIRMED_PER_REVIEW: usize = 16;
 /// Values of [`Usage::bytes`] that count as 0.
 const UNMEASURED: u64 = u64::MAX - 1;
 const RELEASED: u64 = u64::MAX;
@@ -327,6 +329,9 @@ impl Streams {
                     this.confirm_all()?;
                 }
                 let streams = lock(&account.slots).streams.clone();
+                if !must_measure && this.is_joined() {
+                    this.confirm_largest(&streams);
+                }
                 for stream in streams.iter().filter_map(Weak::upgrade) {
                     // Ignore errors: `tidy` tries again, and reports them.
                     let _ = this.remove_if(&stream, |it| it.is_expired() && !it.is_deleted());
@@ -340,6 +345,21 @@ impl Streams {
             Ok(())
         };
         blocking::run(threads, review).await
+    }
+
+    /// Learns what other servers have removed from the largest of these streams.
+    fn confirm_largest(&self, streams: &[Weak<Stream>]) {
+        let bytes = |it: &Stream| it.file.usage.as_ref().map(|it| it.bytes.load(SeqCst));
+        let mut streams = Vec::from_iter(streams.iter().filter_map(Weak::upgrade));
+        streams.sort_by_cached_key(|it| bytes(it));
+        for stream in streams.iter().rev().take(CONFIRMED_PER_REVIEW) {
+            let need = Need {
+                with_metadata: true,
+                ..Need::end()
+            };
+            // Ignore errors: the stream keeps its known size.
+            let _ = self.confirm(&stream.config.name, need);
+        }
     }
 
     /// Stops counting a deleted stream that is kept only for other tenants' forks. Its owner could not remove those.
