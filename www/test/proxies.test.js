@@ -3,7 +3,7 @@
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { once } from "node:events";
-import { get } from "node:http";
+import { createServer, get } from "node:http";
 import { connect } from "node:http2";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
@@ -268,4 +268,23 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
       deepEqual(outside, []);
     });
   });
+});
+
+test("the manual's balancer sends all parts of a batch to one server, and other requests to each in turn", async (t) => {
+  let config = documented("haproxy", "scaling");
+  for (const name of ["a", "b", "c"]) {
+    const server = createServer((_, response) => response.end(name)).listen(0, "127.0.0.1");
+    t.after(() => server.close().closeAllConnections());
+    await once(server, "listening");
+    const { port } = /** @type {import("node:net").AddressInfo} */ (server.address());
+    config = config.replace(/10\.0\.0\.\d+:8080/, `127.0.0.1:${port}`);
+  }
+  // A check that times out on a loaded machine would move the requests.
+  const url = await through(t, "haproxy", config.replace("check inter 1s", "no-check"), { url: "http://127.0.0.1:8080" });
+  const reached = async (/** @type {string} */ path) => {
+    const names = new Set();
+    for (let part = 0; part < 9; part++) names.add(await (await send("POST", `${url}${path}?part=${part}`)).text());
+    return names.size;
+  };
+  deepEqual([await reached("v1/producers/ZA/s"), await reached("producers/ZA/records"), await reached("v1/stream/s")], [1, 1, 3]);
 });
