@@ -362,6 +362,19 @@ test("a rebase gets the summary of records that came first; one that cannot is n
   assert.deepEqual(refused.map(({ value, reason }) => [value, reason.kind, /third parameter/.test(reason.message)]), [["seat 7", "Refused", true]]);
 });
 
+test("the README's example of a summary runs", async (t) => {
+  const logged = t.mock.method(console, "log", () => {});
+  const [, code = ""] = readFileSync(new URL("../README.md", import.meta.url), "utf8").match(/^(const seats = .*?)^```/ms) ?? [];
+  const options = JSON.stringify({ token: admin, directory: join(scratch.path, "example") });
+  const own = code.replace('https://logs.example/v1/stream/seats", {', `${server.url}v1/stream/example", { ...${options},`);
+  await ask("PUT", "stream/example");
+  for (const count of [2, 4]) {
+    await ask("POST", "stream/example", ["a seat", "another"]);
+    await new Function("Replica", `return (async () => { ${own} await seats.close(); })()`)(Replica);
+    assert.deepEqual([await ask("GET", "summary/example"), logged.mock.calls.at(-1)?.arguments], [count, [count]]);
+  }
+});
+
 test("a device with pending records that may only read now follows a summary and a redaction", async () => {
   const owner = await open("demoted", "demoted-a");
   let replica = await open("demoted", "demoted-b");
