@@ -108,6 +108,7 @@ impl Page {
 fn pages() -> Vec<Page> {
     let docs = fs::read_dir(Path::new(ROOT).join("docs")).unwrap();
     let names = docs.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names = names.filter(|name| Path::new(name).extension().is_some_and(|it| it == "md"));
     let mut docs: Vec<String> = names.map(|name| format!("docs/{name}")).collect();
     docs.sort();
     let mut pages = vec![Page::read("README.md"), Page::read("core/README.md")];
