@@ -1,6 +1,6 @@
 //! Clients of three joined servers do the same at the same time.
 
-use std::{sync::Barrier, thread};
+use std::{iter, sync::Barrier, thread};
 
 use serde_json::json;
 
@@ -163,14 +163,21 @@ fn metadata(servers: &[Served]) {
 fn retention(servers: &[Served]) {
     servers[0].ask("PUT /v1/stream/r", &[("stream-retain-bytes", "400")], "");
     let name = |at, round| format!("{at}-{round}");
+    // A server that keeps losing to the others' appends and removals answers 503. A producer then tries again.
+    let produce = |server: &Served, name: String| {
+        let mut statuses = iter::repeat_with(|| server.produce("r", &name, 0, "1")).take(5);
+        statuses.find(|&it| it != 503)
+    };
     race(servers, |at, it| {
-        (0..ROUNDS).for_each(|round| assert_eq!(it.produce("r", &name(at, round), 0, "1"), 200));
+        (0..ROUNDS)
+            .for_each(|round| assert!(matches!(produce(it, name(at, round)), Some(200 | 204))));
     });
     let info = servers[0].json("GET /v1/info/r", "");
     assert!(info["lowest_offset"].as_u64() > Some(0), "{info}");
+    assert_eq!(info["next_offset"], ROUNDS * CLIENTS as u64);
     race(servers, |at, it| {
         let other = (at + 1) % CLIENTS;
-        (0..ROUNDS).for_each(|round| assert_eq!(it.produce("r", &name(other, round), 0, "1"), 204));
+        (0..ROUNDS).for_each(|round| assert_eq!(produce(it, name(other, round)), Some(204)));
     });
 }
 
