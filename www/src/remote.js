@@ -14,6 +14,8 @@ const REQUEST_MS_MAX = 60_000;
 const SEARCH_MS_MAX = 300_000;
 /** How many bytes are read of an answer. A valid one is short. */
 const ANSWER_BYTES_MAX = 64 << 10;
+/** From this size on, a body is sent as a blob. Chromium passes that to its network process faster than an array. */
+const BLOB_BYTES_MIN = 64 << 10;
 /** Splits the path of a stream's URL into that of the server and the stream's name. */
 export const STREAM_PATH = /^(.*?\/)v1\/stream\/(.+)$/;
 
@@ -116,7 +118,11 @@ export class Remote {
       return await within({ signals: [ended], ms }, async (signal, renew) => {
         // After a replica's token has expired, a browser would ask its user for a password.
         const credentials = this.#option === "token" && new Headers(request.headers).has("authorization") ? "omit" : "same-origin";
-        response = await fetch(url, { ...request, credentials, cache: "no-store", redirect: "manual", signal });
+        // Only a GET can be cached. With "no-store", Chromium also repeats the CORS preflight before each request.
+        const cache = (request.method ?? "GET") === "GET" ? "no-store" : "default";
+        const { body = null } = request;
+        const sent = body instanceof Uint8Array && body.length >= BLOB_BYTES_MIN ? new Blob([/** @type {BlobPart} */ (body)]) : body;
+        response = await fetch(url, { ...request, body: sent, credentials, cache, redirect: "manual", signal });
         if (take && response.ok) {
           const reader = response.body?.getReader();
           for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);

@@ -397,9 +397,10 @@ test("a device with pending records that may only read now follows a summary and
 test("a nearly full stream gets the records that fit, and the error ends with the last pending record", async (t) => {
   let [spaceBytes, isAnswered] = [5000, true];
   intercept(t, async (url, { body, signal }, real) => {
-    if (!url.includes("/producers/") || !(body instanceof Uint8Array) || body.length === 0) return undefined;
-    if (body.length > spaceBytes) return new Response("{}", { status: 507 });
-    spaceBytes -= body.length;
+    const bytes = url.includes("/producers/") ? new Blob([/** @type {BlobPart} */ (body ?? "")]).size : 0;
+    if (bytes === 0) return undefined;
+    if (bytes > spaceBytes) return new Response("{}", { status: 507 });
+    spaceBytes -= bytes;
     const answer = await real();
     return isAnswered ? answer : new Promise((_, reject) => signal?.addEventListener("abort", reject));
   });
