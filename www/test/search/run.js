@@ -57,6 +57,8 @@ export class Run {
   #redacted = new Set();
   /** Lost once, and back in a restored summary. @type {Set<string>} */
   #returned = new Set();
+  /** Lost with the summary that had them. @type {Set<string>} */
+  #withdrawn = new Set();
   #hasOneHistory = true;
   /** The devices whose disk was full. @type {Set<number>} */
   #wasFull = new Set();
@@ -279,6 +281,7 @@ export class Run {
     // A cut that withdraws a summary also takes the records below it that only the summary had.
     const isCut = gone === this.#lost && before.summary && !after.summary;
     for (const name of missing) (isCut && before.summarized.includes(name) ? this.#removed : gone).add(name);
+    for (const name of missing) if (isCut && before.summarized.includes(name)) this.#withdrawn.add(name);
     // A device that began at a summary has to download its records again.
     for (const name of [...missing, ...(before.summary?.id === after.summary?.id ? [] : before.summarized)]) this.#excused.add(name);
     this.story.push(`  gone: ${missing}; summary ${before.summary?.offset} -> ${after.summary?.offset}; end ${before.next} -> ${after.next}`);
@@ -375,9 +378,11 @@ export class Run {
       }
       if (this.#hasOneHistory) assert.deepEqual(refused.filter(({ reason }) => !/413/.test(reason.message)), [], "a report has no reason");
 
+      // A record that was set aside as lost before it came back and was redacted stays until it is dismissed.
+      const erased = [...this.#redacted].filter((name) => !(this.#withdrawn.has(name) && reported.includes(name)));
       for (const file of readdirSync(directory, { recursive: true, encoding: "utf8" }).filter((file) => file.includes("/"))) {
         const bytes = readFileSync(join(directory, file));
-        for (const name of this.#redacted) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
+        for (const name of erased) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
       }
     }
     for (const { name, on, offset } of this.#hasOneHistory ? records : []) {
