@@ -8,8 +8,10 @@ import { after, afterEach, before, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { decodeFrames, encodeBatch } from "../frame.js";
+import { openStorage } from "../src/node/hub.js";
 import { Replica } from "../src/node/replica.js";
-import { recordsIn } from "../src/replica/records.js";
+import { Hub } from "../src/replica/hub.js";
+import { encode, recordsIn } from "../src/replica/records.js";
 import { PROGRAM, Scratch, Server } from "./program.js";
 
 /** @typedef {import("../src/replica.js").Options} Options */
@@ -535,6 +537,60 @@ test("a record that was sent again is not doubled when a restored summary has it
   await until(() => replica.shown[0] === "first+mine");
   await replica.settled();
   assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [["first+mine"], ["mine"]]);
+});
+
+test("a record that was sent again is not shown twice when its original arrives late, and is summarized", async (t) => {
+  await ask("PUT", "stream/late", ["first"]);
+  const [replica, other] = [await open("late", "late-a", { resend: true }), await open("late", "late-b")];
+  /** @type {(() => Promise<Response>)[]} */
+  const pushes = [];
+  let isBlocking = true;
+  const unmocked = fetch;
+  intercept(t, (url, init) => {
+    if (!url.includes("/producers/") || !Buffer.from(/** @type {Uint8Array} */ (init.body)).includes("mine")) return undefined;
+    return pushes.push(() => unmocked(url, { ...init, signal: null })) > 1 && isBlocking ? new Response("", { status: 503 }) : undefined;
+  });
+  await replica.append("mine");
+  await replica.settled();
+  await ask("DELETE", "records/late?after=0");
+  await until(() => pushes.length > 1);
+  await disconnect(replica);
+  assert.equal((await pushes[0]?.())?.status, 200);
+  await ask("POST", "stream/late", "last");
+  await until(() => `${other.shown}` === "first,mine,last");
+  assert.ok(await other.summarize(() => "first+mine+last"));
+  /** @type {number[]} */
+  const onTop = [];
+  replica.subscribe(({ summary, pending }) => summary && onTop.push(pending.length));
+  isBlocking = false;
+  replica.connect();
+  await replica.settled();
+  assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [["first+mine+last"], ["mine"]]);
+  assert.equal((await ask("GET", "removals/late")).nextOffset, 3);
+  assert.deepEqual([...new Set(onTop)], [0]);
+});
+
+test("a new leader gives a subscriber a confirmed record before it answers the repeated append", async (t) => {
+  await ask("PUT", "stream/repeated");
+  const target = { name: "repeated", url: `${server.url}v1/stream/repeated` };
+  const append = { target, entries: encode([{ id: "page.0", value: '"mine"' }]), id: "page.0", seen: undefined };
+  const { storage, end } = await openStorage(join(scratch.path, "repeated"));
+  let [hub, isSilent, news] = [new Hub(storage), false, /** @type {any[]} */ ([])];
+  t.after(() => hub.close().then(end));
+  const post = (/** @type {any} */ message) => void news.push(message.news);
+  const [real, authorization] = [fetch, `Bearer ${admin}`];
+  intercept(t, (url, init) => (isSilent ? new Promise(() => {}) : real(url, { ...init, headers: { ...Object.fromEntries(new Headers(init.headers)), authorization } })));
+  await hub.perform("attach", [target, { id: "replica", isOnline: true }, "create"], post);
+  await hub.append([append]);
+  await until(() => news.at(-1)?.status.state === "live" && news.at(-1).status.pending === 0);
+  await hub.close();
+  [hub, isSilent, news] = [new Hub(storage), true, []];
+  await hub.perform("attach", [target, { id: "replica", isOnline: true }, "leader"], post);
+  // Its view is of an earlier epoch, so it is held back while the replica catches up.
+  await hub.perform("attach", [target, { id: "subscriber", view: { epoch: 0, next: 0, sent: 0 } }, "leader"], post);
+  const confirmed = () => news.flatMap(({ changes }) => changes?.frames ?? []).flatMap(recordsIn).map(({ id }) => id);
+  assert.deepEqual(confirmed(), []);
+  assert.deepEqual([await hub.append([append]), confirmed()], [[{}], ["page.0"]]);
 });
 
 test("a record that is damaged on the server is skipped and reported", async () => {

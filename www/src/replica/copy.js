@@ -17,6 +17,13 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 /** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
 
 /**
+ * The pending records that lie before the server's first record: those up to `sequence`, and perhaps the originals of
+ * copies up to `original`.
+ *
+ * @typedef {Last & { original: number }} Passed
+ */
+
+/**
  * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
  * An uncertain one may be among the records that the server has removed.
  *
@@ -75,6 +82,7 @@ export const NONE = { sequence: -1, offset: -1 };
 /** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
 const WRITERS_MAX = 100;
 const ABANDONED_MAX = 20;
+const CAUSES = "the stream was cut, restored from a backup or created again";
 const LOST_OR_REDACTED = "the server has lost or redacted this record, so it is erased";
 /** The outbox is trimmed when it has this many bytes that it does not need. */
 const DEAD_BYTES_MAX = 256 << 10;
@@ -192,6 +200,11 @@ export class Copy {
     return Number(number) <= (this.state.writers[writer] ?? -1);
   }
 
+  /** Returns whether an append was made, and is no longer pending. @param {Append} append */
+  isPast(append) {
+    return this.has(append) && !this.pending.some(({ id }) => id === append.id);
+  }
+
   /** Forgets a record that was set aside. @param {string} id */
   dismiss(id) {
     this.state.aside = this.state.aside.filter((one) => one.id !== id);
@@ -290,7 +303,7 @@ export class Copy {
    * Removes what the server has removed, and takes its summary. Returns whether records have to be downloaded again.
    *
    * @param {Removals} removals
-   * @param {Last} [passed] the last pending record that lies before the server's first record
+   * @param {Passed} [passed]
    */
   remove({ revision, lowestOffset, summary, gaps, redacted = [] }, passed) {
     const { state } = this;
@@ -322,6 +335,7 @@ export class Copy {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
       Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1, revision: undefined });
       if (passed) this.#pass(passed);
+      if (passed) this.#setCopiesAside(passed.original);
       this.#trim(gaps.filter((gap) => gap[1] >= lowest).map(([first, ...rest]) => [Math.max(first, lowest), ...rest]));
     }
     // Durably, because a server that is restored has an earlier revision again.
@@ -415,15 +429,19 @@ export class Copy {
     });
   }
 
+  /** Returns whether the server has originals of records that were sent again: from a backup, or a late request. @param {Last} last */
+  hasOriginals(last) {
+    return (this.state.abandoned ?? []).some((range) => isWithin(last, range));
+  }
+
   /**
-   * Returns whether the server is back in a history whose records were sent again, and has removed some records. The
-   * originals may be among these, so a copy could double one.
+   * Returns whether the server has originals, and has removed some records. The originals may be among these, so a copy
+   * could double one.
    *
    * @param {Last} last
    */
   isAmbiguous(last) {
-    const { abandoned = [] } = this.state;
-    return abandoned.some((range) => isWithin(last, range)) && [...this.confirmed(0)].length < this.next;
+    return this.hasOriginals(last) && [...this.confirmed(0)].length < this.next;
   }
 
   /**
@@ -436,8 +454,8 @@ export class Copy {
   conclude(last, lost, resent) {
     const { state, doubted } = this;
     const isAmbiguous = this.isAmbiguous(last);
-    const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: the stream was cut, restored from a backup or created again`;
-    while (isAmbiguous && Number(this.pending[0]?.original) <= last.sequence) this.#setAside(1, { kind: "Gap", message }, true);
+    const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: ${CAUSES}`;
+    if (isAmbiguous) this.#setCopiesAside(last.sequence);
     for (const one of lost) one.isUncertain = isAmbiguous && Number(one.original) <= last.sequence;
     for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length > 0 ? message : LOST_OR_REDACTED };
     state.aside = state.aside.filter(({ reason }) => reason);
@@ -536,6 +554,12 @@ export class Copy {
    */
   #setAside(count, reason, isUncertain = false) {
     for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
+  }
+
+  /** Sets copies aside whose originals a summary or a gap may hide. @param {number} original the last such sequence */
+  #setCopiesAside(original) {
+    const message = `the server may have lost this record: ${CAUSES}`;
+    while (Number(this.pending[0]?.original) <= original) this.#setAside(1, { kind: "Gap", message }, true);
   }
 
   /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */

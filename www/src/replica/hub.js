@@ -94,7 +94,8 @@ export class Hub {
       let session;
       try {
         const { copy } = (session = await this.#session(target, false));
-        session.change(() => copy.append(own));
+        // An earlier leader may have had the records confirmed. Subscribers must get them before the append returns.
+        session.change(() => copy.append(own), !own.some((append) => copy.isPast(append)));
       } catch (error) {
         for (const append of own) if (!session?.isOpen || !session.copy.has(append)) errors.set(append, sendError(error));
       }

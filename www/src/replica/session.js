@@ -153,8 +153,9 @@ export class Session {
    *
    * @template T
    * @param {() => T} task
+   * @param {boolean} [mayHold] see `report`
    */
-  change(task) {
+  change(task, mayHold = true) {
     try {
       if (this.#failure) this.#reload(this.#failure);
       if (this.#failure) throw this.#failure;
@@ -163,12 +164,16 @@ export class Session {
       this.#reload(error);
       throw error;
     } finally {
-      this.report();
+      this.report(mayHold);
     }
   }
 
-  /** Tells the tabs what has changed: first the subscribers, so that a status is never ahead of them. */
-  report(isRepeated = false) {
+  /**
+   * Tells the tabs what has changed: first the subscribers, so that a status is never ahead of them.
+   *
+   * @param {boolean} [mayHold] whether a subscriber's new beginning can wait until the replica has caught up
+   */
+  report(mayHold = true, isRepeated = false) {
     const { copy } = this;
     const syncing = this.#online?.syncing;
     const state = this.#failure ? "offline" : (syncing?.state ?? "offline");
@@ -178,7 +183,7 @@ export class Session {
     this.#wake();
     try {
       for (const handle of this.#failure ? [] : this.handles.values()) {
-        const changes = handle.view && copy.changes(handle.view, state === "catching-up");
+        const changes = handle.view && copy.changes(handle.view, mayHold && state === "catching-up");
         if (!changes) continue;
         const { reset, frames, added, floor } = changes;
         if (!reset && frames.length + added.length === 0 && handle.told === `${floor}`) continue;
@@ -189,7 +194,7 @@ export class Session {
       // Each repetition gives up more of a damaged log.
       if (isRepeated && !(error instanceof ProglogError && error.kind === "Corrupt")) this.#failure = error;
       else this.#reload(error);
-      return void this.report(true);
+      return void this.report(mayHold, true);
     }
     const told = JSON.stringify(status);
     for (const handle of this.handles.values()) {

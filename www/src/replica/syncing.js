@@ -334,18 +334,19 @@ export class Syncing {
    * Finds out which pending records lie below an offset on the server. A summary has them, so they must not be shown.
    *
    * @param {number} start
-   * @returns {Steps<Last>}
+   * @returns {Steps<import("./copy.js").Passed>}
    */
   *#lastBelow(start) {
     // Pulling must not depend on the right to append.
     const last = yield* this.#ask(true);
+    const hasOriginals = this.#copy.hasOriginals(last);
     for (let from = start; from <= last.offset; ) {
       const records = recordsIn(checked(yield { do: "fetch", route: "records", query: `from=${from}` }).bytes);
       const own = records.find(({ source }) => source === this.#copy.state.source);
-      if (own) return { sequence: own.sequence - 1, offset: 0 };
+      if (own) return { sequence: own.sequence - 1, offset: 0, original: hasOriginals ? (own.original ?? own.sequence) - 1 : -1 };
       from = (records.at(-1)?.offset ?? last.offset) + 1;
     }
-    return last;
+    return { ...last, original: hasOriginals ? last.sequence : -1 };
   }
 
   /** Takes one step towards an empty outbox. @returns {Steps} */
@@ -393,10 +394,11 @@ export class Syncing {
   *#settle(hasConflict) {
     const copy = this.#copy;
     const { next } = copy;
-    const { epoch, receipt, isInDoubt } = copy.state;
+    const { epoch, receipt, isInDoubt, revision } = copy.state;
     const isSame = () => this.#isLive && copy.state.epoch === epoch;
     const last = yield* this.#ask();
-    if (!isSame()) return;
+    // After the answer, an original may have arrived late and been removed.
+    if (!isSame() || (copy.state.abandoned && copy.state.revision !== revision)) return;
     const isAmbiguous = copy.isAmbiguous(last);
     const hasLoss = isInDoubt || isAmbiguous || last.sequence < receipt.sequence;
     if (last.offset >= next && (hasLoss || hasConflict)) return yield* this.#waitForPull(next);
