@@ -1,4 +1,4 @@
-// What every worker does: it waits for the lock of its log or its replicas, opens them with the wasm module, and is then
+// Every worker waits for the lock of its log or its replicas, opens them with the wasm module, and is then
 // the leader for all tabs; see tabs.js.
 
 import init from "../dist/proglog.js";

@@ -175,7 +175,7 @@ export class Copy {
     return record?.offset === offset ? record : undefined;
   }
 
-  // What the application does.
+  // Calls of the application.
 
   /** Appends batches with one sync. Leaves out those that it has. @param {Append[]} appends */
   append(appends) {
@@ -243,7 +243,7 @@ export class Copy {
     };
   }
 
-  // What the server's stream says.
+  // Frames and removals from the server.
 
   /**
    * Appends the whole batches of the server's frames, and returns the rest.
@@ -358,7 +358,7 @@ export class Copy {
     this.store(frames, cursor, true);
   }
 
-  // What the answers to pushes say.
+  // Answers to pushes.
 
   /** Notes the server's name for this device, which must be known before a record is sent. @param {string} source */
   name(source) {

@@ -46,7 +46,7 @@ pub(super) struct Joined {
     news: Arc<News>,
 }
 
-/// What other servers have announced.
+/// The notices of other servers.
 struct News {
     unread: AtomicU8,
     arrived: Notify,

@@ -44,7 +44,7 @@ pub(super) struct Simulation {
     pub(super) snapshot: Option<Model>,
     /// The offsets that answers have given, the latest last.
     pub(super) bookmarks: [Vec<Bookmark>; NAMES],
-    /// What replicas have seen, the latest last.
+    /// The states that replicas have seen, the latest last.
     pub(super) sights: [Vec<Sight>; NAMES],
     pub(super) readers: Vec<Reader>,
     /// The last number that a message or a stream has got.

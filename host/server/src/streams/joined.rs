@@ -31,7 +31,7 @@ use crate::{
 /// put an erased stream back into the cache.
 const MISSING_AFTER: Duration = Duration::from_secs(2);
 
-/// What a request needs to know of its log.
+/// A request's demands on the freshness of its log.
 #[derive(Clone, Copy)]
 pub(crate) struct Need {
     /// The request must see all that was acknowledged before this time.

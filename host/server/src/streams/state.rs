@@ -72,7 +72,7 @@ pub(super) struct State {
     stream_seq: Option<String>,
 }
 
-/// What an effect replaces in the state.
+/// The part of the state that an effect replaces.
 pub(super) struct Undo {
     pub(super) offset: Offset,
     closed: Option<Closed>,

@@ -22,7 +22,7 @@ const REQUESTS_A_NAME: u64 = 20;
 /// While only one server at a time is restarted, a request may try each server twice.
 const CALM_ATTEMPTS_MAX: usize = 6;
 
-/// What all clients share.
+/// The state that all clients share.
 pub(super) struct Load {
     pub(super) history: Mutex<Vec<Event>>,
     /// Answers that no history may have.
