@@ -96,17 +96,109 @@ async function restoreAsFork(stream) {
   run("create", url, "--fork", `${stream}-backup`);
 }
 
+/** Stops the server, copies one of its directories over another, and starts it. @param {string} from @param {string} to */
+async function copyServer(from, to) {
+  await server.stop();
+  rmSync(join(scratch.path, to), { recursive: true, force: true });
+  cpSync(join(scratch.path, from), join(scratch.path, to), { recursive: true });
+  await start(new URL(server.url).host);
+}
+
+const backUp = (name = "backup") => copyServer("server", name);
+const restore = (name = "backup") => copyServer(name, "server");
+
+/** Replaces a stream by one with these messages. @param {string} stream @param {string[]} [values] */
+async function createAgain(stream, values) {
+  await ask("DELETE", `stream/${stream}`);
+  await ask("PUT", `stream/${stream}`, values);
+}
+
+/** Has a new device store a summary of all values, joined by "+". @param {string} stream */
+async function summarize(stream) {
+  const device = await open(stream, crypto.randomUUID());
+  await device.settled();
+  assert.ok(await device.summarize(() => device.shown.join("+")));
+  await device.close();
+}
+
+/** Connects a replica until it has settled. @param {Replica} replica */
+async function sync(replica) {
+  replica.connect();
+  await replica.settled();
+  await disconnect(replica);
+}
+
 /**
- * Lets a function answer in the server's place, or return undefined.
+ * Lets a replica push its pending records, but it gets no answer and no later notice.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {Replica} replica
+ */
+async function pushUnanswered(t, replica) {
+  /** @type {(() => Promise<Response>) | undefined} */
+  let push;
+  const real = fetch;
+  const stop = intercept(t, (url, init) => {
+    if (!hasRecords(url, init)) return undefined;
+    push = () => real(url, { ...init, signal: null });
+    return new Response("", { status: 503 });
+  });
+  replica.connect();
+  await until(() => push);
+  await disconnect(replica);
+  stop();
+  assert.equal((await push?.())?.status, 200);
+}
+
+/** Returns whether a request pushes records. @param {string} url @param {RequestInit} init */
+function hasRecords(url, { body }) {
+  return url.includes("/producers/") && /** @type {Uint8Array} */ (body).length > 0;
+}
+
+/**
+ * Connects a replica to a stream whose summary has its record "mine". That must be reported, and never be shown or sent.
+ *
+ * @param {Awaited<ReturnType<typeof open>>} replica
+ * @param {string[]} shown
+ */
+async function assertUncertain(replica, shown, reported = ["mine"]) {
+  /** @type {unknown[]} */
+  const onTop = [];
+  replica.subscribe(({ summary, pending }) => summary && onTop.push(...pending.map(({ value }) => value)));
+  await sync(replica);
+  const reports = (await replica.refused()).map(({ value, reason }) => /may have lost/.test(reason.message) && value);
+  assert.deepEqual([replica.shown, reports, onTop], [shown, reported, []]);
+}
+
+/**
+ * Lets a function answer in the server's place, or return undefined. Returns a function that ends this.
  *
  * @param {import("node:test").TestContext} t
  * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer
  */
 function intercept(t, answer) {
   const real = fetch;
-  t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
+  const { mock } = t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
     return (await answer(`${url}`, init, () => real(url, init))) ?? real(url, init);
   });
+  return () => mock.restore();
+}
+
+/**
+ * Returns a function that makes a change of which the open connections hear nothing.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {(url: string, init: RequestInit) => Promise<void>} before is called before each other request
+ */
+function unnoticed(t, before) {
+  let changes = 0;
+  intercept(t, async (url, init, real) => {
+    if (!url.endsWith("/follow")) return before(url, init).then(() => undefined);
+    const known = changes;
+    const filter = new TransformStream({ transform: (piece, next) => void (changes === known && next.enqueue(piece)) });
+    return new Response((await real()).body?.pipeThrough(filter));
+  });
+  return (/** @type {() => Promise<unknown>} */ change) => (changes++, change());
 }
 
 /** Returns the files of a device that have a text. @param {string} device @param {string} text */
@@ -159,6 +251,7 @@ test("bad arguments are refused, and say what to do", async () => {
       return () => Replica.open(url, /** @type {any} */ ({ directory, ...options }));
     }),
     ...[[undefined], [1n], [() => {}], [1, { key: "" }], [1, { key: 7 }], [1, { headers: {} }], [1, { headers: [{ name: ":seq", value: "1" }] }]].map((args) => () => any.append(...args)),
+    ...[NaN, Infinity, -Infinity, new Date(NaN), new Map([[1, 2]]), new Set([1]), new Uint8Array(1), Promise.resolve(1)].map((value) => () => any.append(value)),
     ...["no list", [{}], [null], [{ vlue: 1 }]].map((records) => () => any.appendBatch(records)),
     ...["", 7, "\ud800"].map((value) => () => text.append(value)),
     () => any.delete(),
@@ -167,6 +260,8 @@ test("bad arguments are refused, and say what to do", async () => {
   ];
   for (const call of calls) await assert.rejects(call, { name: "ProglogError", kind: "InvalidArgument" }, `${call}`);
   await assert.rejects(any.append(1, { headers: { h: "v" } }), /\[{ name, value }\]/);
+  await assert.rejects(replica.append(NaN), /JSON cannot store this Number/);
+  await replica.appendBatch([null, 0, false, "null", [], {}, Object.create(null), new Date(0), new (class {})()].map((value) => ({ value })));
   await assert.rejects(replica.summarize(() => "x"), { kind: "Unavailable" });
   const settled = assert.rejects(replica.settled(), { kind: "Closed" });
   await replica.close();
@@ -502,6 +597,23 @@ test("a device that is restored from a backup loses no new record, even if it ha
   }
 });
 
+test("a device that is restored from a backup reports the pending records that a summary may have", async () => {
+  const [live, backup] = [join(scratch.path, "hidden-twin"), join(scratch.path, "hidden-twin-backup")];
+  for (const values of [["before"], ["a", "b", "c"]]) {
+    const replica = await open("hidden-twin", "hidden-twin");
+    for (const value of values) await replica.append(value).then(() => replica.settled());
+    await replica.close();
+    if (values.length === 1) cpSync(live, backup, { recursive: true });
+  }
+  await summarize("hidden-twin");
+  const replica = await open("hidden-twin", "hidden-twin-backup", { online: false, resend: true });
+  await replica.append("unknown");
+  await sync(replica);
+  await replica.append("after");
+  await sync(replica);
+  assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [["before+a+b+c", "after"], ["unknown"]]);
+});
+
 test("logging out closes and removes the replicas of one user, wherever they are open", async () => {
   const [ada, again, bob] = await Promise.all(["ada", "ada", "bob"].map((user) => open("logout", "logout", { user, online: false })));
   assert.ok(ada && again && bob);
@@ -514,29 +626,154 @@ test("logging out closes and removes the replicas of one user, wherever they are
 });
 
 test("a record that was sent again is not doubled when a restored summary has its original", async () => {
-  const [live, backup] = [join(scratch.path, "server"), join(scratch.path, "server-backup")];
-  const copy = async (/** @type {string} */ from, /** @type {string} */ to) => {
-    await server.stop();
-    rmSync(to, { recursive: true, force: true });
-    cpSync(from, to, { recursive: true });
-    await start(new URL(server.url).host);
-  };
   await ask("PUT", "stream/back", ["first"]);
-  const [replica, other] = [await open("back", "back-a", { resend: true }), await open("back", "back-b")];
+  const replica = await open("back", "back", { resend: true });
   await replica.append("mine");
+  await sync(replica);
+  await summarize("back");
+  await backUp();
+  await createAgain("back", ["a", "b", "c"]);
+  await sync(replica);
+  assert.deepEqual(await messages("back"), ["a", "b", "c", "mine"]);
+  await restore();
+  await assertUncertain(replica, ["first+mine"]);
+});
+
+test("a record is not doubled when the server goes back and forth between its original and its copy", async () => {
+  const replica = await open("forth", "forth", { resend: true });
+  await replica.append("mine");
+  await sync(replica);
+  await backUp("original");
+  await createAgain("forth", ["a", "b"]);
+  await sync(replica);
+  await backUp("copy");
+  for (const name of ["original", "copy"]) await restore(name).then(() => sync(replica));
+  assert.deepEqual(replica.shown, ["a", "b", "mine"]);
+  await restore("original");
+  await summarize("forth");
+  await assertUncertain(replica, ["mine"]);
+});
+
+test("after an earlier loss, a record is not doubled when a restored summary has it at another offset", async (t) => {
+  const replica = await open("moved", "moved", { resend: true });
+  await replica.append("early");
+  await sync(replica);
+  await createAgain("moved");
+  await sync(replica);
+  await backUp("earlier");
+  await replica.append("mine");
+  await pushUnanswered(t, replica);
+  await summarize("moved");
+  await backUp();
+  await restore("earlier");
+  await ask("POST", "stream/moved", ["a", "b"]);
+  await sync(replica);
+  assert.deepEqual(replica.shown, ["early", "a", "b", "mine"]);
+  await restore();
+  await assertUncertain(replica, ["early+mine"]);
+});
+
+for (const isConfirmed of [true, false]) {
+  test(`a rebased record that is ${isConfirmed ? "confirmed" : "pending"} is not doubled when a restored summary has its original`, async (t) => {
+    const name = `rebased-${isConfirmed}`;
+    await ask("PUT", `stream/${name}`);
+    /** @type {NonNullable<Options["rebase"]>} */
+    const rebase = (pending, _, missed) => (missed || isConfirmed ? pending : [{ value: "added" }, ...pending]);
+    const replica = await open(name, name, { online: false, resend: true, rebase });
+    await replica.append("mine");
+    await pushUnanswered(t, replica);
+    await summarize(name);
+    await backUp();
+    await createAgain(name, ["a", "b"]);
+    await (isConfirmed ? sync(replica) : pushUnanswered(t, replica));
+    assert.equal((await messages(name)).at(-1), "mine");
+    await restore();
+    await assertUncertain(replica, ["mine"], isConfirmed ? ["mine"] : ["added", "mine"]);
+  });
+}
+
+test("copies are sent again after each cut among them, also if the stream has gaps", async () => {
+  await ask("PUT", "stream/cuts", ["redacted", "first"]);
+  await ask("DELETE", "records/cuts?offset=0");
+  const replica = await open("cuts", "cuts", { resend: true });
+  for (const value of ["a", "b", "c"]) await replica.append(value);
+  await sync(replica);
+  for (const after of [1, 2, 2, 3, 1]) {
+    await ask("DELETE", `records/cuts?after=${after}`);
+    await sync(replica);
+    assert.deepEqual([await messages("cuts"), await replica.refused()], [["first", "a", "b", "c"], []]);
+  }
+});
+
+test("rebased records are sent again after a cut among them, also if the stream has gaps", async () => {
+  await ask("PUT", "stream/among", ["redacted"]);
+  await ask("DELETE", "records/among?offset=0");
+  const replica = await open("among", "among", { online: false, resend: true, rebase: (pending) => pending });
+  for (const values of [["a", "b", "c"], ["d"]]) {
+    for (const value of values) await replica.append(value);
+    await ask("POST", "stream/among", "other");
+    await sync(replica);
+  }
+  await ask("DELETE", "records/among?after=2");
+  await sync(replica);
+  assert.deepEqual([await messages("among"), await replica.refused()], [["other", "a", "b", "c", "d"], []]);
+});
+
+test("a record is not sent again on top of a summary that has it, if the server loses both before it is asked", async (t) => {
+  await ask("PUT", "stream/asked");
+  const replica = await open("asked", "asked", { resend: true });
+  await replica.append("mine");
+  await sync(replica);
+  await summarize("asked");
+  await backUp();
+  await createAgain("asked", ["a", "b"]);
+  await sync(replica);
+  await restore();
+  let hasSummary = false;
+  /** @type {unknown[]} */
+  const onTop = [];
+  replica.subscribe(({ reset, summary, pending }) => (hasSummary = reset ? Boolean(summary) : hasSummary) && onTop.push(...pending));
+  let questions = 0;
+  const deafen = unnoticed(t, async (url) => {
+    if (url.includes("/producers/") && ++questions === 3) await deafen(() => createAgain("asked"));
+  });
+  await sync(replica);
+  assert.deepEqual([onTop, replica.shown], [[], ["mine"]]);
+});
+
+test("a summary is not shown below pending records that it has, if the server loses it during the download", async (t) => {
+  await ask("PUT", "stream/download");
+  const replica = await open("download", "download", { online: false });
+  await replica.append("mine");
+  await pushUnanswered(t, replica);
+  await summarize("download");
+  let isLost = false;
+  intercept(t, async (url) => {
+    if (url.includes("/producers/") && !isLost && (isLost = true)) await createAgain("download");
+    return undefined;
+  });
+  /** @type {unknown[]} */
+  const summaries = [];
+  replica.subscribe(({ summary }) => summary && summaries.push(summary));
+  await sync(replica);
+  assert.deepEqual([summaries, replica.shown], [[], ["mine"]]);
+});
+
+test("a pending record stays when it gets the offset of a gap, after a cut that the device has not noticed", async (t) => {
+  await ask("PUT", "stream/unnoticed", ["first", "redacted", "last"]);
+  await ask("DELETE", "records/unnoticed?offset=1");
+  let isCut = false;
+  const deafen = unnoticed(t, async (url, init) => {
+    if (hasRecords(url, init) && !isCut && (isCut = true)) await deafen(() => ask("DELETE", "records/unnoticed?after=0"));
+  });
+  const replica = await open("unnoticed", "unnoticed");
   await replica.settled();
-  replica.disconnect();
-  await until(() => other.shown.length === 2);
-  assert.ok(await other.summarize(() => "first+mine"));
-  await copy(live, backup);
-  await ask("DELETE", "stream/back");
-  await ask("PUT", "stream/back");
-  replica.connect();
-  await until(async () => `${await messages("back")}` === "mine" && replica.status.pending === 0);
-  await copy(backup, live);
-  await until(() => replica.shown[0] === "first+mine");
+  await replica.append("mine");
+  /** @type {boolean[]} */
+  const hasMine = [];
+  replica.watch((has, { value }) => has || value === "mine", false, (has) => hasMine.push(has));
   await replica.settled();
-  assert.deepEqual([replica.shown, (await replica.refused()).map(({ value }) => value)], [["first+mine"], ["mine"]]);
+  assert.deepEqual([new Set(hasMine), replica.shown], [new Set([true]), ["first", "mine"]]);
 });
 
 test("a record that was sent again is not shown twice when its original arrives late, and is summarized", async (t) => {

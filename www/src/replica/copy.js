@@ -4,6 +4,9 @@
 // A record is *pending* from its append until the confirmed log has it, or has passed it. If the server's history turns
 // out to be another, the device's own records of the old one are *doubted*: they are set aside until the confirmed log
 // is up to date, and those that did not come again are then lost.
+//
+// A record that is rebased or sent again is a *copy*, with a new sequence. A backup or a late request may bring back an
+// earlier one, and a summary or a gap may hide it. Such a record is *uncertain*: it is reported, and never sent.
 
 import { Confirmed, Outbox } from "./logs.js";
 import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
@@ -17,15 +20,14 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 /** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
 
 /**
- * The pending records that lie before the server's first record: those up to `sequence`, and perhaps the originals of
- * copies up to `original`.
+ * What lies before the server's first record: the pending records up to `sequence`, and perhaps records whose first
+ * sequence is at most `original`. `last` is the server's last sequence of this device.
  *
- * @typedef {Last & { original: number }} Passed
+ * @typedef {Last & { original: number, last: number }} Passed
  */
 
 /**
  * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
- * An uncertain one may be among the records that the server has removed.
  *
  * @typedef {Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean, reason?: import("../error.js").SentError }} Aside
  */
@@ -46,7 +48,8 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
  * @property {boolean} [hasLost] whether it ever has
- * @property {[number, number][]} [abandoned] between these sequences are the originals of records that were sent again
+ * @property {{ first: number, base: number }} [copies] the sequence of the first of the latest copies. A server whose last
+ *   sequence is `base` has none of their records
  * @property {Aside[]} aside
  * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
  * @property {number} lifeFrom
@@ -81,8 +84,10 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 export const NONE = { sequence: -1, offset: -1 };
 /** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
 const WRITERS_MAX = 100;
-const ABANDONED_MAX = 20;
 const CAUSES = "the stream was cut, restored from a backup or created again";
+const HAS_LOST = `the server has lost this record: ${CAUSES}`;
+const MAY_HAVE_LOST = `the server may have lost this record: ${CAUSES}`;
+const OF_BACKUP = "this device was restored from a backup, so it is unknown whether the server has this record";
 const LOST_OR_REDACTED = "the server has lost or redacted this record, so it is erased";
 /** The outbox is trimmed when it has this many bytes that it does not need. */
 const DEAD_BYTES_MAX = 256 << 10;
@@ -227,7 +232,7 @@ export class Copy {
     const start = Math.max(summary?.offset ?? 0, lowest);
     const frames = isCurrent ? [...this.#confirmed.pieces(reset ? start : Math.max(view.next, start))] : [];
     const added = this.pending.slice(this.#indexFrom(reset ? 0 : view.sent));
-    const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0 }) => offset >= start) : [];
+    const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0, isUncertain }) => offset >= start && !isUncertain) : [];
     Object.assign(view, { sent: (this.pending.at(-1)?.offset ?? -1) + 1 }, isCurrent && { epoch, next: this.next });
     return {
       view: { ...view },
@@ -334,8 +339,8 @@ export class Copy {
     if (isChanged || lowest !== state.lowest || passed) {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
       Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1, revision: undefined });
+      if (passed) this.#hide(passed);
       if (passed) this.#pass(passed);
-      if (passed) this.#setCopiesAside(passed.original);
       this.#trim(gaps.filter((gap) => gap[1] >= lowest).map(([first, ...rest]) => [Math.max(first, lowest), ...rest]));
     }
     // Durably, because a server that is restored has an earlier revision again.
@@ -365,7 +370,7 @@ export class Copy {
     const { state } = this;
     if (source === state.source) return;
     // The token is another user's now, so the server knows nothing of the earlier records.
-    if (state.source) Object.assign(state, { receipt: NONE, erased: -1, epoch: state.epoch + 1 });
+    if (state.source) this.#forgetSequences();
     Object.assign(state, { source, sources: [...new Set([...state.sources, source])] });
     this.#save();
   }
@@ -393,7 +398,7 @@ export class Copy {
    */
   settle(last) {
     if (last.sequence < this.state.floor) return;
-    if (this.pending[this.#indexFrom(last.sequence)]?.offset === last.sequence && !this.at(last.offset)) this.#pass(last);
+    if (this.#isPending(last.sequence) && !this.at(last.offset)) this.#pass(last);
     else this.#renew(this.pending);
     this.#trim();
   }
@@ -410,12 +415,14 @@ export class Copy {
   }
 
   /**
-   * Returns the doubted records that the server has lost, and not removed. Those that it may have redacted lose their bytes.
+   * Returns the doubted records that the server has lost, and not removed. Marks the uncertain ones. Those that it may have
+   * redacted lose their bytes.
    *
    * @param {Last} last
    */
   lost(last) {
     const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
+    this.#mark(held.size < this.next ? this.#mayHave(last.sequence, this.doubted) : []);
     for (const one of this.doubted) {
       const { offset = 0 } = one;
       // Another record is in its place, so later redactions are those of another history.
@@ -429,19 +436,10 @@ export class Copy {
     });
   }
 
-  /** Returns whether the server has originals of records that were sent again: from a backup, or a late request. @param {Last} last */
-  hasOriginals(last) {
-    return (this.state.abandoned ?? []).some((range) => isWithin(last, range));
-  }
-
-  /**
-   * Returns whether the server has originals, and has removed some records. The originals may be among these, so a copy
-   * could double one.
-   *
-   * @param {Last} last
-   */
-  isAmbiguous(last) {
-    return this.hasOriginals(last) && [...this.confirmed(0)].length < this.next;
+  /** Returns whether a pending record is uncertain. @param {Last} last */
+  isAmbiguous({ sequence }) {
+    if (!this.#hasOriginals(sequence) || !this.pending.some(({ original }) => Number(original) <= sequence)) return false;
+    return [...this.confirmed(0)].length < this.next;
   }
 
   /**
@@ -453,11 +451,10 @@ export class Copy {
    */
   conclude(last, lost, resent) {
     const { state, doubted } = this;
-    const isAmbiguous = this.isAmbiguous(last);
-    const message = `the server ${isAmbiguous ? "may have" : "has"} lost this record: ${CAUSES}`;
-    if (isAmbiguous) this.#setCopiesAside(last.sequence);
-    for (const one of lost) one.isUncertain = isAmbiguous && Number(one.original) <= last.sequence;
-    for (const one of lost) if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length > 0 ? message : LOST_OR_REDACTED };
+    if (this.isAmbiguous(last)) this.#setCopiesAside(last.sequence);
+    for (const one of lost) {
+      if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length === 0 ? LOST_OR_REDACTED : one.isUncertain ? MAY_HAVE_LOST : HAS_LOST };
+    }
     state.aside = state.aside.filter(({ reason }) => reason);
     if (state.erased > last.sequence) {
       this.#report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
@@ -466,10 +463,6 @@ export class Copy {
     const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
     Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
-    if (again.length > 0 || state.abandoned) {
-      const earlier = (state.abandoned ?? []).filter((range) => !isWithin(last, range)).slice(-ABANDONED_MAX);
-      state.abandoned = [...earlier, [last.sequence, again.length > 0 ? this.#outbox.next : (this.pending[0]?.offset ?? this.#outbox.next)]];
-    }
     if (again.length > 0) this.#copy([...again, ...this.pending]);
     this.#trim();
   }
@@ -498,7 +491,7 @@ export class Copy {
   rebase(drafts, basis) {
     const before = new Map(this.pending.map((record) => [record.id, { remaining: record.remaining, original: originalOf(record) }]));
     Object.assign(this.state, { basis, isBasisCut: false });
-    this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), false);
+    this.#replace(drafts.map((draft) => ({ ...draft, remaining: 1, ...before.get(draft.id) })), this.pending);
   }
 
   /** The bytes that the state refers to. @returns {Kept[]} */
@@ -512,6 +505,11 @@ export class Copy {
     let n = this.pending.length;
     while (Number(this.pending[n - 1]?.offset) >= sequence) n--;
     return n;
+  }
+
+  /** @param {number} sequence */
+  #isPending(sequence) {
+    return this.pending[this.#indexFrom(sequence)]?.offset === sequence;
   }
 
   /**
@@ -556,10 +554,45 @@ export class Copy {
     for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
   }
 
-  /** Sets copies aside whose originals a summary or a gap may hide. @param {number} original the last such sequence */
+  /** Returns whether the server may have records of the latest copies under earlier sequences. @param {number} last its last one */
+  #hasOriginals(last) {
+    const { first = 0, base = -1 } = this.state.copies ?? {};
+    return last < first && last !== base;
+  }
+
+  /**
+   * Returns the records that the server may have, under any of their sequences.
+   *
+   * @template {{ sequence?: number, original?: number }} T
+   * @param {number} last the server's last sequence
+   * @param {T[]} records in order
+   */
+  #mayHave(last, records) {
+    let next = last + 1;
+    return records.filter(({ sequence = -1, original = sequence }) => {
+      // Consecutive sequences were given at the same time, so the server has accepted `last` without this record.
+      if (sequence === next) return void next++;
+      return sequence <= last || (original <= last && (sequence < Number(this.state.copies?.first) || this.#hasOriginals(last)));
+    });
+  }
+
+  /** Marks these doubted records as uncertain, and no others. @param {Aside[]} uncertain */
+  #mark(uncertain) {
+    for (const one of this.doubted) one.isUncertain = false;
+    for (const one of uncertain) one.isUncertain = true;
+  }
+
+  /** Sets the pending records aside, up to the last uncertain one. @param {number} original its first sequence is at most this */
   #setCopiesAside(original) {
-    const message = `the server may have lost this record: ${CAUSES}`;
-    while (Number(this.pending[0]?.original) <= original) this.#setAside(1, { kind: "Gap", message }, true);
+    const count = this.pending.map((record) => Number(record.original) <= original).lastIndexOf(true) + 1;
+    this.#setAside(count, { kind: "Gap", message: MAY_HAVE_LOST }, true);
+  }
+
+  /** Stops showing the records that a summary may or may not have. @param {Passed} passed */
+  #hide({ sequence, original, last }) {
+    if (last >= this.state.floor && !this.#isPending(last)) this.#setAside(this.#indexFrom(sequence + 1), { kind: "Gap", message: OF_BACKUP }, true);
+    if (this.#hasOriginals(last)) this.#setCopiesAside(original);
+    this.#mark(this.#mayHave(last, this.doubted).filter((one) => Number(one.original) <= original));
   }
 
   /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
@@ -616,26 +649,35 @@ export class Copy {
    * @param {Stored[]} pending the records to send with it
    */
   #renew(pending) {
-    Object.assign(this.state, newSource(), { epoch: this.state.epoch + 1 });
+    Object.assign(this.state, newSource());
+    this.#forgetSequences();
     this.#copy(pending);
+  }
+
+  /** The server's answers for a new source say nothing about the records of the earlier one. */
+  #forgetSequences() {
+    for (const one of this.doubted) one.sequence = -1;
+    Object.assign(this.state, { receipt: NONE, erased: -1, epoch: this.state.epoch + 1 });
   }
 
   /** Replaces all pending records by copies of these. @param {Stored[]} records */
   #copy(records) {
-    this.#replace(records.map((record) => ({ ...record, original: originalOf(record) })), true);
+    this.#replace(records.map((record) => ({ ...record, original: originalOf(record) })), records);
   }
 
   /**
    * Replaces all pending records, in one step, by records with new sequences.
    *
    * @param {Batched[]} drafts
-   * @param {boolean} areCopies whether requests with their originals may be on their way
+   * @param {Stored[]} records those that they are made of
    */
-  #replace(drafts, areCopies) {
+  #replace(drafts, records) {
     const [state, outbox] = [this.state, this.#outbox];
+    const last = state.receipt.sequence;
+    const base = this.#mayHave(last, records.map((one) => ({ sequence: sequenceOf(one), original: originalOf(one) }))).length > 0 ? -1 : last;
     this.#leave(Infinity);
     state.floor = outbox.rewrite(drafts);
-    if (areCopies) state.guarded = outbox.next;
+    Object.assign(state, { guarded: outbox.next, copies: { first: state.floor, base } });
     this.#take(outbox.records(state.floor));
     this.#save();
   }
@@ -687,7 +729,7 @@ export class Copy {
    * @param {number[][]} [gaps] of the confirmed log
    */
   #trim(gaps) {
-    for (const one of this.state.aside) if (one.isUncertain && this.state.redacted?.length) one.bytes = NO_BYTES;
+    for (const one of this.state.aside) if (one.reason && one.isUncertain && this.state.redacted?.length) one.bytes = NO_BYTES;
     for (const kept of this.#kept) kept.at = undefined;
     this.state.trimmed = this.#outbox.next;
     this.#save();
@@ -727,14 +769,6 @@ function coverOf(gaps) {
 }
 
 /**
- * @param {Last} last
- * @param {[number, number]} range
- */
-function isWithin({ sequence }, [after, before]) {
-  return after < sequence && sequence < before;
-}
-
-/**
  * Returns whether a frame has the key and the value of a record.
  *
  * @param {Bytes} frame
@@ -745,9 +779,14 @@ function hasContent(frame, { key, value }) {
   return own?.value.length === value.length && own.key === key && own.value.every((byte, at) => byte === value[at]);
 }
 
-/** Returns the first sequence of a record of either log. @param {Stored} record */
-function originalOf({ original, source, sequence, offset }) {
-  return original ?? (source ? sequence : offset);
+/** Returns the sequence of a record of either log. @param {Stored} record */
+function sequenceOf({ source, sequence, offset }) {
+  return source ? sequence : offset;
+}
+
+/** Returns its first sequence. @param {Stored} record */
+function originalOf(record) {
+  return record.original ?? sequenceOf(record);
 }
 
 function newSource() {

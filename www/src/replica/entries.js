@@ -56,6 +56,7 @@ export class Codec {
     const encoded = kind === "JSON" ? JSON.stringify(value) : value;
     const isValid = (kind === "a Uint8Array" ? isBytes(encoded) : typeof encoded === "string") && encoded.length > 0;
     if (!isValid && (value !== undefined || !key)) throw invalid(`a value must be ${kind}, and not empty; to delete a key, call \`delete\``);
+    if (kind === "JSON" && isValid) checkJson(value, encoded);
     return { id, key, headers, value: isValid ? encoded : NO_BYTES };
   }
 
@@ -83,4 +84,16 @@ export class Codec {
     }
     return entries;
   }
+}
+
+/**
+ * Refuses a value that JSON would turn into another: NaN into null, or a Map into {}. Does not look inside it.
+ *
+ * @param {any} value
+ * @param {string} json
+ */
+function checkJson(value, json) {
+  const type = Object.prototype.toString.call(value).slice(8, -1);
+  const isChanged = json === "null" ? value !== null : typeof value === "object" && !value.toJSON && type !== "Object" && type !== "Array";
+  if (isChanged) throw invalid(`JSON cannot store this ${type}; give a finite number, a string, a boolean, null, an array or a plain object`);
 }

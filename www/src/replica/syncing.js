@@ -308,21 +308,24 @@ export class Syncing {
     let gaps = [];
     let removals, redacted;
     for (let from = 0; from !== undefined; from = removals.more ?? undefined) {
-      removals = JSON.parse(textOf(checked(yield { do: "fetch", route: "removals", query: `from=${from}` }).bytes));
+      removals = yield* this.#removals(from);
       // The stream may have been cut since the notice.
       if (removals.revision !== revision) return false;
       gaps = gaps.concat(removals.gaps);
       redacted ??= removals.redacted;
     }
     const { summary } = removals;
-    if (summary && summary.id !== copy.state.summary?.id) {
+    const isNew = summary && summary.id !== copy.state.summary?.id;
+    if (isNew) {
       const answer = yield { do: "fetch", route: "summary" };
       if (answer.status === 404 || !checked(answer).etag?.includes(summary.id)) return false;
       summary.bytes = answer.bytes;
     }
     const start = Math.max(summary?.offset ?? 0, removals.lowestOffset);
-    const passed = start > copy.next && copy.pending.length > 0 && copy.state.source ? yield* this.#lastBelow(start) : undefined;
-    if (copy.state.epoch !== epoch) return false;
+    // After a doubt, even a summary below the confirmed end may have records that this device has never pulled.
+    const isUnseen = start > copy.next || (isNew && !copy.state.revision);
+    const passed = isUnseen && !this.#isPushed && copy.state.source ? yield* this.#lastBelow(start) : undefined;
+    if ((passed && !(yield* this.#isCurrent(revision))) || copy.state.epoch !== epoch) return false;
     this.#last = undefined;
     const next = copy.next;
     const isShort = copy.remove({ ...removals, gaps, redacted }, passed);
@@ -330,8 +333,23 @@ export class Syncing {
     return !isShort;
   }
 
+  /** @param {number} from the offset of the first gap that is wanted @returns {Steps<any>} */
+  *#removals(from) {
+    return JSON.parse(textOf(checked(yield { do: "fetch", route: "removals", query: `from=${from}` }).bytes));
+  }
+
   /**
-   * Finds out which pending records lie below an offset on the server. A summary has them, so they must not be shown.
+   * Returns whether the server still has this revision. The answer to a push does not say of which history it is.
+   *
+   * @param {string | undefined} revision
+   * @returns {Steps<boolean>}
+   */
+  *#isCurrent(revision) {
+    return (yield* this.#removals(Number.MAX_SAFE_INTEGER)).revision === revision;
+  }
+
+  /**
+   * Finds out which of this device's records lie below an offset on the server. A summary has them, so they must not be shown.
    *
    * @param {number} start
    * @returns {Steps<import("./copy.js").Passed>}
@@ -339,14 +357,13 @@ export class Syncing {
   *#lastBelow(start) {
     // Pulling must not depend on the right to append.
     const last = yield* this.#ask(true);
-    const hasOriginals = this.#copy.hasOriginals(last);
     for (let from = start; from <= last.offset; ) {
       const records = recordsIn(checked(yield { do: "fetch", route: "records", query: `from=${from}` }).bytes);
       const own = records.find(({ source }) => source === this.#copy.state.source);
-      if (own) return { sequence: own.sequence - 1, offset: 0, original: hasOriginals ? (own.original ?? own.sequence) - 1 : -1 };
+      if (own) return { sequence: own.sequence - 1, offset: 0, original: (own.original ?? own.sequence) - 1, last: last.sequence };
       from = (records.at(-1)?.offset ?? last.offset) + 1;
     }
-    return { ...last, original: hasOriginals ? last.sequence : -1 };
+    return { ...last, original: last.sequence, last: last.sequence };
   }
 
   /** Takes one step towards an empty outbox. @returns {Steps} */
@@ -395,16 +412,19 @@ export class Syncing {
     const copy = this.#copy;
     const { next } = copy;
     const { epoch, receipt, isInDoubt, revision } = copy.state;
-    const isSame = () => this.#isLive && copy.state.epoch === epoch;
+    // After the answer, an original may arrive late and be removed, which changes only the revision.
+    const isSame = () => this.#isLive && copy.state.epoch === epoch && copy.state.revision === revision;
     const last = yield* this.#ask();
-    // After the answer, an original may have arrived late and been removed.
-    if (!isSame() || (copy.state.abandoned && copy.state.revision !== revision)) return;
-    const isAmbiguous = copy.isAmbiguous(last);
-    const hasLoss = isInDoubt || isAmbiguous || last.sequence < receipt.sequence;
+    if (!isSame()) return;
+    const hasLoss = isInDoubt || copy.isAmbiguous(last) || last.sequence < receipt.sequence;
     if (last.offset >= next && (hasLoss || hasConflict)) return yield* this.#waitForPull(next);
-    const held = last.offset < next && last.sequence >= copy.state.floor ? copy.at(last.offset) : undefined;
-    if (held && (held.source !== copy.state.source || held.sequence !== last.sequence)) {
-      // The confirmed log has another record there, so the pull has yet to notice that the server's history is another.
+    const isPassed = last.offset < next && last.sequence >= copy.state.floor;
+    const held = isPassed ? copy.at(last.offset) : undefined;
+    const isOther = held && (held.source !== copy.state.source || held.sequence !== last.sequence);
+    const isStale = isOther || ((hasLoss || isPassed) && !(yield* this.#isCurrent(revision)));
+    if (!isSame()) return;
+    if (isStale) {
+      // The confirmed log has other records or gaps, so the pull has yet to notice that the server's history is another.
       yield { do: "follow", ms: 0 };
       this.#last = undefined;
       return yield* this.#waitForPull(next);
@@ -418,7 +438,7 @@ export class Syncing {
         throw new Passing("the server has lost records");
       }
       const [lost, known] = [copy.lost(last), copy.state.receipt];
-      const offered = lost.filter(({ original = -1, bytes }) => bytes.length > 0 && (!isAmbiguous || original > last.sequence));
+      const offered = lost.filter(({ bytes, isUncertain }) => bytes.length > 0 && !isUncertain);
       const resent = offered.length > 0 && (yield { do: "call", name: "resend", args: [join(offered.map(({ bytes }) => bytes))] });
       if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
       this.#last = undefined;

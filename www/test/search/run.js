@@ -12,7 +12,7 @@ import { Clock, Device, Host, Network } from "./world.js";
 
 /** @typedef {{ name: string, on: number, padding?: string }} Value `on` is the confirmed end that its tab had seen */
 /** @typedef {import("../../src/replica/base.js").ReplicaBase<Value>} Replica */
-/** @typedef {{ device: number, batch: string[], isAcknowledged: boolean }} Written */
+/** @typedef {{ device: number, batch: string[], ids?: string[] }} Written it has ids once it is acknowledged */
 
 /**
  * An open replica, and what its subscriber has got.
@@ -55,8 +55,6 @@ export class Run {
   #excused = new Set();
   /** Redacted since the server last lost records. @type {Set<string>} */
   #redacted = new Set();
-  /** Lost once, and back in a restored summary. @type {Set<string>} */
-  #returned = new Set();
   /** Lost with the summary that had them. @type {Set<string>} */
   #withdrawn = new Set();
   #hasOneHistory = true;
@@ -156,7 +154,8 @@ export class Run {
     if (losesRecords) {
       acts.push(
         [2, "the server is cut", lose((next) => remove(`after=${Math.max(next - 2 - below(6), 0)}`))],
-        [3, "the server is backed up or restored", () => (host.hasBackup ? lose(() => host.restart("restore"))() : host.restart("back up"))],
+        [2, "the server is backed up", () => host.restart("back up")],
+        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => host.restart("restore", below(host.backups)))],
         [1, "the stream is created again", lose(() => this.#createAgain())],
       );
     }
@@ -218,15 +217,16 @@ export class Run {
     const below = this.#below;
     const batch = Array.from({ length: below(4) ? 1 : 2 + below(3) }, (_, n) => `<${this.#written.size + n}>`);
     const isTooLarge = below(25) === 0;
-    const written = { device, batch, isAcknowledged: false };
+    /** @type {Written} */
+    const written = { device, batch };
     for (const name of batch) this.#written.set(name, written);
     if (isTooLarge) batch.forEach((name) => this.#excused.add(name));
     const records = batch.map((name, n) => {
       return { value: { name, on: next, ...(isTooLarge && n === 0 && { padding: "x".repeat(3000) }) }, key: below(4) ? undefined : `key ${below(3)}` };
     });
     this.story.push(`  ${batch}`);
-    const acknowledge = () => {
-      written.isAcknowledged = true;
+    const acknowledge = (/** @type {string[]} */ ids) => {
+      written.ids = ids;
       const missing = batch.filter((name) => !this.#excused.has(name) && !page.pending.includes(name) && !page.confirmed?.includes(name));
       // With a full disk, a new leader may fail to open the replica for the subscriber, which then tries again.
       if (missing.length > 0 && !this.#wasFull.has(device)) this.#failures.push(new Error(`${missing} is acknowledged before device ${device} shows it`));
@@ -276,7 +276,6 @@ export class Run {
     if (gone === this.#lost) this.#redacted.clear();
     await change(before.next);
     const after = await this.#contents();
-    for (const name of after.summarized) if (gone === this.#lost && (gone.has(name) || this.#removed.has(name))) this.#returned.add(name);
     const missing = before.names.filter((name) => !after.names.includes(name));
     // A cut that withdraws a summary also takes the records below it that only the summary had.
     const isCut = gone === this.#lost && before.summary && !after.summary;
@@ -313,9 +312,7 @@ export class Run {
     page.next = Number(confirmed.at(-1)?.offset ?? (reset ? (summary?.offset ?? 0n) : BigInt(page.next)) - 1n) + 1;
     const shown = [...page.confirmed, ...page.pending];
     const where = `on device ${page.device}: ${before.confirmed} | ${before.pending} -> ${page.confirmed} | ${page.pending}`;
-    // Until it has asked, a device cannot know that a restored summary has the original of a record that it sent again.
-    const isCopy = (/** @type {string} */ name) => this.#returned.has(name) && page.pending.includes(name);
-    assert.deepEqual(twice(shown).filter((name) => !isCopy(name)), [], `shown twice ${where}`);
+    assert.deepEqual(twice(shown), [], `shown twice ${where}`);
     const isKept = (/** @type {string} */ name) => !this.#excused.has(name);
     const own = [...before.confirmed, ...before.pending].filter((name) => this.#written.get(name)?.device === page.device);
     assert.deepEqual(own.filter((name) => isKept(name) && !shown.includes(name)), [], `a record flickers ${where}`);
@@ -372,9 +369,11 @@ export class Run {
       void [...this.#pages].find(({ device }) => device === n)?.replica?.refused().then((all) => (refused = all));
       while (!refused) await this.#round();
       const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ value }) => !value)];
-      for (const [name, { device, isAcknowledged }] of this.#written) {
-        if (device !== n || !isAcknowledged || names.includes(name) || this.#removed.has(name)) continue;
-        assert.ok(reported.includes(name) || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
+      for (const [name, { device, batch, ids }] of this.#written) {
+        if (device !== n || !ids || names.includes(name) || this.#removed.has(name)) continue;
+        // One that a redaction may have removed is reported without its value.
+        const isErased = refused.some(({ id, reason }) => id === ids[batch.indexOf(name)] && /may have lost/.test(reason.message));
+        assert.ok(reported.includes(name) || isErased || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
       }
       if (this.#hasOneHistory) assert.deepEqual(refused.filter(({ reason }) => !/413/.test(reason.message)), [], "a report has no reason");
 

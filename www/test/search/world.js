@@ -60,22 +60,27 @@ export class Host {
   /** @type {Server | undefined} */
   #server;
   #agent = new Agent({ keepAlive: true });
-  hasBackup = false;
+  backups = 0;
 
   /** @param {string} directory */
   constructor(directory) {
     this.#directory = directory;
   }
 
-  /** Kills the server if it runs, and starts it. @param {"back up" | "restore"} [between] */
-  async restart(between) {
+  /**
+   * Kills the server if it runs, and starts it.
+   *
+   * @param {"back up" | "restore"} [between]
+   * @param {number} [number] of the backup; by default a new one
+   */
+  async restart(between, number = this.backups) {
     await this.stop();
-    const [live, backup] = [join(this.#directory, "server"), join(this.#directory, "backup")];
+    const [live, backup] = [join(this.#directory, "server"), join(this.#directory, `backup-${number}`)];
     if (between) {
       const [from, to] = between === "restore" ? [backup, live] : [live, backup];
       rmSync(to, { recursive: true, force: true });
       cpSync(from, to, { recursive: true });
-      this.hasBackup = true;
+      if (between === "back up") this.backups++;
     }
     const limits = ["--record-bytes-max", "2000", "--body-bytes-max", "1M", "--disk-reserve", "1M"];
     this.#server = await Server.start(live, ["--engine", "native", ...limits], undefined, "ignore");
