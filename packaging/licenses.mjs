@@ -1,4 +1,5 @@
 // Prints the licences of the crates in the program and its wasm modules: `node licenses.mjs PLATFORM FEATURES`.
+// Without arguments, prints those of the wasm modules alone.
 
 import { execFileSync } from "node:child_process";
 import { readFileSync, readdirSync } from "node:fs";
@@ -9,10 +10,10 @@ const WASM = ["wasm32-wasip1", "wasm32-unknown-unknown"];
 const LICENSE_FILE = /^((un)?licen[cs]e|copying|copyright|notice)(?!.*\.(rs|c|h)$)/i;
 
 const linked = new Set([
-  ...cratesOf("proglog-host", [platform], "--features", features),
+  ...(platform ? cratesOf("proglog-host", [platform], "--features", features) : []),
   ...cratesOf("proglog-wasm", WASM),
 ]);
-const filters = [platform, ...WASM].map((target) => `--filter-platform=${target}`);
+const filters = [platform, ...WASM].filter(Boolean).map((target) => `--filter-platform=${target}`);
 const { packages } = JSON.parse(cargo("metadata", "--format-version=1", "--all-features", ...filters));
 // The crates of this repository have no source.
 const crates = packages.filter(({ name, version, source }) => source && linked.has(`${name} v${version}`));

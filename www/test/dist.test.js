@@ -74,3 +74,10 @@ test("the licences are those of all features and of the wasm modules, and not th
   assert.match(licenses, /Apache License\s+Version 2\.0/);
   assert.doesNotMatch(licenses, /^(rcgen|proglog\S*) \d/m);
 });
+
+test("the npm package has the licences of the wasm modules alone", () => {
+  const args = ["-xzOf", `proglog-${version}.tgz`, "package/dist/THIRD-PARTY-LICENSES"];
+  const licenses = execFileSync("tar", args, { cwd: out, encoding: "utf8" });
+  assert.match(licenses, /^js-sys \d\S*: \w/m);
+  assert.doesNotMatch(licenses, /^wasmtime \d/m);
+});
