@@ -759,6 +759,19 @@ test("a summary is not shown below pending records that it has, if the server lo
   assert.deepEqual([summaries, replica.shown], [[], ["mine"]]);
 });
 
+test("it downloads the records that the server had removed, if a restore brings them back while it catches up", async (t) => {
+  await ask("PUT", "stream/returned", ["first"]);
+  const replica = await open("returned", "returned");
+  await sync(replica);
+  await ask("POST", "stream/returned", ["a", "b"]);
+  await backUp();
+  await summarize("returned");
+  let connections = 0;
+  intercept(t, async (url) => (url.endsWith("/follow") && ++connections === 2 ? restore().then(() => undefined) : undefined));
+  await sync(replica);
+  assert.deepEqual(replica.shown, ["first", "a", "b"]);
+});
+
 test("a pending record stays when it gets the offset of a gap, after a cut that the device has not noticed", async (t) => {
   await ask("PUT", "stream/unnoticed", ["first", "redacted", "last"]);
   await ask("DELETE", "records/unnoticed?offset=1");

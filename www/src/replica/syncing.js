@@ -61,9 +61,10 @@ export class Syncing {
   /** @type {Feed | undefined} */
   #feed;
   /**
-   * Set while the server's frames are compared with the confirmed log: where to go on, and up to where they are equal.
+   * Set while the server's frames are compared with the confirmed log: where to go on, up to where they are equal, and
+   * where it began.
    *
-   * @type {{ cursor: string, common: number, isLastOnly?: boolean } | undefined}
+   * @type {{ cursor: string, common: number, from?: number, isLastOnly?: boolean } | undefined}
    */
   #comparison;
   /** What the server has of this device, if that is known. @type {Last | undefined} */
@@ -200,8 +201,8 @@ export class Syncing {
       this.#pullError = undefined;
       if (!isAtEnd) yield REPORT;
     }
+    const { from = 0, isLastOnly } = this.#comparison ?? {};
     if (this.#comparison) {
-      const { isLastOnly } = this.#comparison;
       const common = this.#compare(this.#comparison, notice, isAtEnd);
       if (common === undefined) return true;
       this.#comparison = undefined;
@@ -212,7 +213,8 @@ export class Syncing {
       // Frames of an earlier revision may have a record that is removed now.
       if (feed.carried.some(({ length }) => length > 0) || !(yield* this.#remove(revision))) return false;
     }
-    if (feed !== this.#feed || partsOf(streamNextOffset).offset < copy.next) return false;
+    // A comparison began at the server's lowest offset, but a restore may have lowered that since.
+    if (feed !== this.#feed || from > copy.next || partsOf(streamNextOffset).offset < copy.next) return false;
     feed.carried.push(notice.frames);
     if ((!isAtEnd || feed.notices.length > 0) && atMs - feed.storedMs < GATHERED_MS && !notice.streamClosed) return true;
     feed.carried = [copy.store(join(feed.carried), streamNextOffset, isAtEnd)];
@@ -268,7 +270,8 @@ export class Syncing {
     const common = this.#copy.state.lowest;
     this.#isLive = false;
     this.#copy.doubt();
-    this.#comparison = { cursor: cursorOf(Math.min(Math.max(common, lowest), next)), common };
+    const from = Math.min(Math.max(common, lowest), next);
+    this.#comparison = { cursor: cursorOf(from), common, from };
     return false;
   }
 
