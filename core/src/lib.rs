@@ -115,8 +115,9 @@ pub use log::SubscriptionStream;
 #[cfg(not(target_family = "wasm"))]
 pub use log::Unfinished;
 pub use log::{
-    AgeClock, Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Log, Lost,
-    Next, Repair, Scan, Sequencer, SetAside, SetAsideReason, Subscription,
+    AgeClock, Compacted, CompactedSegment, Compaction, Kept, LastBatches, LeftAlone,
+    LeftAloneReason, Log, Lost, Next, Repair, Scan, Sequencer, SetAside, SetAsideReason,
+    Subscription,
 };
 pub use offset::Offset;
 pub use options::{AppendOptions, Clock, Durability, Options, Retention, Verify};

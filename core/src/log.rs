@@ -52,7 +52,7 @@ pub use self::{
         AgeClock, Compacted, CompactedSegment, Compaction, Kept, LeftAlone, LeftAloneReason, Lost,
         Repair, SetAside, SetAsideReason,
     },
-    producers::Sequencer,
+    producers::{LastBatches, Sequencer},
     scan::Scan,
     subscribe::{Next, Subscription},
 };

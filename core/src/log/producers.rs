@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, MutexGuard, PoisonError},
 };
 
-pub use self::sequencer::Sequencer;
+pub use self::sequencer::{LastBatches, Sequencer};
 use self::window::{WINDOW, first_in};
 use super::{Shared, append::Writer};
 use crate::{

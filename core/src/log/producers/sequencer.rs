@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 
-use super::{Finding, Id, Known, ProducerBatch};
+use serde::{Deserialize, Serialize};
+
+use super::{Appended, Finding, Id, Known, ProducerBatch, Sequences, last_to};
 use crate::{
     AppendOptions, Error, Frames, NewRecord, Offset, Options, ProducerLast, Record, Result,
     segment::Batch,
@@ -30,6 +32,13 @@ pub struct Sequencer {
     found: Finding,
 }
 
+/// The last batches of the producers that a [`Sequencer`] remembers. Store them before you remove their records.
+///
+/// They serialize as a list of producers, the least recently active first. Each is a pair of its id and its batches, and
+/// each batch is four numbers: its first and its last sequence, its first offset, and its number of records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastBatches(Vec<(Vec<u8>, Vec<[u64; 4]>)>);
+
 impl Sequencer {
     /// Creates a sequencer that knows no producers. It uses the clock and the record size of `options`.
     #[must_use]
@@ -38,6 +47,38 @@ impl Sequencer {
             options,
             found: Finding::default(),
         }
+    }
+
+    /// Creates a sequencer that knows the same producers as the one that these batches come from.
+    #[must_use]
+    pub fn with_last_batches(options: Options, last: &LastBatches) -> Self {
+        let mut sequencer = Self::new(options);
+        for (id, batches) in &last.0 {
+            for &[first, last, offset, count] in batches {
+                let is_valid = first <= last && (1..=u32::MAX.into()).contains(&count);
+                if let Some(id) = Id::of(id).filter(|_| is_valid) {
+                    let sequences = Sequences { first, last, count };
+                    (sequencer.found.producers)
+                        .note(&ProducerBatch { id, sequences }, Offset(offset));
+                }
+            }
+        }
+        sequencer
+    }
+
+    /// Returns all that the sequencer remembers.
+    #[must_use]
+    pub fn last_batches(&self) -> LastBatches {
+        let numbers = |&Appended { sequences, first }: &_| {
+            [sequences.first, sequences.last, first.0, sequences.count]
+        };
+        let (appended, ends) = (&self.found.producers.appended, &self.found.producers.by_end);
+        let producers = ends.iter().filter_map(|&(end, id)| {
+            last_to(appended, id, end)?;
+            let batches = appended[&id].iter().map(numbers).collect();
+            Some((id.0[..id.1.into()].to_vec(), batches))
+        });
+        LastBatches(producers.collect())
     }
 
     /// Returns the offsets and the frames of a batch for a log that ends at `next` and whose latest timestamp is
@@ -91,5 +132,44 @@ impl Sequencer {
     /// [`Error::InvalidArgument`] if the id is empty or too long.
     pub fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
         Ok(self.found.producers.last(Id::checked(id)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Clock;
+
+    #[test]
+    fn a_sequencer_that_is_restored_from_its_last_batches_answers_and_forgets_alike() {
+        let (options, mut rng) = (
+            Options::new().clock(Clock::NONE),
+            fastrand::Rng::with_seed(1),
+        );
+        let mut both = [(); 2].map(|()| Sequencer::new(options.clone()));
+        let (mut next, mut sequences) = (Offset(0), [0_u64; 1500]);
+        for step in 0..10_000 {
+            // Some producers fill their list of batches, and the many others displace each other.
+            let producers = [4, sequences.len()][step % 2];
+            let producer = rng.usize(..producers);
+            let (id, unused) = (producer.to_string(), &mut sequences[producer]);
+            let first = unused.saturating_sub(if rng.bool() { 0 } else { rng.u64(..40) });
+            let numbered = first..first + rng.u64(1..4);
+            *unused = numbered.end.max(*unused);
+            let records = Vec::from_iter(numbered.map(|it| NewRecord::new("").producer(&id, it)));
+            let [kept, restored] = both.each_mut().map(|sequencer| {
+                let encoded = sequencer.encode(&records, AppendOptions::new(), next, 0);
+                let (offsets, frames) = encoded.map_err(|it| it.to_string())?;
+                sequencer.remember(frames.flatten());
+                Ok::<_, String>(offsets)
+            });
+            assert_eq!(kept, restored, "step {step}");
+            next = kept.map_or(next, |it| it.end.max(next));
+            if step % 500 == 0 {
+                both[1] = Sequencer::with_last_batches(options.clone(), &both[1].last_batches());
+            }
+        }
+        assert_eq!(both[0].last_batches().0.len(), 1024);
+        assert_eq!(both[0].last_batches(), both[1].last_batches());
     }
 }
