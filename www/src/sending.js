@@ -28,6 +28,8 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
 export const REQUEST_BYTES = 512 << 10;
 /** Requests that the server finds too large shrink to this size, which is the least that it accepts for a part. */
 const REQUEST_BYTES_MIN = 1 << 10;
+/** How often a part is sent in search of the joined server that has the earlier parts. */
+const PART_ATTEMPTS_MAX = 32;
 /** Requests that get no answer shrink to this size. */
 const UNANSWERED_BYTES_MIN = 16 << 10;
 const RETRY_MS_MIN = 250;
@@ -88,7 +90,7 @@ export class Sending {
   *#transmit(request, frames, last) {
     const [bytes, partBytes] = [frames.length, this.#requestBytes];
     if (bytes <= partBytes) return this.#unlessTooLarge(yield* this.#post({ ...request, body: frames }), bytes);
-    for (let position = 0; ; ) {
+    for (let position = 0, attempts = 1; ; attempts++) {
       const body = frames.subarray(position, position + partBytes);
       const answer = yield* this.#post({ ...request, body, part: { last, position, bytes } });
       // An older server takes a part for frames that are cut short.
@@ -96,8 +98,8 @@ export class Sending {
       if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
       // After a failure, the server may have later parts already.
       const received = Number(numberIn(answer, "received"));
-      if (!(received > position && received < bytes)) throw new Passing("the server has dropped the first parts of a large batch");
-      position = received;
+      if (received > position && received < bytes) [position, attempts] = [received, 0];
+      else if (attempts === PART_ATTEMPTS_MAX || !/"joined"\s*:\s*true/.test(answer.text)) throw new Passing("the server has dropped the first parts of a large batch");
     }
   }
 

@@ -93,15 +93,23 @@ class Stream {
   /** @type {(Sent & { source: number | undefined })[]} */
   records = [];
   upload = { name: "", text: "" };
+  /** The uploads of the other joined servers, in the order of their turns. */
+  #others;
   #bodyBytesMax;
 
-  /** @param {number} bodyBytesMax */
-  constructor(bodyBytesMax) {
+  /**
+   * @param {number} bodyBytesMax
+   * @param {number} servers
+   */
+  constructor(bodyBytesMax, servers) {
+    this.#others = Array.from({ length: servers - 1 }, () => ({ name: "", text: "" }));
     this.#bodyBytesMax = bodyBytesMax;
   }
 
   /** @param {Request} request */
   answer({ id, body = new Uint8Array(), after, part }) {
+    this.#others.push(this.upload);
+    this.upload = this.#others.shift() ?? assert.fail();
     if (body.length > this.#bodyBytesMax) return { status: 413, text: "" };
     let text = Buffer.from(body).toString();
     if (part) {
@@ -109,7 +117,7 @@ class Stream {
       if (this.upload.name !== name) this.upload = { name, text: "" };
       if (part.position === this.upload.text.length) this.upload.text += text;
       ({ text } = this.upload);
-      if (text.length < part.bytes) return { status: 202, text: `{"received":${text.length}}` };
+      if (text.length < part.bytes) return { status: 202, text: JSON.stringify({ received: text.length, joined: this.#others.length > 0 || undefined }) };
       this.upload = { name: "", text: "" };
     }
     if (after && this.#last(after.id).sequence < after.sequence) return { status: 409, text: '{"kind":"producer_gap"}' };
@@ -131,7 +139,7 @@ class Stream {
 function run(seed) {
   const below = seeded(seed);
   const [retain, cuts, restores] = [below(3) === 0, below(2) === 0, below(3) > 0];
-  const [device, stream] = [new Device(), new Stream([1500, 5000, Infinity][below(3)] ?? 0)];
+  const [device, stream] = [new Device(), new Stream([1500, 5000, Infinity][below(3)] ?? 0, 1 + below(3))];
   const start = () => new Pushing("stream", { batchBytes: [1, 300, 100_000][below(3)] ?? 0, retain }).run();
   /** @type {Request[]} */
   const delayed = [];
