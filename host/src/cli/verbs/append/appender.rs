@@ -165,7 +165,7 @@ impl<'a> Appender<'a> {
         }
         Err(self.not_in_log(
             self.passed_over + 1,
-            "is not in the log, although later records of the producer are",
+            "is not in the log, although the producer has got that far",
         ))
     }
 

@@ -40,6 +40,8 @@ impl<'a> ProducerHistory<'a> {
             }
             found <= sequence
         })?;
+        // The log may remember a producer whose records were all removed.
+        let start = start.max(log.lowest_offset()?);
         Ok(Some(Self {
             id,
             records: SkipDamaged::new(log, start..last.offset.next()),
