@@ -31,6 +31,8 @@ pub struct Tip {
     pub idle: Duration,
     /// The leader's time, in milliseconds since 1970.
     pub now_ms: u64,
+    /// Changes with every [`Mark::Reload`].
+    pub reloads: u16,
     /// Whether the log has [`Mark::End`].
     pub has_ended: bool,
 }
@@ -40,6 +42,9 @@ pub struct Tip {
 pub enum Mark {
     /// The log is in use.
     Use,
+    /// The state that servers derive from the log has changed in its files. Catching up with this mark changes the
+    /// [generation](crate::Engine::generation).
+    Reload,
     /// The log is deleted. No append follows.
     End,
 }
@@ -63,7 +68,8 @@ pub trait JoinedLog {
     fn confirm(&self) -> Result<()>;
     /// Ends the turn, unless its race was lost.
     fn end_turn(&self);
-    /// Stores a mark. With a `version`, only if that is still the log's.
+    /// Stores a mark. With a `version`, only if that is still the log's. Without one, [`Mark::End`] removes the records
+    /// of a full log to make room.
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()>;
 }
 

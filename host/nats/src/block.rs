@@ -16,6 +16,8 @@ pub(super) const BATCH_MESSAGES_MAX: u64 = 1000;
 /// The versions of the header: for a whole block, and for a part of one.
 const WHOLE: u64 = 1;
 const PART: u64 = 2;
+/// The header's ninth number has this many random bits. Those above them are [`Head::reloads`].
+const RANDOM_BITS: u32 = 48;
 
 #[derive(Clone)]
 pub(super) struct Block {
@@ -45,6 +47,8 @@ pub(super) struct Head {
     pub(super) following: u64,
     /// Whether a joined server has deleted the log with this empty block. None of them publishes after it.
     pub(super) is_end: bool,
+    /// Changes with each block that makes joined servers read the log's metadata again.
+    pub(super) reloads: u16,
 }
 
 impl Head {
@@ -72,7 +76,7 @@ impl Head {
             latest_ms,
             appended_ms,
             following,
-            _,
+            unique,
         ] = common;
         let (bytes, before, after) = match (version, rest) {
             (WHOLE, []) => (message.payload.len() as u64, 0, 0),
@@ -92,6 +96,7 @@ impl Head {
             appended_ms,
             following,
             is_end: message.subject == END_SUBJECT,
+            reloads: (unique >> RANDOM_BITS).try_into().ok()?,
         })
     }
 
@@ -191,7 +196,7 @@ impl Block {
                 head.latest_ms,
                 head.appended_ms,
                 head.following.saturating_add(after),
-                random(),
+                u64::from(head.reloads) << RANDOM_BITS | random() >> u16::BITS,
                 head.bytes,
                 before,
                 after,

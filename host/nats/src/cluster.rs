@@ -22,7 +22,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{hedging::Hedging, syncing::Monitors};
+use super::{cache::BlockCache, hedging::Hedging, syncing::Monitors};
 use crate::{Error, ErrorKind, Result};
 
 /// The base timeout for one attempt. One microsecond is added for each byte sent.
@@ -61,6 +61,8 @@ pub struct NatsOptions {
     pub assume_synced: bool,
     /// How long a request is retried before it fails with [`ErrorKind::Unavailable`]. 20 seconds by default.
     pub timeout: Duration,
+    /// The memory for records that were recently appended or read, shared by all logs of a connection. 64 MiB by default.
+    pub cache_bytes: u64,
 }
 
 impl Default for NatsOptions {
@@ -75,6 +77,7 @@ impl Default for NatsOptions {
             monitors: Vec::new(),
             assume_synced: false,
             timeout: Duration::from_secs(20),
+            cache_bytes: 64 << 20,
         }
     }
 }
@@ -86,6 +89,7 @@ pub struct NatsCluster {
     pub(super) options: Arc<NatsOptions>,
     pub(super) monitors: Arc<Monitors>,
     pub(super) hedging: Arc<Hedging>,
+    pub(super) cache: Arc<BlockCache>,
     /// A random number if this is the connection of a joined server.
     pub(super) member: Option<u64>,
     runtime: Handle,
@@ -180,6 +184,7 @@ impl NatsCluster {
         }
         Ok(Self {
             client,
+            cache: Arc::new(BlockCache::new(options.cache_bytes)),
             options: Arc::new(options),
             monitors: Arc::default(),
             hedging: Arc::default(),

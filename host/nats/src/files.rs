@@ -12,13 +12,15 @@ use serde_json::json;
 use super::{
     NatsCluster,
     cluster::{Fault, WRONG_SEQUENCE},
-    jet_stream::{JetStream, Message, number_for, token},
+    jet_stream::{JetStream, Message, Term, number_for, token},
     notices::{Notice, Notices, decoded},
 };
 use crate::{Error, ErrorKind, Result, random};
 
 /// The file that identifies the active server, as (log, file). No real log is named `/`.
 pub(super) const OWNER: (&str, &str) = ("/", "server");
+/// The file that is written to [confirm](Files::confirm) a read.
+const CONFIRMATION: (&str, &str) = ("//", "read");
 
 pub(super) struct Files {
     pub(super) cluster: NatsCluster,
@@ -87,7 +89,7 @@ impl Files {
             return Ok(None);
         };
         self.cluster.retry(|| {
-            let Some(first) = stream.only(&subject(log, file, 0))? else {
+            let Some(first) = self.only(stream, &subject(log, file, 0))? else {
                 return Ok(None);
             };
             let mut content = first.payload.to_vec();
@@ -102,12 +104,46 @@ impl Files {
                     _ => return Err(Fault::Transient(format!("{file} is changing"))),
                 }
             }
-            if self.cluster.member.is_some() {
-                // Fails if the leader that has answered is outdated.
-                stream.status()?;
-            }
             Ok(Some(content))
         })
+    }
+
+    /// Returns the present message of a subject.
+    fn only(&self, stream: &JetStream, subject: &str) -> Result<Option<Message>, Fault> {
+        let (term, found) = (stream.settled_term(), stream.only(subject)?);
+        self.confirm(
+            stream,
+            term,
+            subject,
+            found.as_ref().map_or(0, |it| it.sequence),
+        )?;
+        Ok(found)
+    }
+
+    /// On a joined server, fails if an outdated leader has reported this as the sequence of a subject. `term` was settled
+    /// before that report. Unless it lasts, only a conditional write can tell, because that needs a majority.
+    fn confirm(
+        &self,
+        stream: &JetStream,
+        term: Option<Term>,
+        subject: &str,
+        sequence: u64,
+    ) -> Result<(), Fault> {
+        if self.cluster.member.is_none() || stream.has_led_alone(term)? {
+            return Ok(());
+        }
+        let messages = self.messages(CONFIRMATION.0, CONFIRMATION.1, b"1");
+        match publish_if(stream, &messages, subject, sequence) {
+            Err(fault) if fault.is(WRONG_SEQUENCE) => {
+                Err(Fault::Transient(format!("{subject} is changing")))
+            }
+            Err(Fault::Api(error)) => match Error::from(error) {
+                // NATS checks the condition first.
+                error if error.kind() == ErrorKind::Full => Ok(()),
+                error => Err(error.into()),
+            },
+            published => published.map(drop),
+        }
     }
 
     fn stream_to_write(&self) -> Result<&JetStream> {
@@ -181,11 +217,18 @@ impl Files {
         let Some(stream) = self.stream()? else {
             return Ok(None);
         };
+        let subject = subject(log, file, 0);
         self.cluster.retry(|| {
-            let found = stream.next(sequence + 1, &subject(log, file, 0))?;
-            // Fails if the leader that has answered is outdated.
-            stream.status()?;
-            Ok(found.map(|it| it.sequence))
+            let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
+            let later = later.map(|it| it.sequence);
+            match self.confirm(stream, term, &subject, later.unwrap_or(sequence)) {
+                // The file may also be older than `sequence`.
+                Err(Fault::Transient(_)) => {
+                    let found = self.only(stream, &subject)?;
+                    Ok(found.map(|it| it.sequence).filter(|&it| it > sequence))
+                }
+                confirmed => confirmed.map(|()| later),
+            }
         })
     }
 
@@ -204,26 +247,21 @@ impl Files {
         // This number identifies the write after a lost answer or a wrong refusal.
         last.header += &format!(" {}", random());
         let last = last.clone();
-        let (expected, all) = (version.to_string(), stream.subject(&all_of(log)));
-        let condition = [
-            ("Nats-Expected-Last-Subject-Sequence", &*expected),
-            ("Nats-Expected-Last-Subject-Sequence-Subject", &*all),
-        ];
-        let written = self
-            .cluster
-            .retry(|| match stream.publish_if(&messages, &condition) {
-                Err(fault) if fault.is(WRONG_SEQUENCE) => {
-                    // An outdated leader may have refused what its successor has stored.
-                    if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
-                        return Err(Fault::Transient(format!("{file} is changing")));
+        let written =
+            self.cluster.retry(
+                || match publish_if(stream, &messages, &all_of(log), version) {
+                    Err(fault) if fault.is(WRONG_SEQUENCE) => {
+                        // An outdated leader may have refused what its successor has stored.
+                        if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
+                            return Err(Fault::Transient(format!("{file} is changing")));
+                        }
+                        let found = self.only(stream, &last.subject)?;
+                        let found = found.filter(|it| it.header == last.header);
+                        Ok(found.ok_or_else(lost_race)?.sequence)
                     }
-                    let found = stream
-                        .last(&last.subject)?
-                        .filter(|it| it.header == last.header);
-                    Ok(found.ok_or_else(lost_race)?.sequence)
-                }
-                published => published,
-            })?;
+                    published => published,
+                },
+            )?;
         self.announce(log);
         Ok(written)
     }
@@ -268,6 +306,21 @@ impl Files {
         self.announce(log);
         Ok(())
     }
+}
+
+/// Publishes messages if the last one that matches `filter` has this sequence.
+fn publish_if(
+    stream: &JetStream,
+    messages: &[Message],
+    filter: &str,
+    sequence: u64,
+) -> Result<u64, Fault> {
+    let (sequence, filter) = (sequence.to_string(), stream.subject(filter));
+    let condition = [
+        ("Nats-Expected-Last-Subject-Sequence", &*sequence),
+        ("Nats-Expected-Last-Subject-Sequence-Subject", &*filter),
+    ];
+    stream.publish_if(messages, &condition)
 }
 
 fn all_of(log: &str) -> String {

@@ -3,7 +3,11 @@
 //! Streams are looked up by subject. Each stream's name ends with a random number, so that a delayed request from a
 //! stalled node cannot reach a newer stream with the same subjects.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Mutex,
+    time::{Duration, SystemTime},
+};
 
 use async_nats::{HeaderMap, Request};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -17,9 +21,9 @@ use tokio_stream::StreamExt;
 use super::{
     NatsCluster,
     cluster::{Fault, NO_MESSAGE, NO_STREAM, SIZE_REQUIRED, SUBJECT_TAKEN},
-    random,
+    lock, random,
 };
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Result, wire::time_of};
 
 /// The name of the only header that proglog itself defines.
 const HEADER: &str = "Proglog";
@@ -42,6 +46,15 @@ pub(super) struct JetStream {
     pub(super) is_new: bool,
     /// The prefix of all the stream's subjects, without the trailing dot.
     prefix: String,
+    settled_term: Mutex<Option<Term>>,
+}
+
+/// Identifies a leader's time in office. It is *settled* once all replicas follow that leader. Until then an earlier one
+/// that was stopped or cut off can still answer requests, and answers do not name their sender.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Term {
+    OfOnlyReplica,
+    Since(SystemTime),
 }
 
 /// A message of the stream. `subject` omits the stream's prefix.
@@ -71,6 +84,18 @@ impl Status {
     pub(super) fn is_single(&self) -> bool {
         self.config["num_replicas"] == 1
     }
+
+    fn settled_term(&self) -> Option<Term> {
+        let mut replicas = self.cluster.iter().flat_map(|it| &it.replicas);
+        self.term().filter(|_| replicas.all(|it| it.current))
+    }
+
+    fn term(&self) -> Option<Term> {
+        match self.is_single() {
+            true => Some(Term::OfOnlyReplica),
+            false => time_of(self.cluster.as_ref()?.leader_since.as_ref()?).map(Term::Since),
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -88,6 +113,7 @@ pub(super) struct Sequences {
 #[derive(Deserialize)]
 struct Replicas {
     leader: Option<String>,
+    leader_since: Option<String>,
     #[serde(default)]
     replicas: Vec<Replica>,
 }
@@ -106,6 +132,9 @@ struct Replica {
     /// Nanoseconds since the leader last heard from this replica, or 0 for never.
     #[serde(default)]
     active: u64,
+    /// Whether the replica has all that the leader has committed.
+    #[serde(default)]
+    current: bool,
 }
 
 /// A node that stores a stream.
@@ -189,6 +218,7 @@ impl JetStream {
             is_served: false,
             is_new: false,
             prefix: prefix.to_owned(),
+            settled_term: Mutex::default(),
         }
     }
 
@@ -238,8 +268,24 @@ impl JetStream {
                     "the stream's leader has no majority".into(),
                 ))
             }
-            _ => Ok(status),
+            _ => {
+                if let Some(term) = status.settled_term() {
+                    *lock(&self.settled_term) = Some(term);
+                }
+                Ok(status)
+            }
         }
+    }
+
+    /// Returns the last term that was seen to be settled.
+    pub(super) fn settled_term(&self) -> Option<Term> {
+        *lock(&self.settled_term)
+    }
+
+    /// Returns whether a term that was settled earlier still lasts. All answers in between are then its leader's.
+    pub(super) fn has_led_alone(&self, settled: Option<Term>) -> Result<bool, Fault> {
+        let term = self.status()?.term();
+        Ok(term.is_some() && term == settled)
     }
 
     /// Returns the nodes that store the stream.
@@ -248,7 +294,10 @@ impl JetStream {
             name,
             is_running: true,
         };
-        let Some(Replicas { leader, replicas }) = &status.cluster else {
+        let Some(Replicas {
+            leader, replicas, ..
+        }) = &status.cluster
+        else {
             return vec![running(self.cluster.client.server_info().server_name)];
         };
         let followers = replicas.iter().map(|it| Node {

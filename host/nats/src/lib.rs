@@ -1,6 +1,7 @@
 //! Logs on NATS JetStream. Each log is one NATS stream, and each message holds a block of the log's frames.
 
 mod block;
+mod cache;
 mod claim;
 mod cluster;
 mod files;
@@ -11,6 +12,7 @@ mod jet_stream;
 mod joined;
 mod log;
 mod notices;
+mod producers;
 mod reader;
 mod syncing;
 mod turns;
@@ -40,6 +42,7 @@ use self::{
     joined::Joined,
     log::NatsLog,
     notices::{Notice, Notices},
+    reader::Reader,
 };
 
 /// Maximum length of a log's name in bytes. Two encoded names must fit in a subject.
@@ -108,9 +111,11 @@ impl NatsHome {
         }
     }
 
+    /// Opens the log in this stream. It finds its metadata files through `home`.
     fn open_stream(
         &self,
         stream: JetStream,
+        home: Arc<dyn HomeBackend>,
         mode: Mode,
         options: Options,
         report: OutageReporter,
@@ -130,7 +135,7 @@ impl NatsHome {
             ];
             self.check_settings(&stream, &status.config, None, &needed)?;
         }
-        let log = NatsLog::open(stream, mode, options, syncs, report)?;
+        let log = NatsLog::open(Reader::new(stream, home), mode, options, syncs, report)?;
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
@@ -251,7 +256,7 @@ impl HomeBackend for NatsHome {
         }
         let mut stream = self.find_or_create(mode, &options)?;
         stream.is_served = self.files.is_taken_over();
-        self.open_stream(stream, mode, options, report)
+        self.open_stream(stream, Arc::new(self.clone()), mode, options, report)
     }
 
     fn take_over(&self) -> Result<()> {

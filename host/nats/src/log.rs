@@ -23,14 +23,13 @@ use self::following::Following;
 use crate::{
     Engine, Error, ErrorKind, Mode, Result, Subscription,
     block::records,
-    gap_error,
-    jet_stream::JetStream,
-    lock,
+    gap_error, lock,
     outage::OutageReporter,
+    producers::Producers,
     reader::{Blocks, Bounds, Key, Reader},
     turns::Turns,
     wire::time_of,
-    writer::{Counters, Writer, find_producers},
+    writer::{Counters, Writer},
 };
 
 pub(super) struct NatsLog {
@@ -50,19 +49,19 @@ pub(super) struct NatsLog {
 impl NatsLog {
     /// Opens a log. In read mode, returns `None` if no writer has published the log's first block yet.
     pub(super) fn open(
-        stream: JetStream,
+        reader: Reader,
         mode: Mode,
         mut options: Options,
         syncs: Result<()>,
         report: OutageReporter,
     ) -> Result<Option<Self>> {
-        let member = stream.cluster.member.filter(|_| mode == Mode::Write);
-        let turns = member.map(|member| Turns::new(&stream, member));
+        let member = reader.stream.cluster.member.filter(|_| mode == Mode::Write);
+        let turns = member.map(|member| Turns::new(&reader.stream, member));
         // A buffered record may still lose its offset to another server's.
         if member.is_some() && options.durability == Durability::Buffered {
             options.durability = Durability::Synced;
         }
-        let (reader, counters) = (Arc::new(Reader::new(stream)), Arc::<Counters>::default());
+        let (reader, counters) = (Arc::new(reader), Arc::<Counters>::default());
         let open = || Writer::open(reader.clone(), options.clone(), counters.clone(), report);
         let writer = match mode {
             Mode::Write => Ok(open()?),
@@ -183,7 +182,11 @@ impl Engine for NatsLog {
 
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
         match self.mode {
-            Mode::Read => Ok(find_producers(&self.reader, &self.options)?.producer_last(id)?),
+            Mode::Read => {
+                let found =
+                    Producers::below(self.next_offset()?, None, &self.reader, &self.options)?;
+                Ok(found.sequencer.producer_last(id)?)
+            }
             Mode::Write if self.turns.is_some() => {
                 self.with_writer(|writer| Ok(writer.producers()?.producer_last(id)?))
             }
@@ -241,7 +244,7 @@ impl Engine for NatsLog {
 
     fn truncate_before(&self, offset: Offset) -> Result<()> {
         if self.turns.is_some() {
-            return self.purge_before(offset);
+            return self.remove_before(offset);
         }
         self.change(Durability::Written, |writer| {
             writer.flush()?;
@@ -363,7 +366,7 @@ impl Engine for NatsLog {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.reader.cached_bytes() + self.counters.buffered_bytes.load(SeqCst)
+        self.reader.memory_bytes() + self.counters.buffered_bytes.load(SeqCst)
     }
 
     fn generation(&self) -> u64 {

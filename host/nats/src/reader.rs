@@ -11,22 +11,25 @@ use super::{
     block::{Block, Head, SUBJECT},
     cluster::Fault,
     jet_stream::{JetStream, Message, Status},
-    lock,
+    lock, random,
 };
-use crate::{Error, ErrorKind, Result, scan::READ_BYTES};
+use crate::{Error, ErrorKind, HomeBackend, Result, scan::READ_BYTES};
 
-/// How many heads of the latest reads are cached, so that a scan continues without a search.
+/// How many heads of the latest reads are kept, so that a scan continues without a search.
 const LANDMARKS_MAX: usize = 256;
-/// How many heads that searches have met are cached: 640 KiB at most.
+/// How many heads that searches have met are kept: 640 KiB at most.
 const INDEX_MAX: usize = 8192;
 
 pub(super) struct Reader {
     pub(super) stream: JetStream,
-    cache: Mutex<Cache>,
+    pub(super) home: Arc<dyn HomeBackend>,
+    /// Identifies the log in the connection's cache of blocks.
+    id: u64,
+    seen: Mutex<Seen>,
 }
 
 #[derive(Default)]
-struct Cache {
+struct Seen {
     bounds: Bounds,
     landmarks: VecDeque<Head>,
     /// Sorted by sequence. Grows only where interpolation misses, so a log with even blocks needs none.
@@ -49,19 +52,24 @@ pub(super) struct Bounds {
 }
 
 impl Reader {
-    pub(super) fn new(stream: JetStream) -> Self {
-        let cache = Mutex::default();
-        Self { stream, cache }
+    pub(super) fn new(stream: JetStream, home: Arc<dyn HomeBackend>) -> Self {
+        let (id, seen) = (random(), Mutex::default());
+        Self {
+            stream,
+            home,
+            id,
+            seen,
+        }
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        lock(&self.cache).bounds
+        lock(&self.seen).bounds
     }
 
-    /// Returns the size of the cached blocks and of the index.
-    pub(super) fn cached_bytes(&self) -> u64 {
-        let cache = lock(&self.cache);
-        bytes_of(&cache.recent) + size_of_val(&*cache.index) as u64
+    /// Returns the size of the recent blocks and of the index.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        let seen = lock(&self.seen);
+        bytes_of(&seen.recent) + size_of_val(&*seen.index) as u64
     }
 
     /// Asks the leader where the log begins and ends. The bounds never move back.
@@ -98,7 +106,7 @@ impl Reader {
                     && head.splits == 0
                     && let Ok(block) = Block::of(&[message], head)
                 {
-                    lock(&self.cache).insert(&[block].into());
+                    self.keep(&[block].into());
                 }
                 last = head;
                 break;
@@ -107,7 +115,7 @@ impl Reader {
         if last.sequence > 0 && state.first_seq > first.sequence {
             (_, first) = self.probe(state.first_seq)?.ok_or_else(|| self.emptied())?;
         }
-        let bounds = lock(&self.cache).advance(first, last, state.last_seq);
+        let bounds = lock(&self.seen).advance(first, last, state.last_seq);
         Ok((bounds, status))
     }
 
@@ -122,21 +130,30 @@ impl Reader {
 
     /// Makes these blocks visible to readers. NATS must already have acknowledged them.
     pub(super) fn published(&self, blocks: Vec<Block>) {
-        let mut cache = lock(&self.cache);
-        if let Some(last) = blocks.last() {
-            cache.advance(Head::default(), last.head, 0);
-        }
+        let last = blocks.last().map(|it| it.head).unwrap_or_default();
         if bytes_of(&blocks) <= 2 * READ_BYTES as u64 {
-            cache.insert(&blocks.into());
+            self.keep(&blocks.into());
         }
+        lock(&self.seen).advance(Head::default(), last, 0);
+    }
+
+    fn keep(&self, blocks: &Arc<[Block]>) {
+        self.stream.cluster.cache.insert(self.id, blocks);
+        lock(&self.seen).insert(blocks);
     }
 
     /// Returns about `bytes_max` bytes of consecutive blocks, starting with the block that contains `offset`. Always
     /// returns at least one block.
     pub(super) fn blocks(&self, offset: Offset, bytes_max: usize) -> Result<Blocks> {
         self.bounds().check(offset)?;
-        let recent = Arc::clone(&lock(&self.cache).recent);
+        let recent = Arc::clone(&lock(&self.seen).recent);
         if let Some(blocks) = Blocks::with(recent, offset) {
+            return Ok(blocks);
+        }
+        let bytes_max = bytes_max.min(READ_BYTES);
+        let cached = self.stream.cluster.cache.blocks(self.id, offset, bytes_max);
+        if let Some(blocks) = Blocks::with(cached.into(), offset) {
+            lock(&self.seen).insert(&blocks.all);
             return Ok(blocks);
         }
         let (sequence, probed) = self.find(Key::Offset, offset.0)?;
@@ -151,7 +168,7 @@ impl Reader {
             }
             read => read,
         }?;
-        lock(&self.cache).insert(&blocks.all);
+        self.keep(&blocks.all);
         Ok(blocks)
     }
 
@@ -163,7 +180,7 @@ impl Reader {
         probed: Option<Probed>,
         bytes_max: usize,
     ) -> Vec<Block> {
-        let (end, bytes_max) = (self.bounds().last.sequence, bytes_max.min(READ_BYTES));
+        let end = self.bounds().last.sequence;
         let messages = match probed {
             Some((message, head)) if head.splits > 0 || head.bytes >= bytes_max as u64 => {
                 vec![message]
@@ -254,7 +271,7 @@ impl Reader {
     /// Like [`Reader::search`], but also returns the block's message if the search has downloaded it. Uses
     /// interpolation search, and bisects after two poor guesses.
     fn find(&self, key: Key, value: u64) -> Result<(u64, Option<Probed>)> {
-        let (mut low, mut high) = lock(&self.cache).around(key, value);
+        let (mut low, mut high) = lock(&self.seen).around(key, value);
         if key.of(&low) > value {
             return Ok((low.start(), None));
         }
@@ -292,7 +309,7 @@ impl Reader {
             poor_guesses = if is_poor { poor_guesses + 1 } else { 0 };
         }
         if met.len() > usize::from(found.is_some()) {
-            lock(&self.cache).add_to_index(met);
+            lock(&self.seen).add_to_index(met);
         }
         Ok((end, found.filter(|(_, head)| head.start() == end)))
     }
@@ -334,7 +351,7 @@ fn bytes_of(blocks: &[Block]) -> u64 {
     blocks.iter().map(|it| it.head.bytes).sum()
 }
 
-impl Cache {
+impl Seen {
     fn advance(&mut self, first: Head, last: Head, sequence: u64) -> Bounds {
         let later = |a: Head, b: Head| if a.sequence < b.sequence { b } else { a };
         let bounds = &mut self.bounds;

@@ -8,7 +8,7 @@
 mod joined;
 
 use std::{
-    iter, mem,
+    mem,
     ops::Range,
     sync::{
         Arc,
@@ -28,9 +28,10 @@ use super::{
     cluster::{Fault, WRONG_SEQUENCE},
     jet_stream::{JetStream, Message},
     notices::{Notice, Notices},
-    reader::{Bounds, Key, Reader},
+    producers::Producers,
+    reader::{Bounds, Reader},
 };
-use crate::{Error, ErrorKind, Result, outage::OutageReporter, scan::READ_BYTES};
+use crate::{Error, ErrorKind, Result, outage::OutageReporter};
 
 /// The maximum size of a block with more than one frame. Larger blocks make reads costlier, because every read fetches
 /// a whole block. Smaller blocks make writes costlier, because an unclustered server syncs once per block.
@@ -41,9 +42,6 @@ const BATCH_BYTES_MAX: u64 = 30 << 20;
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 /// A joined server buffers up to this many whole blocks, so that all batches of a push win or lose their race together.
 const JOINED_BLOCKS_MAX: u64 = 256;
-/// How far back from the log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
-const PRODUCERS_BYTES: u64 = 256 << 20;
-const PRODUCERS_FRAMES: u64 = 1_000_000;
 /// How long calls fail immediately after the cluster is found to be unavailable. This keeps queued calls from each
 /// waiting for a timeout.
 const FAIL_FAST: Duration = Duration::from_millis(500);
@@ -178,10 +176,10 @@ impl Writer {
         options: AppendOptions,
     ) -> Result<Range<Offset>> {
         if !options.copied && records.iter().any(|it| it.producer.is_some()) {
-            if self.race.is_some() {
-                self.flush_if_repeated(records)?;
+            match self.race {
+                Some(_) => self.remember_for(records)?,
+                None => drop(self.producers()?),
             }
-            self.producers()?;
         }
         let (next, latest_ms) = (self.end().next, self.end().latest_ms);
         let (offsets, frames) = self.sequencer.encode(records, options, next, latest_ms)?;
@@ -280,7 +278,13 @@ impl Writer {
 
     fn publish(&mut self) -> Result<(), Fault> {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
-        match stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after)) {
+        let answer = stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after));
+        let is_refused = answer.as_ref().is_err_and(|it| it.is(WRONG_SEQUENCE));
+        let refused_in = self.race.as_mut().and_then(|race| {
+            race.refused_in.take_if(|_| !is_refused);
+            race.refused_in
+        });
+        match answer {
             Ok(sequence) if sequence == self.end().sequence => return Ok(()),
             // Fail only if the stream has not grown. Otherwise an earlier attempt may have succeeded and filled the
             // stream.
@@ -292,7 +296,7 @@ impl Writer {
             Ok(_) | Err(Fault::Api(_)) => {}
             Err(fault) => return Err(fault),
         }
-        // A refusal proves nothing: an outdated leader may have sent it, while its successor has stored the messages.
+        // An outdated leader may have sent a refusal, while its successor has stored the messages.
         let is_ours = |found: &Message| self.sent.iter().any(|it| it.header == found.header);
         let last = self.end().sequence;
         match stream.next(after + 1, ">")? {
@@ -303,9 +307,11 @@ impl Writer {
                     block.head.sequence += found.sequence - after;
                 }
             }
-            // If retention has removed the message after `after`, that one may have been ours.
+            // If retention has removed the message after `after`, only the refusals can show that it was not ours.
             Some(found)
-                if !is_ours(&found) && self.race.is_some() && found.sequence == after + 1 =>
+                if !is_ours(&found)
+                    && self.race.is_some()
+                    && (found.sequence == after + 1 || stream.has_led_alone(refused_in)?) =>
             {
                 return Err(lost_race().into());
             }
@@ -380,8 +386,9 @@ impl Writer {
         }
         if !self.knows_producers {
             self.flush()?;
-            let find = |writer: &mut Self| Ok(find_producers(&writer.reader, &writer.options)?);
-            self.sequencer = self.retry(find)?;
+            let end = self.published.next;
+            let find = |it: &mut Self| Ok(Producers::below(end, None, &it.reader, &it.options)?);
+            self.sequencer = self.retry(find)?.sequencer;
             self.knows_producers = true;
         }
         Ok(&self.sequencer)
@@ -403,54 +410,6 @@ fn remove_torn_tail(stream: &JetStream, bounds: Bounds) -> Result<(), Fault> {
         next = message.sequence + 1;
     }
     Ok(())
-}
-
-/// Reads the producers from the end of the log.
-pub(super) fn find_producers(reader: &Reader, options: &Options) -> Result<Sequencer> {
-    let mut sequencer = Sequencer::new(options.clone());
-    let offsets = producers_start(reader)?..reader.bounds().last.next;
-    remember_producers(reader, &mut sequencer, offsets)?;
-    Ok(sequencer)
-}
-
-/// Returns the offset from which the log's producers are searched.
-fn producers_start(reader: &Reader) -> Result<Offset> {
-    let last = reader.bounds().last;
-    let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
-    let by_bytes = back(Key::Bytes, last.total_bytes, PRODUCERS_BYTES)?;
-    Ok(by_bytes.max(back(Key::Frames, last.total_frames, PRODUCERS_FRAMES)?))
-}
-
-/// Passes the records of whole blocks to the sequencer. Damaged and removed records are skipped.
-fn remember_producers(
-    reader: &Reader,
-    sequencer: &mut Sequencer,
-    offsets: Range<Offset>,
-) -> Result<()> {
-    let (
-        Range {
-            start: mut next,
-            end,
-        },
-        mut failure,
-    ) = (offsets, None);
-    let read = iter::from_fn(|| {
-        let mut found = Vec::new();
-        match (next < end).then(|| reader.blocks(next, READ_BYTES))? {
-            Ok(blocks) => {
-                for block in blocks.iter().take_while(|it| it.head.first < end) {
-                    found.extend(records(&block.frames));
-                    next = block.head.next;
-                }
-            }
-            Err(error) if error.kind() == ErrorKind::Corrupt => next = next.next(),
-            Err(_) if next < reader.bounds().first.first => next = reader.bounds().first.first,
-            Err(error) => (next, failure) = (end, Some(error)),
-        }
-        Some(found)
-    });
-    sequencer.remember(read.flatten());
-    failure.map_or(Ok(()), Err)
 }
 
 /// Fails if NATS cannot store these frames together. Returns their size in bytes.

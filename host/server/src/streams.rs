@@ -52,7 +52,7 @@ use self::{
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
-    served::{Journal, JournalLimits, READERS_FILE},
+    served::{Cursor, Journal, JournalLimits, READERS_FILE},
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -402,14 +402,18 @@ impl Streams {
             .cloned()
     }
 
-    pub(crate) fn delete(&self, name: &str) -> Outcome<()> {
+    /// Deletes a stream. With `ends`, only if it ends at one of them.
+    pub(crate) fn delete(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
         if self.is_joined() {
-            return self.delete_joined(name);
+            return self.delete_joined(name, ends);
         }
         self.change(|| {
             let found = self.named().get(name).cloned();
             match (self.get(name), found) {
                 (Ok(stream), _) | (Err(ServerError::Busy), Some(stream)) => {
+                    if ends.is_some() && !stream.is_leaving() {
+                        stream.log().begin_deletion_at(ends)?;
+                    }
                     self.with_space(|| self.remove(&stream))
                 }
                 (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {

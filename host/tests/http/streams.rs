@@ -1,6 +1,10 @@
 //! What requests can do with any log of a server: whole records, readers with names, retention, and removal.
 
-use std::{path::Path, sync::Arc};
+use std::{
+    path::Path,
+    sync::{Arc, Barrier},
+    thread,
+};
 
 use axum::http::StatusCode;
 use proglog::Options;
@@ -26,6 +30,7 @@ on_both_engines!(
     a_gap_at_the_end_moves_the_end_of_a_stream,
     the_last_message_of_a_closed_stream_is_found_after_a_restart,
     reading_goes_on_after_a_segment,
+    a_conditional_deletion_removes_no_append_that_came_first,
     metrics_count_and_time_the_appends_of_all_logs,
 );
 
@@ -104,6 +109,27 @@ fn app(server: &Server, streams: &Arc<Streams>) -> axum::Router {
 }
 
 const TEXT: (&str, &str) = ("content-type", "text/plain");
+
+fn a_conditional_deletion_removes_no_append_that_came_first(engine: &str) {
+    let (logs, start) = (Logs::new(engine, StreamLimits::default()), Barrier::new(2));
+    let ask = |method| {
+        start.wait();
+        logs.ask(method, "/v1/stream/a", &[TEXT, ("if-match", "0_1")], "x")
+            .0
+    };
+    for _ in 0..50 {
+        logs.ask("DELETE", "/v1/stream/a", &[], "");
+        logs.ask("PUT", "/v1/stream/a", &[TEXT], "first");
+        let statuses = thread::scope(|scope| {
+            let racing = ["POST", "DELETE"].map(|method| scope.spawn(move || ask(method)));
+            racing.map(|it| it.join().unwrap())
+        });
+        assert!(
+            matches!(statuses, [204, 412] | [404 | 503, 204]),
+            "{statuses:?}"
+        );
+    }
+}
 
 fn records_are_appended_together_and_read_from_where_one_wants(engine: &str) {
     let logs = Logs::new(engine, StreamLimits::default());

@@ -16,6 +16,8 @@ pub struct Row {
     pub descriptors_max: Option<u32>,
     /// Whether each client is a user, and sends her JWT with each request.
     pub has_jwts: bool,
+    /// Whether proglog may keep the blocks of logs on NATS in memory.
+    pub has_cache: bool,
     pub lines: Vec<Line>,
 }
 
@@ -85,11 +87,15 @@ pub fn of_nats() -> Vec<Row> {
     use Figure::*;
     let all = &[Native, OnNats(1), OnNats(3), Nats(1), Nats(3)];
     let joined = &[OnNats(1), Joined(1), Joined(3)];
+    let readers = &[&all[..], &[Joined(1)]].concat();
+    let uncached = |row| Row { has_cache: false, ..row };
     vec![
         row("append-1", 1, Work::AppendRecords, all, &[("appends a second: 1 client", Rate, Goal::None)]),
         row("append-64", 64, Work::AppendRecords, all, &[("appends a second: 64 clients", Rate, Goal::None)]),
-        row("read-1", 1, Work::ReadRecords, all, &[("random reads a second: 1 client", Rate, Goal::None)]),
-        row("read-64", 64, Work::ReadRecords, all, &[("random reads a second: 64 clients", Rate, Goal::None)]),
+        row("read-1", 1, Work::ReadRecords, readers, &[("random reads a second: 1 client", Rate, Goal::None)]),
+        row("read-64", 64, Work::ReadRecords, readers, &[("random reads a second: 64 clients", Rate, Goal::None)]),
+        uncached(row("read-uncached-1", 1, Work::ReadRecords, all, &[("the same without the cache: 1 client", Rate, Goal::None)])),
+        uncached(row("read-uncached-64", 64, Work::ReadRecords, all, &[("the same without the cache: 64 clients", Rate, Goal::None)])),
         row("logs", 64, Work::AppendBesideLogs { logs: 1000 }, &[OnNats(1), OnNats(3)], &[
             ("a node's memory for each of 1,000 logs, KiB", NodeKib, Goal::None),
             ("time to create each, ms", CreationMs, Goal::None),
@@ -133,6 +139,7 @@ fn row(
         subjects: subjects.to_vec(),
         descriptors_max: None,
         has_jwts: false,
+        has_cache: true,
         lines: lines.iter().map(line).collect(),
     }
 }

@@ -70,6 +70,7 @@ pub struct Server {
     program: PathBuf,
     descriptors_max: Option<u32>,
     has_jwts: bool,
+    has_cache: bool,
     /// Empty for NATS alone, and after a stop.
     processes: Vec<Process>,
     pub nodes: Vec<Process>,
@@ -90,6 +91,7 @@ impl Server {
             },
             descriptors_max: row.descriptors_max,
             has_jwts: row.has_jwts,
+            has_cache: row.has_cache,
             processes: Vec::new(),
             nodes: Vec::new(),
             directory: Directory::create(arguments.directory.join(format!("bench-server-{port}")))?,
@@ -141,6 +143,9 @@ impl Server {
             }
             _ => &mut command,
         };
+        if !self.has_cache {
+            command.env("PROGLOG_NATS_CACHE_BYTES", "0");
+        }
         if self.has_jwts {
             let file = self.directory.0.join("secret");
             fs::write(&file, jwt::SECRET)?;

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use proglog::{NewRecord, Offset, Options};
 use proglog_host::{Engine, ErrorKind, Home, Mode, NatsCluster};
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     nodes::{Nodes, SYNCED, wait_until},
@@ -107,17 +107,51 @@ fn read_at_random(log: &dyn Engine, reads: usize) {
 }
 
 #[test]
-fn a_random_read_takes_one_request() {
+fn a_random_read_takes_one_request_unless_its_block_is_cached() {
     let nodes = Nodes::start(1, SYNCED);
     fill(&nodes.home("log"), 600);
-    let log = nodes.home("log").open(Mode::Read, Options::new()).unwrap();
-    read_at_random(&*log, 1000);
-    let mut observer = Observer::of(&nodes, "$JS.API.>");
-    read_at_random(&*log, 1000);
-    let requests = observer.subjects().len();
-    println!("{requests} requests for 1000 reads");
-    // On a busy machine, late requests are repeated.
-    assert!((900..1700).contains(&requests));
+    // The log has about 800 kB. On a busy machine, late requests are repeated.
+    for (cache_bytes, expected) in [(0, 900..1700), (200_000, 600..1700), (2_000_000, 0..1)] {
+        let mut options = nodes.options();
+        options.cache_bytes = cache_bytes;
+        let home = Home::nats(&NatsCluster::connect(&nodes.url(), options).unwrap(), "log");
+        let log = home.unwrap().open(Mode::Read, Options::new()).unwrap();
+        read_at_random(&*log, 1000);
+        for offset in (0..log.next_offset().unwrap().0).map(Offset) {
+            assert_eq!(log.read(offset).unwrap().offset(), offset);
+        }
+        let mut observer = Observer::of(&nodes, "$JS.API.>");
+        read_at_random(&*log, 1000);
+        let requests = observer.subjects().len();
+        assert!(expected.contains(&requests), "{cache_bytes}: {requests}");
+    }
+}
+
+#[test]
+fn the_cache_has_appended_records_but_no_removed_ones_and_none_of_another_log() {
+    let nodes = Nodes::start(1, SYNCED);
+    let server = Served::start(&nodes, "--dir shop");
+    let mut observer = Observer::of(&nodes, "$JS.API.DIRECT.>");
+    for (name, first) in [("s", 0), ("t", 10), ("s", 20)] {
+        let (stream, values) = (
+            format!("/v1/stream/{name}"),
+            Vec::from_iter(first..first + 5),
+        );
+        server.ask(&format!("DELETE {stream}"), &[], "");
+        server.ok(&format!("PUT {stream}"), "");
+        (values.iter()).for_each(|it| drop(server.ok(&format!("POST {stream}"), &it.to_string())));
+        observer.subjects();
+        assert_eq!(
+            server.ok(&format!("GET {stream}"), ""),
+            json!(values).to_string()
+        );
+        assert_eq!(observer.subjects(), [""; 0]);
+        server.ok(&format!("DELETE /v1/records/{name}?before=3"), "");
+        assert_eq!(
+            server.ask(&format!("GET {stream}?offset=0_2"), &[], "").0,
+            410
+        );
+    }
 }
 
 #[test]
@@ -126,6 +160,7 @@ fn replicas_answer_while_a_node_hangs_and_creation_names_a_node_that_is_away() {
     let mut options = nodes.options();
     options.timeout = Duration::from_secs(150);
     let first = nodes.url().split(',').next().unwrap().to_owned();
+    options.cache_bytes = 0;
     let home = Home::nats(&NatsCluster::connect(&first, options).unwrap(), "log").unwrap();
     fill(&home, 50);
     nodes.make_leader("log", 0);
@@ -206,11 +241,11 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     server.ok("PUT /v1/stream/old", "");
     let refusal =
         r#"{"error":{"code":400,"err_code":10071,"description":"wrong last sequence: 1"}}"#;
-    let _of_log = Observer::answering(&nodes, "proglog.log.>", move |_| Some(refusal));
+    let _of_log = Observer::answering(&nodes, "proglog.log.>", move |_, _| Some(refusal.into()));
     // Each creation writes the file twice: its placeholder, and then the configuration.
     let mut seen = HashSet::new();
-    let _of_files = Observer::answering(&nodes, "proglog.files.>", move |subject| {
-        Some(refusal).filter(|_| !seen.insert(subject.to_owned()))
+    let _of_files = Observer::answering(&nodes, "proglog.files.>", move |subject, _| {
+        Some(refusal.into()).filter(|_| !seen.insert(subject.to_owned()))
     });
     let values = Vec::from_iter(0..30);
     for value in &values {
@@ -221,6 +256,40 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     }
     let read = server.ok("GET /v1/stream/old", "");
     assert_eq!(read, json!(values).to_string());
+}
+
+/// While a node is away, it may be an earlier leader that answers reads from its own store.
+#[test]
+fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
+    let mut nodes = Nodes::start(3, SYNCED);
+    let words = format!(
+        "--dir shop --join --nats-timeout 150s --nats-url nats://127.0.0.1:{}",
+        nodes.0[0].port
+    );
+    let server = Served::start(&nodes, &words);
+    let store = |reader| server.ok(&format!("PUT /v1/readers/{reader}"), r#"{"offset":0}"#);
+    store(0);
+    let file = "proglog.files.shop.shop.readers%2Ejson.0";
+    let mut old = json!(null);
+    wait_until("the file is read", || {
+        old = nodes.api("MSG.GET", "files.shop", &json!({"last_by_subj": file}));
+        old["message"].is_object()
+    });
+    // Begin a term without the third node. The observer is then closer to the server than the leader is.
+    nodes.make_leader("shop", 0);
+    nodes.make_leader("files.shop", 0);
+    nodes.0[2].stop();
+    nodes.make_leader("files.shop", 1);
+    let mut rng = Rng::with_seed(1);
+    let _outdated = Observer::answering(&nodes, "$JS.API.STREAM.MSG.GET.>", move |_, request| {
+        let is_of_file = String::from_utf8_lossy(request).contains(file);
+        (is_of_file && rng.bool()).then(|| old.to_string())
+    });
+    for reader in 1..30 {
+        store(reader);
+        let info: Value = serde_json::from_str(&server.ok("GET /v1/info", "")).unwrap();
+        assert_eq!(info["readers"].as_array().unwrap().len(), reader + 1);
+    }
 }
 
 /// The client of NATS trusts only the system's authorities, and Debian's small image has none.

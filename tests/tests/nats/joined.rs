@@ -2,6 +2,7 @@
 
 mod compared;
 mod races;
+mod removed;
 
 use std::{
     fs,
@@ -328,6 +329,29 @@ fn all_servers_know_the_redacted_offsets_of_a_mirrored_stream() {
     for (server, name) in [(a, "s"), (b, "s"), (a, "fork")] {
         assert_eq!(redacted(server, name), json!([[1, 1]]), "{name}");
     }
+}
+
+#[test]
+fn a_server_without_the_earlier_parts_of_a_batch_says_that_another_may_have_them() {
+    let nodes = Nodes::start(1, SYNCED);
+    let [a, b] = &join(&nodes, "");
+    let all = frames_of(0..1, |_| "x".repeat(3000));
+    let send = |server: &Served, part: Range<usize>| {
+        let content_type = format!(
+            "application/octet-stream;part=0.{}.{}",
+            part.start,
+            all.len()
+        );
+        let headers = [("content-type", &*content_type)];
+        let answer = server.exchange("POST /producers/YQ/records", &headers, &all[part]);
+        serde_json::from_str::<Value>(answer.body()).unwrap()
+    };
+    assert_eq!(send(a, 0..2000)["received"], 2000);
+    assert_eq!(
+        send(b, 2000..all.len()),
+        json!({"received": 0, "joined": true})
+    );
+    assert_eq!(send(a, 2000..all.len())["appended"], 1);
 }
 
 #[test]

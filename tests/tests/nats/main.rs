@@ -10,6 +10,7 @@ mod mirror;
 mod nodes;
 mod observer;
 mod refusals;
+mod released;
 mod served;
 mod summaries;
 mod vectors;

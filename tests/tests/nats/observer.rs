@@ -1,7 +1,7 @@
 //! Watches subjects on the first node, as `nats sub` does.
 
 use std::{
-    io::{BufRead, BufReader, Read, Write, copy, sink},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
     sync::mpsc::{Receiver, channel},
     thread,
@@ -17,14 +17,14 @@ pub(crate) struct Observer {
 
 impl Observer {
     pub(crate) fn of(nodes: &Nodes, subjects: &str) -> Self {
-        Self::answering(nodes, subjects, |_| None)
+        Self::answering(nodes, subjects, |_, _| None)
     }
 
-    /// Also answers each request for whose subject `answer` returns something.
+    /// Also answers each request for whose subject and payload `answer` returns something.
     pub(crate) fn answering(
         nodes: &Nodes,
         subjects: &str,
-        mut answer: impl FnMut(&str) -> Option<&'static str> + Send + 'static,
+        mut answer: impl FnMut(&str, &[u8]) -> Option<String> + Send + 'static,
     ) -> Self {
         let mut socket = TcpStream::connect(("127.0.0.1", nodes.0[0].port)).unwrap();
         socket.set_nodelay(true).unwrap();
@@ -40,12 +40,12 @@ impl Observer {
                 input.read_line(&mut line).ok().filter(|&bytes| bytes > 0)?;
                 match Vec::from_iter(line.split_whitespace())[..] {
                     ["MSG", subject, _, ref inbox @ .., bytes] => {
-                        if let ([inbox], Some(text)) = (inbox, answer(subject)) {
+                        let mut payload = vec![0; bytes.parse().ok()?];
+                        input.read_exact(&mut payload).ok()?;
+                        if let ([inbox], Some(text)) = (inbox, answer(subject, &payload)) {
                             let reply = format!("PUB {inbox} {}\r\n{text}\r\n", text.len());
                             input.get_mut().write_all(reply.as_bytes()).ok()?;
                         }
-                        let mut payload = (&mut input).take(bytes.parse().ok()?);
-                        copy(&mut payload, &mut sink()).ok()?;
                         report.send(Some(subject.to_owned())).ok()?;
                     }
                     ["PONG"] => report.send(None).ok()?,

@@ -15,7 +15,7 @@ use crate::nodes::Nodes;
 
 pub(crate) struct Served {
     pub(crate) process: Running,
-    url: String,
+    pub(crate) url: String,
     agent: Agent,
 }
 

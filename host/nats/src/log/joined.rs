@@ -10,11 +10,12 @@ use proglog_engine::joined::{JoinedLog, Mark, Tip};
 
 use super::NatsLog;
 use crate::{
-    Result,
+    ErrorKind, Result,
     block::Block,
     cluster::WRONG_SEQUENCE,
     lock,
     notices::{Notice, Notices},
+    producers::Producers,
     reader::{Bounds, Key},
     wire::time_of,
     writer::Writer,
@@ -29,13 +30,29 @@ impl NatsLog {
         self.reader.stream.cluster.retry(|| self.reader.refresh())
     }
 
-    /// Removes the blocks below an offset. This does not involve the writer, which may be behind or in mid-turn.
-    pub(super) fn purge_before(&self, offset: Offset) -> Result<()> {
-        let (reader, stream) = (&self.reader, &self.reader.stream);
+    /// Stores the producers of the blocks below an offset, and removes those blocks. This does not involve the writer,
+    /// which may be behind or in mid-turn.
+    pub(super) fn remove_before(&self, offset: Offset) -> Result<()> {
+        let reader = &self.reader;
         if offset <= reader.bounds().first.first {
             return Ok(());
         }
-        let mut bounds = self.refreshed()?;
+        let bounds = self.refreshed()?;
+        if offset > bounds.last.next {
+            return bounds.check(offset);
+        }
+        let kept = reader.first_above(Key::Offset, offset.0)?;
+        if kept > bounds.first.first {
+            Producers::below(kept, None, reader, &self.options)?.store(reader)?;
+            self.purge_before(kept)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the blocks below the offset of a block, or below the log's end.
+    fn purge_before(&self, offset: Offset) -> Result<()> {
+        let (reader, stream) = (&self.reader, &self.reader.stream);
+        let mut bounds = reader.bounds();
         let last = bounds.last;
         if offset == last.next && last.first < offset && bounds.sequence == last.sequence {
             // Purge first: a full stream has no space for the marker block.
@@ -55,7 +72,6 @@ impl NatsLog {
             let kept = if offset == bounds.last.next {
                 bounds.last.start()
             } else {
-                bounds.check(offset)?;
                 reader.search(Key::Offset, offset.0)?
             };
             stream.purge(kept, None)?;
@@ -83,6 +99,7 @@ impl JoinedLog for NatsLog {
             version: bounds.sequence,
             idle: changed.map_or(Duration::ZERO, |it| now.saturating_sub(it)),
             now_ms: u64::try_from(now.as_millis()).unwrap_or(0),
+            reloads: bounds.last.reloads,
             has_ended: bounds.last.is_end,
         })
     }
@@ -115,6 +132,18 @@ impl JoinedLog for NatsLog {
     }
 
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
-        self.with_writer(|writer| writer.mark(mark, version))
+        let store = || self.with_writer(|writer| writer.mark(mark, version));
+        match store() {
+            // A deletion must work on a full log, because it is the way to make room.
+            Err(error)
+                if error.kind() == ErrorKind::Full && (mark, version) == (Mark::End, None) =>
+            {
+                // Ignore errors: there may be no room for the block that takes the records' place.
+                let _ = self.purge_before(self.published());
+                self.catch_up()?;
+                store()
+            }
+            stored => stored,
+        }
     }
 }

@@ -1,13 +1,17 @@
 //! The writer of a joined server. It has no claim, and expects to lose races.
 
+use std::{mem, sync::atomic::Ordering::SeqCst};
+
 use proglog::{NewRecord, Offset, Sequencer};
 use proglog_engine::joined::{Mark, is_lost_race, lost_race};
 
-use super::{PRODUCERS_FRAMES, Writer, producers_start, remember_producers, remove_torn_tail};
+use super::{Writer, remove_torn_tail};
 use crate::{
     Error, ErrorKind, Result,
     block::{Block, Head, records},
     cluster::{Fault, NO_RESPONDERS},
+    jet_stream::Term,
+    producers::Producers,
 };
 
 #[derive(Default)]
@@ -18,6 +22,8 @@ pub(super) struct Race {
     is_confirmed: bool,
     /// Whether an attempt to publish the buffered blocks has had no answer.
     pub(super) is_in_doubt: bool,
+    /// The term that was settled before the first of those attempts, as long as all of them were refused.
+    pub(super) refused_in: Option<Term>,
     /// Whether the stream may end with a part of a batch.
     is_torn: bool,
     /// The sequencer knows the producers below this offset, and no buffered ones: it could not forget those again.
@@ -61,6 +67,10 @@ impl Writer {
         let bounds = self.reader.bounds();
         if self.buffered.is_empty() && bounds.sequence > self.published.sequence {
             self.race().is_torn = bounds.sequence > bounds.last.sequence;
+            let must_reload = bounds.last.reloads != self.published.reloads;
+            self.counters
+                .generation
+                .fetch_add(must_reload.into(), SeqCst);
             self.published = Head {
                 sequence: bounds.sequence,
                 ..bounds.last
@@ -91,6 +101,7 @@ impl Writer {
         }
         let mut block = Block::after(self.published);
         block.head.is_end = mark == Mark::End;
+        block.head.reloads = (block.head.reloads).wrapping_add((mark == Mark::Reload).into());
         self.buffered.push(block);
         self.flush()
     }
@@ -102,6 +113,7 @@ impl Writer {
             return Err(Error::new(ErrorKind::NotFound, "the log was deleted"));
         }
         self.race().is_in_doubt = false;
+        self.race().refused_in = self.reader.stream.settled_term();
         let published = self.retry(Self::attempt_to_publish);
         let (first, next) = (self.published.next, self.end().next);
         match published {
@@ -143,8 +155,21 @@ impl Writer {
         published
     }
 
+    /// Lets the sequencer know all records that `batch` may repeat.
+    pub(super) fn remember_for(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
+        self.flush_if_repeated(batch)?;
+        self.remember_published()?;
+        // Another server has appended later records, and removed them already.
+        if Some(self.published.next) < self.race().remembered {
+            self.race().is_lost = true;
+            self.discard_buffered();
+            return Err(lost_race());
+        }
+        Ok(())
+    }
+
     /// Publishes the buffered records if `batch` may repeat some of them, so that the sequencer learns of those.
-    pub(super) fn flush_if_repeated(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
+    fn flush_if_repeated(&mut self, batch: &[NewRecord<'_>]) -> Result<()> {
         let Some(new) = batch.iter().find_map(|it| it.producer) else {
             return Ok(());
         };
@@ -162,18 +187,12 @@ impl Writer {
 
     /// Lets the sequencer read the published records that it has not seen.
     pub(crate) fn remember_published(&mut self) -> Result<&Sequencer> {
-        let (known, end) = (self.race().remembered, self.published.next);
-        if known != Some(end) {
-            self.race().remembered = None;
-            let from = match known.filter(|it| it.plus(PRODUCERS_FRAMES) >= end) {
-                Some(known) => known,
-                None => {
-                    self.sequencer = Sequencer::new(self.options.clone());
-                    producers_start(&self.reader)?
-                }
-            };
-            remember_producers(&self.reader, &mut self.sequencer, from..end)?;
-            self.race().remembered = Some(end);
+        let end = self.published.next;
+        if self.race().remembered != Some(end) {
+            let sequencer = mem::replace(&mut self.sequencer, Sequencer::new(self.options.clone()));
+            let known = (self.race().remembered.take()).map(|end| Producers { sequencer, end });
+            let found = Producers::below(end, known, &self.reader, &self.options)?;
+            (self.sequencer, self.race().remembered) = (found.sequencer, Some(found.end));
         }
         Ok(&self.sequencer)
     }

@@ -24,7 +24,7 @@ use self::request::{create_request, cursor_bytes};
 pub(super) use self::{
     append::append,
     broadcast::Groups,
-    cache::expected_end,
+    cache::expected_ends,
     follow::{follow, follow_listed},
     read::read,
     request::{cursor_text, parse_cursor},
@@ -136,17 +136,9 @@ fn check_reserved(call: &Call) -> Outcome<()> {
 
 pub(super) async fn delete(call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
-    if let Ok(stream) = call.stream()
-        && let Some(expected) = cache::expected_end(&call.head.headers, &stream)?
-    {
-        let bounds = stream.log().bounds().await?;
-        if !cache::is_end(&bounds, expected) {
-            let next = bounds.lives.cursor(bounds.end());
-            return Err(ServerError::NotAtEnd { next });
-        }
-    }
+    let ends = expected_ends(&call.head.headers)?;
     let name = call.param("name").to_owned();
-    call.with_streams(move |streams| streams.delete(&name))
+    call.with_streams(move |streams| streams.delete(&name, ends.as_deref()))
         .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

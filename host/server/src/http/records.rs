@@ -433,7 +433,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let ((effects, redacted, summary), _memory) = call.parse(body, true, parse).await?;
     let (log, _) = call.log()?;
     log.call(move |_| {
-        stream.adopt_effects(effects, &redacted)?;
+        stream.adopt_effects(&effects, &redacted)?;
         summary.map_or(Ok(()), |(offset, bytes)| {
             stream.adopt_summary(offset, &bytes)
         })

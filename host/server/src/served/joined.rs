@@ -8,7 +8,7 @@ use std::{
     mem,
     sync::{
         Arc, Mutex, Weak,
-        atomic::{AtomicBool, AtomicU8, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering::SeqCst},
     },
     time::{Duration, Instant},
 };
@@ -20,7 +20,7 @@ use proglog_engine::{
 use tokio::{runtime::Handle, sync::Notify, time::timeout};
 
 use super::{
-    Appended, ServedLog,
+    Appended, Cursor, ServedLog,
     writer::{Job, Writer, reopened},
 };
 use crate::{
@@ -42,6 +42,8 @@ pub(super) struct Joined {
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// See [`Policy::use_step`](super::Policy::use_step).
     use_step: Option<Duration>,
+    /// The [`Tip::reloads`] that readers have seen the effects of.
+    reloads: AtomicU16,
     has_keeper: AtomicBool,
     news: Arc<News>,
 }
@@ -58,6 +60,7 @@ impl Joined {
         Box::new(Self {
             looked: Mutex::default(),
             use_step,
+            reloads: AtomicU16::new(0),
             has_keeper: AtomicBool::new(false),
             news: Arc::new(News { unread, arrived }),
         })
@@ -105,8 +108,9 @@ impl ServedLog {
                 self.mark_deleted();
             } else if is_deleted {
                 return Err(ServerError::NoSuchStream);
-            } else if with_metadata || !is_current {
+            } else if with_metadata || !is_current || joined.reloads.load(SeqCst) != tip.reloads {
                 self.follow(&mut lock(&self.writer))?;
+                joined.reloads.store(tip.reloads, SeqCst);
             }
             Ok(tip)
         };
@@ -215,27 +219,25 @@ impl ServedLog {
 
     /// Stores a mark in the log. With a `version`, fails as a lost race unless that is still the log's.
     pub(crate) fn mark(&self, mark: Mark, version: Option<u64>) -> Outcome<()> {
+        self.mark_at(None, mark, version)
+    }
+
+    /// Like [`ServedLog::mark`]. With `ends`, fails unless the log ends at one of them.
+    pub(crate) fn mark_at(
+        &self,
+        ends: Option<&[Cursor]>,
+        mark: Mark,
+        version: Option<u64>,
+    ) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         if writer.is_deleted {
             return Err(self.gone());
         }
         self.in_turn(writer, |writer| {
+            self.check_end(writer, ends)?;
             let open = self.ready(writer)?;
             let log = open.engine().joined().ok_or(ServerError::Bug)?;
-            match log.mark(mark, version) {
-                // A deletion must work on a full log, because it is the way to make room.
-                Err(error)
-                    if error.kind() == ErrorKind::Full
-                        && mark == Mark::End
-                        && version.is_none() =>
-                {
-                    // Ignore errors: there may be no room for the block that takes the records' place.
-                    let _ = open.engine().truncate_before(log.published());
-                    log.catch_up()?;
-                    Ok(log.mark(mark, None)?)
-                }
-                marked => Ok(marked?),
-            }
+            Ok(log.mark(mark, version)?)
         })
     }
 

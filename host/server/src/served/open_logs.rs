@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{ServedLog, policy::NoPolicy, writer::Writer};
+use super::{Cursor, ServedLog, policy::NoPolicy, writer::Writer};
 use crate::{
     Engine, Outcome, Result, ServerError,
     blocking::{self, WAIT_MAX},
@@ -123,6 +123,28 @@ impl ServedLog {
     /// Refuses all later appends, because the log is about to be deleted.
     pub(crate) fn begin_deletion(&self) {
         lock(&self.writer).is_deleted = true;
+    }
+
+    /// Like [`ServedLog::begin_deletion`], but fails if the log does not end at one of these cursors.
+    pub(crate) fn begin_deletion_at(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        self.check_end(writer, ends)?;
+        writer.is_deleted = true;
+        Ok(())
+    }
+
+    pub(super) fn check_end(&self, writer: &mut Writer, ends: Option<&[Cursor]>) -> Outcome<()> {
+        let Some(ends) = ends else { return Ok(()) };
+        if self.known_bounds().is_none() {
+            self.ready(writer)?;
+        }
+        let bounds = &self.view.borrow().bounds;
+        match (ends.iter()).any(|&it| it.offset == bounds.end() && bounds.lives.has(it)) {
+            true => Ok(()),
+            false => Err(ServerError::NotAtEnd {
+                next: bounds.lives.cursor(bounds.end()),
+            }),
+        }
     }
 
     /// Wakes waiting requests, and refuses all later appends and reads. Records can still be redacted.

@@ -30,8 +30,8 @@ const PREPARATIONS_MAX: u8 = 2;
 pub(crate) struct Append {
     pub(crate) records: Vec<PostedRecord>,
     pub(crate) options: AppendOptions,
-    /// If set, the append fails unless the stream currently ends at this cursor.
-    pub(crate) expected_end: Option<Cursor>,
+    /// If set, the append fails unless the stream currently ends at one of these cursors.
+    pub(crate) expected_ends: Option<Vec<Cursor>>,
     /// If set, the append fails with `ProducerGap` unless the last sequence of the records' source is in this range.
     pub(crate) expected_sequence: Option<Range<Option<u64>>>,
 }

@@ -5,9 +5,10 @@
 
 mod joined;
 
-use std::ops::Range;
+use std::{ops::Range, time::Instant};
 
 use proglog::Offset;
+use proglog_engine::joined::{Mark, lost_race};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -21,6 +22,7 @@ use super::{
 use crate::{
     Engine, ErrorKind, Home, Outcome, Result, ServerError,
     access::sha256,
+    home::until_won,
     metrics::METRICS,
     served::{Change, OffsetRange, Redacted, flush, sound_records},
 };
@@ -307,36 +309,37 @@ impl Stream {
 
     /// Stores the effects of the source's removed records, and its redacted offsets, in this copy of the stream. Ignores
     /// those at offsets where the copy has a record.
-    pub(crate) fn adopt_effects(
-        &self,
-        mut effects: Vec<Effect>,
-        redacted: &Redacted,
-    ) -> Outcome<()> {
-        if self.file.home.is_joined() {
-            let message = "servers with --join cannot import the state of removed records; import through a single server";
-            let error = ServerError::protocol(501, "unsupported", message);
-            return (effects.iter().find(|it| !it.is_none())).map_or(Ok(()), |_| Err(error));
-        }
+    pub(crate) fn adopt_effects(&self, effects: &[Effect], redacted: &Redacted) -> Outcome<()> {
+        let (log, home, own) = (self.log(), &self.file.home, self.file.get().own_start());
         let adopt = |engine: &dyn Engine| {
-            let (home, own, next) = (
-                &self.file.home,
-                self.file.get().own_start(),
-                engine.next_offset()?,
-            );
-            effects.retain(|it| {
+            let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
+            let is_wanted = |it: &&Effect| {
                 (own..next).contains(&it.offset) && !it.is_none() && is_absent(engine, it.offset)
-            });
+            };
+            let effects = Vec::from_iter(effects.iter().filter(is_wanted).cloned());
             if let Err(error) = self.check_room_for_effects(engine, &effects) {
                 return Ok(Err(error));
             }
-            let (lowest, mut redacted) = (engine.lowest_offset()?, Vec::from(redacted.clone()));
+            let mut redacted = Vec::from(redacted.clone());
             redacted.retain(|&it| has_no_record(engine, lowest, it));
-            let mut checkpoint = Checkpoint::load(engine, home, own, effects)?;
+            let loaded = Checkpoint::load(engine, home, own, effects);
+            // Another server has removed records that the replay needs.
+            if engine.lowest_offset()? != lowest {
+                return Err(lost_race());
+            }
+            let mut checkpoint = loaded?;
             checkpoint.redacted.add(&redacted);
             checkpoint.store(engine, home).map(Ok)
         };
-        let adopted = self.log().mutate(Change::ReplaceState, adopt)?;
-        adopted.unwrap_or(Ok(()))
+        until_won(|| {
+            let tip = log
+                .is_joined()
+                .then(|| log.confirm(Instant::now(), false))
+                .transpose()?;
+            log.mutate(Change::ReplaceState, adopt)?.transpose()?;
+            // A server that has appended meanwhile may write a later checkpoint without the effects.
+            tip.map_or(Ok(()), |tip| log.mark(Mark::Reload, Some(tip.version)))
+        })
     }
 
     /// Fails unless the stream and its owner have room for more effects.

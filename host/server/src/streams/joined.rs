@@ -25,6 +25,7 @@ use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},
     lock,
+    served::Cursor,
 };
 
 /// How long a stream's log must be absent to count as lost. NATS may list a new log late, and a concurrent request may
@@ -125,14 +126,14 @@ impl Streams {
         self.finish_removal(stream)
     }
 
-    pub(super) fn delete_joined(&self, name: &str) -> Outcome<()> {
+    pub(super) fn delete_joined(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
         until_won(|| {
             match self
                 .confirm(name, Need::end())
                 .and_then(|()| self.get(name))
             {
                 Ok(stream) => {
-                    match stream.log().mark(Mark::End, None) {
+                    match stream.log().mark_at(ends, Mark::End, None) {
                         Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                         marked => marked?,
                     }

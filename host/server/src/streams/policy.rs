@@ -466,10 +466,8 @@ impl Policy for StreamPolicy {
                 ..self.answer(end..end, &effect)
             }));
         }
-        if request
-            .expected_end
-            .is_some_and(|it| it.offset != self.next || !self.lives.has(it))
-        {
+        let is_end = |it: &Cursor| it.offset == self.next && self.lives.has(*it);
+        if (request.expected_ends.as_ref()).is_some_and(|it| !it.iter().any(is_end)) {
             return Err(ServerError::NotAtEnd { next: self.end() });
         }
         // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the

@@ -43,6 +43,13 @@ impl EngineArgs {
         }
     }
 
+    /// Returns these options, with a default for `--nats-cache-bytes`.
+    pub(crate) fn with_cache(&self, bytes: u64) -> Self {
+        let mut this = self.clone();
+        this.nats.nats_cache_bytes.get_or_insert(bytes);
+        this
+    }
+
     /// Returns whether the argument names a log on NATS.
     pub(crate) fn is_nats(&self, log: &Path) -> bool {
         log.to_str().and_then(split_url).is_some()

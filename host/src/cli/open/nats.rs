@@ -34,6 +34,9 @@ pub(crate) struct NatsArgs {
     /// Size at which a new log refuses appends; 0 for no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     nats_bytes_max: Option<u64>,
+    /// Memory for recent records [default: a sixteenth of --memory-max for `serve`, otherwise 0]
+    #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
+    pub(super) nats_cache_bytes: Option<u64>,
     /// How long to wait for a cluster without a leader
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_duration)]
     nats_timeout: Duration,
@@ -61,6 +64,7 @@ impl NatsArgs {
         options.replicas = self.nats_replicas;
         options.in_memory = self.nats_storage == "memory";
         options.bytes_max = self.nats_bytes_max;
+        options.cache_bytes = self.nats_cache_bytes.unwrap_or(0);
         options.timeout = self.nats_timeout;
         options.credentials.clone_from(&self.nats_credentials);
         options.authorities.clone_from(&self.nats_ca);

@@ -210,7 +210,8 @@ impl Serve {
         let retention = self.retention.retention();
         // With this option, the native engine also removes expired segments whenever a segment is full.
         let options = self.storage.options().retention(retention.clone());
-        let (log, home) = open_to_serve(&self.engine, &self.dir, options, self.join)?;
+        let engine = self.engine.with_cache(self.memory_max / 16);
+        let (log, home) = open_to_serve(&engine, &self.dir, options, self.join)?;
         let log = Arc::new(log);
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),

@@ -20,7 +20,7 @@ struct Request {
 
 #[test]
 fn any_joined_server_answers_like_a_single_one() {
-    seeds::for_each("JOINED", 1, |rng| {
+    seeds::for_each("JOINED", 8, |rng| {
         let nodes = deaf_node();
         let (single, joined) = (Served::start(&nodes, "--dir alone"), join::<3>(&nodes, ""));
         for step in 0..STEPS {
@@ -44,7 +44,7 @@ fn request(rng: &mut Rng, step: usize) -> Request {
         format!("/{stream}")
     };
     let (offset, sequence, reader) = (rng.u64(..8), rng.u64(..3), rng.u8(..2));
-    let kind = rng.u8(..40);
+    let kind = rng.u8(..44);
     let (mut headers, mut body) = (Vec::new(), format!("[{step},{step}]").into_bytes());
     let mut maybe = |one_in: u8, name, value: &str| {
         headers.extend((rng.u8(..one_in) == 0).then(|| (name, value.to_owned())));
@@ -53,12 +53,17 @@ fn request(rng: &mut Rng, step: usize) -> Request {
     let line = match kind {
         0..=5 => {
             maybe(3, "stream-forked-from", &format!("/v1/stream/{source}"));
-            maybe(5, "stream-retain-bytes", "300");
+            // No stream gets so large: servers enforce retention at different times.
+            maybe(5, "stream-retain-bytes", "100000");
             maybe(9, "stream-closed", "true");
             maybe(9, "content-type", "text/plain");
             format!("PUT /v1/stream/{stream}")
         }
-        6..=8 => format!("DELETE /v1/stream/{stream}"),
+        6..=8 => {
+            maybe(4, "if-match", "{end}");
+            maybe(4, "if-match", &format!("{:016}_{offset:016}", 0));
+            format!("DELETE /v1/stream/{stream}")
+        }
         9..=12 => {
             maybe(3, "if-match", "{end}");
             maybe(5, "if-match", &format!("{:016}_{offset:016}", 0));
@@ -90,8 +95,15 @@ fn request(rng: &mut Rng, step: usize) -> Request {
                 .into();
             "POST /v1/records".to_owned()
         }
-        // Not in the log at `/`, which may or may not know the producers of removed records.
-        24 => format!("DELETE /v1/records/{stream}?before={offset}"),
+        24 => format!("DELETE /v1/records?before={offset}"),
+        40..=41 => format!("DELETE /v1/records/{stream}?before={offset}"),
+        42..=43 => {
+            let producer = json!({"id": "p", "epoch": 0, "seq": sequence});
+            body = json!([{"offset": offset / 2, "producer": producer}])
+                .to_string()
+                .into();
+            format!("POST /v1/effects/{stream}")
+        }
         25..=26 => {
             body = json!({"offset": offset}).to_string().into();
             format!("PUT /v1/readers/{reader}{log}")

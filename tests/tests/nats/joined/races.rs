@@ -50,7 +50,7 @@ fn run_races(nodes: &Nodes) {
     let servers = &join::<3>(nodes, "");
     appends(servers);
     metadata(servers);
-    retention(servers);
+    retention(servers, nodes);
     large(servers);
     lifecycle(servers);
     for name in ["s", "m", "r", "big"] {
@@ -160,24 +160,37 @@ fn metadata(servers: &[Served]) {
 }
 
 /// All servers remove records, and none forgets a producer whose records are gone.
-fn retention(servers: &[Served]) {
+fn retention(servers: &[Served], nodes: &Nodes) {
     servers[0].ask("PUT /v1/stream/r", &[("stream-retain-bytes", "400")], "");
     let name = |at, round| format!("{at}-{round}");
-    // A server that keeps losing to the others' appends and removals answers 503. A producer then tries again.
-    let produce = |server: &Served, name: String| {
-        let mut statuses = iter::repeat_with(|| server.produce("r", &name, 0, "1")).take(5);
-        statuses.find(|&it| it != 503)
+    // Until a server has seen all replicas follow one leader, a removal can leave the outcome of its append in doubt.
+    let sure = |send: &dyn Fn() -> (u16, String)| {
+        let mut answers = iter::repeat_with(send).take(nodes.0.len());
+        answers.find(|it| it.0 != 503).unwrap()
     };
-    race(servers, |at, it| {
-        (0..ROUNDS)
-            .for_each(|round| assert!(matches!(produce(it, name(at, round)), Some(200 | 204))));
+    let produce = |server: &Served, name: String| {
+        sure(&|| (server.produce("r", &name, 0, "1"), String::new())).0
+    };
+    let append = |server: &Served, at: usize, round: u64| {
+        let producer = json!({"id": at.to_string().repeat(4), "sequence": round});
+        let record = json!({"value": "MQ==", "producer": producer}).to_string();
+        sure(&|| server.ask("POST /v1/records/r", &[], &record))
+    };
+    let answers = race(servers, |at, it| {
+        Vec::from_iter((0..ROUNDS).map(|round| {
+            assert!(matches!(produce(it, name(at, round)), 200 | 204));
+            append(it, at, round)
+        }))
     });
     let info = servers[0].json("GET /v1/info/r", "");
     assert!(info["lowest_offset"].as_u64() > Some(0), "{info}");
-    assert_eq!(info["next_offset"], ROUNDS * CLIENTS as u64);
+    assert_eq!(info["next_offset"], 2 * ROUNDS * CLIENTS as u64);
     race(servers, |at, it| {
         let other = (at + 1) % CLIENTS;
-        (0..ROUNDS).for_each(|round| assert_eq!(produce(it, name(other, round)), Some(204)));
+        for (round, answer) in (0..).zip(&answers[other]) {
+            assert_eq!(produce(it, name(other, round)), 204);
+            assert_eq!(append(it, other, round), *answer);
+        }
     });
 }
 
@@ -242,6 +255,26 @@ fn lifecycle(servers: &[Served]) {
                 it.ok(&format!("DELETE /v1/stream/l{at}"), "");
             }
         });
+        // Either the deletion or an append finds the end that it expects.
+        for deleter in 0..CLIENTS {
+            servers[0].ok("PUT /v1/stream/l", "");
+            let end = servers[0].end("l").unwrap();
+            let statuses = race(servers, |at, it| {
+                let method = if at == deleter { "DELETE" } else { "POST" };
+                it.ask(
+                    &format!("{method} /v1/stream/l"),
+                    &[("if-match", &end)],
+                    "1",
+                )
+                .0
+            });
+            winner(
+                &statuses,
+                204,
+                if statuses[deleter] == 204 { 404 } else { 412 },
+            );
+        }
+        servers[0].status("DELETE /v1/stream/l");
         assert_eq!(servers[1].ask("PUT /v1/stream/l", &[], "").0, 201);
         winner(
             &race(servers, |_, it| it.status("DELETE /v1/stream/l")),

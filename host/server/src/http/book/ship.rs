@@ -29,7 +29,7 @@ use crate::{
     home::until_won,
     http::{
         call::{Call, append_memory},
-        durable::expected_end,
+        durable::expected_ends,
         json,
         records::check_record,
     },
@@ -72,6 +72,9 @@ pub(super) struct Shipped {
 struct Received {
     /// The position of the next part.
     received: usize,
+    /// Whether another server may have more parts, so that it is worth sending the same part again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    joined: bool,
 }
 
 pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
@@ -86,7 +89,8 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
         Some(part) => match call.server.uploads.add(&call, &source, part, body)? {
             Upload::Complete(parts) => parts,
             Upload::Incomplete(received) => {
-                let mut response = json(&Received { received })?;
+                let joined = log.is_joined();
+                let mut response = json(&Received { received, joined })?;
                 *response.status_mut() = StatusCode::ACCEPTED;
                 return Ok(response);
             }
@@ -97,13 +101,11 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
         call.review(stream, bytes).await?;
     }
     let mut memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
-    let expected_end = stream
-        .as_ref()
-        .map(|it| expected_end(&call.head.headers, it));
+    let expected_ends = stream.as_ref().map(|_| expected_ends(&call.head.headers));
     let push = Push {
         source,
         after,
-        expected_end: expected_end.transpose()?.flatten(),
+        expected_ends: expected_ends.transpose()?.flatten(),
         is_json: stream.as_ref().map(|it| it.is_json),
         group_records_max: stream.map_or(0, |it| it.batch_records_max().min(GROUP_RECORDS_MAX)),
     };
@@ -140,8 +142,8 @@ fn join(parts: Vec<Charged>) -> Bytes {
 struct Push {
     source: Source,
     after: Option<Receipt>,
-    /// Where the stream must end, if the request has new records.
-    expected_end: Option<Cursor>,
+    /// Where the stream may end, if the request has new records.
+    expected_ends: Option<Vec<Cursor>>,
     /// `None` for the log at `/`.
     is_json: Option<bool>,
     /// How many records of consecutive batches may be appended as one batch.
@@ -192,7 +194,7 @@ impl Push {
             return Ok(None);
         };
         self.check_records(&records)?;
-        let mut request = self.request(&records, self.expected_end);
+        let mut request = self.request(&records, self.expected_ends.clone());
         request.expected_sequence = Some(after.flatten()..Some(first.offset().0));
         let mut shipped = self.shipped(None);
         match log.append(request, memory).await {
@@ -207,7 +209,7 @@ impl Push {
     ///
     /// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
     fn append_new(&self, log: &ServedLog, frames: Bytes) -> Outcome<Shipped> {
-        let (mut batches, mut expected_end) = (Batches::of(frames), self.expected_end);
+        let (mut batches, mut expected_ends) = (Batches::of(frames), self.expected_ends.clone());
         log.commit(0, |commit| {
             // Sync even if nothing is appended: records from an earlier request may not be durable yet.
             let after = self.after.as_ref();
@@ -226,7 +228,7 @@ impl Push {
                 let is_full = group.len() + records.len() > self.group_records_max
                     || group_bytes + bytes > GROUP_BYTES_MAX;
                 if !group.is_empty() && (is_full || is_last) {
-                    let appended = commit.append(&self.request(&group, expected_end.take()))?;
+                    let appended = commit.append(&self.request(&group, expected_ends.take()))?;
                     shipped.count(&group, &appended);
                     group.clear();
                     group_bytes = 0;
@@ -240,7 +242,7 @@ impl Push {
         })?
     }
 
-    fn request(&self, records: &[Record], expected_end: Option<Cursor>) -> Append {
+    fn request(&self, records: &[Record], expected_ends: Option<Vec<Cursor>>) -> Append {
         let now_ms =
             (self.is_json.is_none()).then(|| Clock::default().now_ms().unwrap_or_default());
         let posted = |record: &Record| {
@@ -258,7 +260,7 @@ impl Push {
         Append {
             records: records.iter().map(posted).collect(),
             options: Durability::Synced.into(),
-            expected_end,
+            expected_ends,
             expected_sequence: None,
         }
     }

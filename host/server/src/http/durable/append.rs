@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::{
     CLOSED, PRODUCER_EPOCH, PRODUCER_ID, PRODUCER_SEQ, SEQ, add_next,
-    cache::expected_end,
+    cache::expected_ends,
     request::{is_true, text},
     stream_of,
 };
@@ -67,7 +67,7 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
     if let Some(query) = call.head.uri.query() {
         request.options.durability = Query::parse_only(query, &["durability"])?.durability()?;
     }
-    request.expected_end = expected_end(headers, &stream)?;
+    request.expected_ends = expected_ends(headers)?;
     let effect = Effect {
         producer: producer(call)?,
         stream_seq: text(headers, &SEQ)?

@@ -10,13 +10,6 @@ use crate::{
     Outcome,
     http::{call::Call, conditions::tags, cors::add_vary},
     served::{Bounds, Cursor},
-    streams::Stream,
-};
-
-/// An end that no stream has.
-const NO_END: Cursor = Cursor {
-    life: 0,
-    offset: Offset(u64::MAX),
 };
 
 /// Returns the ETag of the messages in a range. It changes when messages are removed, when the stream is created again,
@@ -32,12 +25,9 @@ pub(super) fn etag(bounds: &Bounds, from: Offset, to: Offset, form: &str) -> Str
     format!("\"{content:x}-{from}-{}-{place}{form}\"", cursor_text(to))
 }
 
-/// Returns where `If-Match` expects the stream to end. The header has offsets, or the ETags of answers that
+/// Returns the ends that `If-Match` allows. The header has offsets, or the ETags of answers that
 /// ended there.
-pub(in crate::http) fn expected_end(
-    request: &HeaderMap,
-    stream: &Stream,
-) -> Outcome<Option<Cursor>> {
+pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<Cursor>>> {
     if !request.contains_key(header::IF_MATCH) {
         return Ok(None);
     }
@@ -50,13 +40,7 @@ pub(in crate::http) fn expected_end(
             None => ends.push(parse_cursor(tag)?),
         }
     }
-    let bounds = stream.known_bounds();
-    let rank = |&end: &Cursor| (bounds.as_ref().map(|it| is_end(it, end)), end.offset);
-    Ok(Some(ends.into_iter().max_by_key(rank).unwrap_or(NO_END)))
-}
-
-pub(super) fn is_end(bounds: &Bounds, cursor: Cursor) -> bool {
-    bounds.end() == cursor.offset && bounds.lives.has(cursor)
+    Ok(Some(ends))
 }
 
 /// Lets caches use an answer without asking again, for `--cache-seconds` but at most `seconds_max`. Returns `false` if

@@ -17,8 +17,8 @@ impl Checkpoint {
             self.redacted.add(stored.redacted.ranges());
             let before = stored.removed.take().unwrap_or_default();
             let removed = self.removed.get_or_insert_default();
-            removed.extend(before.iter().cloned());
-            if stored.end < end || stored.is_stale {
+            removed.splice(..0, before.iter().cloned());
+            if stored.end < end || stored.is_stale || self.is_stale && stored.end == end {
                 self.tidy(lowest);
                 self.file_bytes = home.write_json_if(FILE, self, version)?;
                 return Ok(());

@@ -1,0 +1,84 @@
+//! Keeps the blocks that were last published or downloaded, for all logs of a connection. Blocks never change.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Mutex,
+};
+
+use bytes::Bytes;
+use proglog::{Frames, Offset};
+
+use crate::{
+    block::{Block, Head},
+    copy::joined,
+    lock,
+};
+
+/// The approximate memory that a block takes besides its frames.
+const ENTRY_BYTES: u64 = 320;
+/// One block may take at most this fraction of the cache.
+const BLOCKS_MIN: u64 = 16;
+
+pub(super) struct BlockCache {
+    bytes_max: u64,
+    entries: Mutex<Entries>,
+}
+
+/// A number that identifies an open log, and the offset after a block.
+type Place = (u64, Offset);
+
+#[derive(Default)]
+struct Entries {
+    blocks: BTreeMap<Place, (Head, Bytes)>,
+    oldest_first: VecDeque<Place>,
+    bytes: u64,
+}
+
+impl BlockCache {
+    pub(super) fn new(bytes_max: u64) -> Self {
+        let entries = Mutex::default();
+        Self { bytes_max, entries }
+    }
+
+    pub(super) fn insert(&self, log: u64, blocks: &[Block]) {
+        let fits = |it: &&Block| (1..self.bytes_max / BLOCKS_MIN).contains(&it.head.bytes);
+        for Block { head, frames } in blocks.iter().filter(fits) {
+            // Copy the frames, because they may be part of a much larger buffer.
+            let (place, payload) = ((log, head.next), Box::<[u8]>::from(joined(frames)));
+            let entries = &mut *lock(&self.entries);
+            if entries
+                .blocks
+                .insert(place, (*head, payload.into()))
+                .is_none()
+            {
+                entries.oldest_first.push_back(place);
+                entries.bytes += head.bytes + ENTRY_BYTES;
+            }
+            while entries.bytes > self.bytes_max
+                && let Some(oldest) = entries.oldest_first.pop_front()
+                && let Some((head, _)) = entries.blocks.remove(&oldest)
+            {
+                entries.bytes -= head.bytes + ENTRY_BYTES;
+            }
+        }
+    }
+
+    /// Returns the block that contains `offset`, and as many of the next ones as make up `bytes_max` bytes. Stops at
+    /// the first that is not cached.
+    pub(super) fn blocks(&self, log: u64, offset: Offset, bytes_max: usize) -> Vec<Block> {
+        let (mut found, mut next, mut bytes) = (Vec::new(), offset, 0);
+        let places = (log, offset.next())..=(log, Offset(u64::MAX));
+        for (_, (head, payload)) in lock(&self.entries).blocks.range(places) {
+            if head.first > next || bytes >= bytes_max.max(1) {
+                break;
+            }
+            (next, bytes) = (head.next, bytes + payload.len());
+            found.push((*head, payload.clone()));
+        }
+        let parse = |(head, payload): (Head, Bytes)| {
+            let frames = Frames::new(payload).checked_from(head.first).ok()?;
+            Some(Block { head, frames })
+        };
+        found.into_iter().map_while(parse).collect()
+    }
+}

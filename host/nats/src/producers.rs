@@ -1,0 +1,146 @@
+//! Finds the producers of a log's records.
+//!
+//! A single writer keeps them in memory when it removes their records. A joined server may never have seen those
+//! records, so whoever removes them first stores their producers in [`FILE`].
+
+use std::{iter, ops::Range, time::Instant};
+
+use proglog::{LastBatches, Offset, Options, Sequencer};
+use proglog_engine::joined::is_lost_race;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::{
+    ErrorKind, Result,
+    block::records,
+    reader::{Key, Reader},
+    scan::READ_BYTES,
+};
+
+const FILE: &str = "producers.json";
+/// How far back from the log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
+const WINDOW_BYTES: u64 = 256 << 20;
+const WINDOW_FRAMES: u64 = 1_000_000;
+
+/// The content of [`FILE`].
+#[derive(Default, Serialize, Deserialize)]
+struct Removed {
+    /// The offset of a block. No removed record from here on has a producer.
+    end: Offset,
+    producers: LastBatches,
+}
+
+/// The producers of the records below the offset of a block.
+pub(super) struct Producers {
+    pub(super) sequencer: Sequencer,
+    pub(super) end: Offset,
+}
+
+impl Producers {
+    /// Returns the producers below `end`, and continues with the `known` ones if it can. The result has a higher end if
+    /// later records are removed already.
+    pub(super) fn below(
+        end: Offset,
+        mut known: Option<Self>,
+        reader: &Reader,
+        options: &Options,
+    ) -> Result<Self> {
+        loop {
+            let is_usable = |it: &Self| {
+                it.end >= reader.bounds().first.first && it.end.plus(WINDOW_FRAMES) >= end
+            };
+            let mut this = match known.take().filter(is_usable) {
+                Some(known) => known,
+                None => Self::at_start(reader, options)?,
+            };
+            if this.end >= end || this.read(reader, this.end..end)? {
+                this.end = this.end.max(end);
+                return Ok(this);
+            }
+        }
+    }
+
+    /// Returns the producers at the start of the search: those of the removed records, if it reaches back to them.
+    fn at_start(reader: &Reader, options: &Options) -> Result<Self> {
+        let last = reader.bounds().last;
+        let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
+        let start = back(Key::Bytes, last.total_bytes, WINDOW_BYTES)?;
+        let start = start.max(back(Key::Frames, last.total_frames, WINDOW_FRAMES)?);
+        let mut first = reader.bounds().first;
+        if start > first.first {
+            // The search also passes over blocks that were removed without this reader's knowledge.
+            first = reader.stream.cluster.retry(|| reader.refresh())?.first;
+        }
+        let removed = match start <= first.first && first.position() > 0 {
+            true => Removed::read(reader)?,
+            false => Removed::default(),
+        };
+        Ok(Self {
+            sequencer: Sequencer::with_last_batches(options.clone(), &removed.producers),
+            end: start.max(first.first).max(removed.end),
+        })
+    }
+
+    /// Passes the sound records of whole blocks to the sequencer. Returns `false` if some were removed meanwhile.
+    fn read(&mut self, reader: &Reader, offsets: Range<Offset>) -> Result<bool> {
+        let (mut next, end, mut outcome) = (offsets.start, offsets.end, Ok(true));
+        let read = iter::from_fn(|| {
+            let mut found = Vec::new();
+            match (next < end).then(|| reader.blocks(next, READ_BYTES))? {
+                Ok(blocks) => {
+                    for block in blocks.iter().take_while(|it| it.head.first < end) {
+                        found.extend(records(&block.frames));
+                        next = block.head.next;
+                    }
+                }
+                Err(_) if next < reader.bounds().first.first => (next, outcome) = (end, Ok(false)),
+                Err(error) if error.kind() == ErrorKind::Corrupt => next = next.next(),
+                Err(error) => (next, outcome) = (end, Err(error)),
+            }
+            Some(found)
+        });
+        self.sequencer.remember(read.flatten());
+        outcome
+    }
+
+    /// Stores these producers for all joined servers, so that their records can be removed.
+    pub(super) fn store(&self, reader: &Reader) -> Result<()> {
+        let (end, producers) = (self.end, self.sequencer.last_batches());
+        let Some(home) = reader
+            .home
+            .joined()
+            .filter(|_| producers != LastBatches::default())
+        else {
+            return Ok(());
+        };
+        let (removed, began) = (Removed { end, producers }, Instant::now());
+        let content = json!(removed).to_string();
+        loop {
+            let (version, stored) = (home.version()?, Removed::read(reader)?);
+            if stored.end >= end || stored.producers == removed.producers {
+                return Ok(());
+            }
+            match home.write_if(FILE, content.as_bytes(), version) {
+                Err(error)
+                    if is_lost_race(&error)
+                        && began.elapsed() < reader.stream.cluster.options.timeout => {}
+                written => return written,
+            }
+        }
+    }
+}
+
+impl Removed {
+    fn read(reader: &Reader) -> Result<Self> {
+        let content = reader.home.read(FILE)?.unwrap_or_default();
+        let this: Self = serde_json::from_slice(&content).unwrap_or_default();
+        if this.end <= reader.bounds().last.next {
+            return Ok(this);
+        }
+        // A file beyond the log's end is that of an earlier log with this name.
+        let bounds = reader.stream.cluster.retry(|| reader.refresh())?;
+        Ok(Some(this)
+            .filter(|it| it.end <= bounds.last.next)
+            .unwrap_or_default())
+    }
+}

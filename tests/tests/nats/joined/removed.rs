@@ -1,0 +1,149 @@
+//! Joined servers know the producers of removed records, even of records that they have never seen.
+
+use std::{fs, io::Write, process::Stdio};
+
+use serde_json::json;
+
+use super::{deaf_node, join};
+use crate::{nodes::Nodes, served::Served};
+
+/// Runs the program with this input, expects this exit code, and returns what it has printed.
+fn run(nodes: &Nodes, words: &str, input: &str, code: i32) -> String {
+    let mut command = nodes.proglog(words);
+    let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = piped.stderr(Stdio::piped()).spawn().unwrap();
+    (child.stdin.take().unwrap().write_all(input.as_bytes())).unwrap();
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{words}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_records_producer_outlasts_its_records_and_all_servers() {
+    let nodes = deaf_node();
+    let [a, b] = join(&nodes, "");
+    a.ok("PUT /v1/stream/s", "");
+    // Each batch has several blocks, so a removal can take a part of it.
+    let append = |server: &Served, log: &str, batch: u64| {
+        let line = |sequence| json!({"value": "MTEx".repeat(15_000), "producer": {"id": "cA==", "sequence": sequence}});
+        let lines = Vec::from_iter((3 * batch..3 * batch + 3).map(|it| line(it).to_string()));
+        let answer = server.json(&format!("POST /v1/records{log}"), &lines.join("\n"));
+        assert_eq!(
+            answer,
+            json!({"offset": 3 * batch, "next_offset": 3 * batch + 3}),
+            "{log}"
+        );
+    };
+    for log in ["", "/s"] {
+        append(&b, log, 0);
+        for (batch, before) in [(1, 6), (2, 7), (3, 8), (4, 15)] {
+            append(&a, log, batch);
+            a.ok(&format!("DELETE /v1/records{log}?before={before}"), "");
+            (0..=batch).for_each(|it| append(&b, log, it));
+        }
+    }
+    drop((a, b));
+    for words in ["--join", ""] {
+        let later = Served::start(&nodes, &format!("--dir shop {words}"));
+        for log in ["", "/s"] {
+            (0..5).for_each(|it| append(&later, log, it));
+        }
+    }
+    let [a, b] = join(&nodes, "");
+    a.ok("DELETE /v1/stream/s", "");
+    b.ok("PUT /v1/stream/s", "[1,2]");
+    b.ok("DELETE /v1/records/s?before=2", "");
+    assert!(a.json("GET /v1/info/s?producer=cA", "")["producer"].is_null());
+}
+
+#[test]
+fn a_server_that_has_seen_a_record_but_not_its_removal_knows_its_producer() {
+    let nodes = deaf_node();
+    let [a, b] = &join(&nodes, "");
+    let append = |server: &Served, sequence: u64| {
+        let record = json!({"value": "MQ==", "producer": {"id": "cA==", "sequence": sequence}});
+        assert_eq!(
+            server.json("POST /v1/records", &record.to_string())["offset"],
+            sequence
+        );
+    };
+    (0..3).for_each(|it| append(a, it));
+    b.ok("GET /v1/info", "");
+    a.ok("DELETE /v1/records?before=3", "");
+    (0..3).for_each(|it| append(b, it));
+}
+
+#[test]
+fn the_command_line_repeats_no_line_that_a_summary_has_replaced() {
+    let (nodes, directory) = (deaf_node(), tempfile::tempdir().unwrap());
+    let (servers, file) = (join::<2>(&nodes, ""), directory.path().join("access.log"));
+    servers[0].ask("PUT /v1/stream/s", &[("content-type", "text/plain")], "");
+    for (lines, server) in (1..=4).zip(servers.iter().cycle()) {
+        let append = format!("append {}/v1/stream/s", server.url);
+        fs::write(&file, "line\n".repeat(lines)).unwrap();
+        run(
+            &nodes,
+            &format!("{append} {} --resume", file.display()),
+            "",
+            0,
+        );
+        // The line cannot be compared once its record is gone.
+        run(
+            &nodes,
+            &format!("{append} --producer-id p"),
+            "once\n",
+            if lines == 1 { 0 } else { 4 },
+        );
+        server.ok(&server.summary_request("s"), "sum");
+        let info = server.json("GET /v1/info/s", "");
+        assert_eq!(
+            [&info["lowest_offset"], &info["next_offset"]],
+            [lines + 1; 2]
+        );
+    }
+}
+
+#[test]
+fn an_import_gives_all_servers_the_state_of_the_removed_records() {
+    let nodes = deaf_node();
+    let [a, b] = &join(&nodes, "");
+    a.ok("PUT /v1/stream/s", "");
+    assert_eq!(
+        [
+            a.produce("s", "gone", 0, "1"),
+            a.produce("s", "gone", 1, "2")
+        ],
+        [200; 2]
+    );
+    a.ok(&a.summary_request("s"), "sum");
+    assert_eq!(a.produce("s", "kept", 0, "3"), 200);
+    let export = run(&nodes, &format!("export {}/v1/stream/s", b.url), "", 0);
+    a.ok("PUT /v1/stream/copy", "");
+    assert_eq!(b.ok("GET /v1/stream/copy", ""), "[]");
+    run(
+        &nodes,
+        &format!("import {}/v1/stream/copy --append --keep-gaps", a.url),
+        &export,
+        0,
+    );
+    a.ok("POST /v1/stream/copy", "4");
+    for server in [b, a] {
+        let retries =
+            [("gone", 1), ("kept", 0)].map(|(id, it)| server.produce("copy", id, it, "0"));
+        assert_eq!(retries, [204; 2]);
+        assert_eq!(server.ok("GET /v1/stream/copy", ""), "[3,4]");
+        assert_eq!(server.ok("GET /v1/summary/copy", ""), "sum");
+    }
+}
+
+#[test]
+fn a_server_that_is_behind_a_removal_appends_all_the_same() {
+    let nodes = deaf_node();
+    let [a, b] = &join(&nodes, "");
+    for next in [2, 5, 8] {
+        let record = r#"{"value":"MQ=="}"#;
+        (0..2).for_each(|_| drop(a.ok("POST /v1/records", record)));
+        a.ok(&format!("DELETE /v1/records?before={next}"), "");
+        assert_eq!(b.json("POST /v1/records", record)["offset"], next);
+    }
+}
