@@ -38,6 +38,7 @@ use tokio::{
 
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
+    joined::Need,
     journal::{Journal, JournalLimits, Member, Observer, Replayed},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
@@ -232,16 +233,16 @@ impl ServedLog {
         work: impl FnOnce(&Self) -> Outcome<T> + Send + 'static,
     ) -> Outcome<T> {
         let log = Arc::clone(self);
-        blocking::run(&self.calls, move || {
-            let done = work(&log);
-            log.limit_engine_memory();
-            done.map_err(|error| match error.log_kind() {
-                // The stream was deleted while this request was in progress.
-                Some(ErrorKind::Closed) if !log.is_shared => log.gone(),
-                _ => log.unless_erased(error),
-            })
+        blocking::run(&self.calls, move || log.finish_call(work(&log))).await
+    }
+
+    fn finish_call<T>(&self, done: Outcome<T>) -> Outcome<T> {
+        self.limit_engine_memory();
+        done.map_err(|error| match error.log_kind() {
+            // The stream was deleted while this request was in progress.
+            Some(ErrorKind::Closed) if !self.is_shared => self.gone(),
+            _ => self.unless_erased(error),
         })
-        .await
     }
 
     /// Returns the bounds if they are known without asking the engine.

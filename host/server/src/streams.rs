@@ -40,7 +40,6 @@ pub(crate) use self::{
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     gaps::Gap,
-    joined::Need,
     settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,

@@ -34,8 +34,8 @@ use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
     blocking,
-    served::{Bounds, Chunk, Cursor},
-    streams::{Need, OwnerKey, Stream, media_type},
+    served::{Bounds, Chunk, Cursor, Need},
+    streams::{OwnerKey, Stream, media_type},
     tenant::{self, Work},
 };
 

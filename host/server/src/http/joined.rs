@@ -5,7 +5,10 @@ use std::sync::Arc;
 use axum::http::Method;
 
 use super::{Server, call::Call, routes::Answer};
-use crate::{ErrorKind, Outcome, blocking, streams::Need};
+use crate::{
+    ErrorKind, Outcome, blocking,
+    served::{Need, ServedLog},
+};
 
 /// The routes that read the log at `/`, apart from `/` itself.
 const READS_OF_ROOT: [&str; 5] = [
@@ -65,19 +68,17 @@ pub(super) fn confirm(
             return Ok(());
         };
         if name.is_empty() {
-            return (server
-                .root
-                .call(move |log| log.confirm(need.since, false).map(drop)))
-            .await;
+            let confirm = |log: &ServedLog, need: Need| log.confirm(need.since, false).map(drop);
+            return Arc::clone(&server.root)
+                .share_confirmation(need, confirm)
+                .await;
         }
         let streams = Arc::clone(server.streams()?);
-        // Use the stream's own threads, so that one without a leader cannot take those of all others.
+        // Use the stream's own thread, so that one without a leader cannot take those of all others.
         match streams.get(&name) {
             Ok(stream) => {
-                stream
-                    .log()
-                    .call(move |_| streams.confirm(&name, need))
-                    .await
+                let confirm = move |_: &_, need| streams.confirm(&name, need);
+                stream.log().share_confirmation(need, confirm).await
             }
             Err(_) => blocking::run(&server.calls, move || streams.confirm(&name, need)).await,
         }

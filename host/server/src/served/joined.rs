@@ -17,7 +17,11 @@ use proglog_engine::{
     home::Watching,
     joined::{JoinedLog, Mark, Tip, lost_race},
 };
-use tokio::{runtime::Handle, sync::Notify, time::timeout};
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex as AsyncMutex, Notify},
+    time::timeout,
+};
 
 use super::{
     Appended, Cursor, ServedLog,
@@ -27,6 +31,7 @@ use crate::{
     ErrorKind, Outcome, Result, ServerError, blocking,
     home::{Racing, until_won},
     lock,
+    tenant::Work,
 };
 
 /// How often the end is confirmed for waiting readers, because a notice may be lost. Likewise for the metadata.
@@ -40,12 +45,44 @@ const METADATA: u8 = 2;
 pub(super) struct Joined {
     /// When the last look at the leader began, and its result. Held during a look.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
+    /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
+    confirmed: Arc<AsyncMutex<Option<Confirmation>>>,
     /// See [`Policy::use_step`](super::Policy::use_step).
     use_step: Option<Duration>,
     /// The [`Tip::reloads`] that readers have seen the effects of.
     reloads: AtomicU16,
     has_keeper: AtomicBool,
     news: Arc<News>,
+}
+
+/// A need that was met, or that has failed.
+type Confirmation = (Need, Outcome<()>);
+
+/// A request's demands on the freshness of its log.
+#[derive(Clone, Copy)]
+pub(crate) struct Need {
+    /// The request must see all that was acknowledged before this time.
+    pub(crate) since: Instant,
+    /// Whether the request extends the stream's time to live.
+    pub(crate) is_use: bool,
+    /// Whether it needs the summary and the revision.
+    pub(crate) with_metadata: bool,
+}
+
+impl Need {
+    pub(crate) fn end() -> Self {
+        Self {
+            since: Instant::now(),
+            is_use: false,
+            with_metadata: false,
+        }
+    }
+
+    fn covers(self, other: Self) -> bool {
+        self.since > other.since
+            && self.is_use >= other.is_use
+            && self.with_metadata >= other.with_metadata
+    }
 }
 
 /// The notices of other servers.
@@ -59,6 +96,7 @@ impl Joined {
         let (unread, arrived) = (AtomicU8::new(RECORDS), Notify::new());
         Box::new(Self {
             looked: Mutex::default(),
+            confirmed: Arc::default(),
             use_step,
             reloads: AtomicU16::new(0),
             has_keeper: AtomicBool::new(false),
@@ -77,6 +115,29 @@ impl Joined {
 impl ServedLog {
     pub(crate) fn is_joined(&self) -> bool {
         self.joined.is_some()
+    }
+
+    /// Runs `confirm` on another thread, or takes the outcome of a call that covers the need. So a log takes one thread,
+    /// however many requests wait for its leader.
+    pub(crate) async fn share_confirmation(
+        self: Arc<Self>,
+        mut need: Need,
+        confirm: impl FnOnce(&Self, Need) -> Outcome<()> + Send + 'static,
+    ) -> Outcome<()> {
+        let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
+        let turn = blocking::turn(Work::Thread).await?;
+        let mut last = Arc::clone(&joined.confirmed).lock_owned().await;
+        if let Some((_, outcome)) = last.as_ref().filter(|it| it.0.covers(need)) {
+            return outcome.clone();
+        }
+        let confirmed = blocking::spawn(move || {
+            let _turn = turn;
+            need.since = Instant::now();
+            last.insert((need, self.finish_call(confirm(&self, need))))
+                .1
+                .clone()
+        });
+        confirmed.await.unwrap_or(Err(ServerError::Bug))
     }
 
     /// Shows readers all that any server has acknowledged before `since`. The summary and the revision are included

@@ -408,6 +408,10 @@ impl ServedLog {
         change: Change,
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
+        // A change that publishes nothing cannot lose a race against appends that this server has missed.
+        if self.is_joined() {
+            self.confirm(Instant::now(), false)?;
+        }
         let mut writer = lock(&self.writer);
         self.follow(&mut writer)?;
         let open = self.ready(&mut writer)?;

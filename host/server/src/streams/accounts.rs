@@ -16,10 +16,11 @@ use proglog::Options;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Config, Need, Stream, Streams, summary};
+use super::{Config, Stream, Streams, summary};
 use crate::{
     Engine, Mode, Outcome, Quota, Quotas, Result, blocking, lock,
     quota::{exceeded, noun, raise},
+    served::Need,
 };
 
 /// The least time between two searches for the expired streams of an account that is at a limit.

@@ -19,7 +19,7 @@ use super::{
     accounts::Usage,
     checkpoint::Checkpoint,
     config::{Fork, home_of, media_type},
-    joined::{Need, add_fork, binding},
+    joined::{add_fork, binding},
     policy::as_race,
     stream::Origin,
 };
@@ -31,7 +31,7 @@ use crate::{
     lock,
     metrics::METRICS,
     posted::PostedRecord,
-    served::{Append, Bounds, Cursor, Read, Scope, Start, Stored},
+    served::{Append, Bounds, Cursor, Need, Read, Scope, Start, Stored},
     tenant::{self, Work},
 };
 

@@ -25,33 +25,12 @@ use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},
     lock,
-    served::Cursor,
+    served::{Cursor, Need},
 };
 
 /// How long a stream's log must be absent to count as lost. NATS may list a new log late, and a concurrent request may
 /// put an erased stream back into the cache.
 const MISSING_AFTER: Duration = Duration::from_secs(2);
-
-/// A request's demands on the freshness of its log.
-#[derive(Clone, Copy)]
-pub(crate) struct Need {
-    /// The request must see all that was acknowledged before this time.
-    pub(crate) since: Instant,
-    /// Whether the request extends the stream's time to live.
-    pub(crate) is_use: bool,
-    /// Whether it needs the summary and the revision.
-    pub(crate) with_metadata: bool,
-}
-
-impl Need {
-    pub(crate) fn end() -> Self {
-        Self {
-            since: Instant::now(),
-            is_use: false,
-            with_metadata: false,
-        }
-    }
-}
 
 impl Streams {
     pub(crate) fn is_joined(&self) -> bool {

@@ -22,8 +22,11 @@ struct Request {
 fn any_joined_server_answers_like_a_single_one() {
     seeds::for_each("JOINED", 8, |rng| {
         let nodes = deaf_node();
-        let (single, joined) = (Served::start(&nodes, "--dir alone"), join::<3>(&nodes, ""));
+        let (single, mut joined) = (Served::start(&nodes, "--dir alone"), join::<3>(&nodes, ""));
         for step in 0..STEPS {
+            if rng.u8(..100) == 0 {
+                [joined[rng.usize(..3)]] = join(&nodes, "");
+            }
             let request = request(rng, step);
             let [asked, other] = [(); 2].map(|()| &joined[rng.usize(..3)]);
             let expected = answer(&request, &single, &single);
@@ -44,7 +47,8 @@ fn request(rng: &mut Rng, step: usize) -> Request {
         format!("/{stream}")
     };
     let (offset, sequence, reader) = (rng.u64(..8), rng.u64(..3), rng.u8(..2));
-    let kind = rng.u8(..44);
+    let cursor = format!("{:016}_{offset:016}", 0);
+    let kind = rng.u8(..56);
     let (mut headers, mut body) = (Vec::new(), format!("[{step},{step}]").into_bytes());
     let mut maybe = |one_in: u8, name, value: &str| {
         headers.extend((rng.u8(..one_in) == 0).then(|| (name, value.to_owned())));
@@ -55,18 +59,20 @@ fn request(rng: &mut Rng, step: usize) -> Request {
             maybe(3, "stream-forked-from", &format!("/v1/stream/{source}"));
             // No stream gets so large: servers enforce retention at different times.
             maybe(5, "stream-retain-bytes", "100000");
+            maybe(9, "stream-fork-offset", &cursor);
+            maybe(9, "if-none-match", "*");
             maybe(9, "stream-closed", "true");
             maybe(9, "content-type", "text/plain");
             format!("PUT /v1/stream/{stream}")
         }
         6..=8 => {
             maybe(4, "if-match", "{end}");
-            maybe(4, "if-match", &format!("{:016}_{offset:016}", 0));
+            maybe(4, "if-match", &cursor);
             format!("DELETE /v1/stream/{stream}")
         }
         9..=12 => {
             maybe(3, "if-match", "{end}");
-            maybe(5, "if-match", &format!("{:016}_{offset:016}", 0));
+            maybe(5, "if-match", &cursor);
             maybe(4, "stream-seq", &sequence.to_string());
             maybe(9, "stream-closed", "true");
             format!(
@@ -109,8 +115,25 @@ fn request(rng: &mut Rng, step: usize) -> Request {
             format!("PUT /v1/readers/{reader}{log}")
         }
         27..=28 => format!("PUT /v1/summary/{stream}?offset={{end}}&revision={{revision}}"),
+        44 => {
+            format!("PUT /v1/summary/{stream}?offset={cursor}&revision={{revision}}&history=keep")
+        }
+        45 => format!("PUT /v1/summary/{stream}?offset={cursor}&revision={{revision}}"),
+        46..=47 => {
+            body = json!({"value": "MQ=="}).to_string().into();
+            let parameter = ["expected_next_offset", "skip_to"][usize::from(kind - 46)];
+            format!("POST /v1/records{log}?{parameter}={offset}")
+        }
+        48 => {
+            let file = json!({"id": format!("f#{offset:012}"), "origin": "here"});
+            body = json!({"files": [file], "origins": ["here"]})
+                .to_string()
+                .into();
+            format!("POST /v1/positions{log}")
+        }
         _ => {
             body.clear();
+            maybe(1, "accept", "application/x-ndjson");
             match kind {
                 29 => format!("DELETE /v1/summary/{stream}"),
                 30 => format!("GET /v1/summary/{stream}"),
@@ -121,6 +144,12 @@ fn request(rng: &mut Rng, step: usize) -> Request {
                 35 => "GET /v1/streams".to_owned(),
                 36 => format!("GET /?offset={offset}"),
                 37 => format!("HEAD /v1/stream/{stream}"),
+                49 => format!("DELETE /v1/readers/{reader}{log}"),
+                50 => format!("GET /v1/stream/{stream}?offset=now"),
+                51 => format!("GET /v1/records{log}?last={sequence}"),
+                52 => format!("GET /v1/records{log}?from={offset}"),
+                53 => format!("GET /v1/stream/{stream}?offset={cursor}"),
+                54 => format!("GET /v1/stream/{stream}?offset={{end}}"),
                 _ => format!("GET /v1/stream/{stream}"),
             }
         }
@@ -156,9 +185,10 @@ fn answer(request: &Request, server: &Served, other: &Served) -> Value {
     );
     let headers = Vec::from_iter(headers.iter().map(|(name, value)| (*name, &**value)));
     let answer = server.exchange(&fill(&request.line), &headers, &request.body);
-    let mut body = serde_json::from_str(answer.body()).unwrap_or_else(|_| json!(answer.body()));
+    let parse = |line| serde_json::from_str(line).unwrap_or_else(|_| json!(line));
+    let mut body: Value = answer.body().lines().map(parse).collect();
     if request.line == "GET /v1/streams" {
-        body = (body["streams"].as_array().unwrap().iter())
+        body = (body[0]["streams"].as_array().unwrap().iter())
             .map(|it| json!([it["name"], it["content_type"]]))
             .collect();
     }

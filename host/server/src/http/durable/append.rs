@@ -23,8 +23,8 @@ use crate::{
     Outcome, ServerError,
     budget::{BUDGET, Charged},
     http::{LINES, call::Call, joined, query::Query},
-    served::Append,
-    streams::{Effect, Need, ProducerSeq, media_type},
+    served::{Append, Need},
+    streams::{Effect, ProducerSeq, media_type},
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.

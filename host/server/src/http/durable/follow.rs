@@ -40,8 +40,7 @@ use crate::{
     access::{Caller, LogName, Right, while_valid},
     budget::memory_bytes,
     http::{Server, call::Call, joined},
-    served::{Chunk, Cursor, InUse, ServedLog, Start},
-    streams::Need,
+    served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
 };
 
 /// The most streams in a query. Each event's id has all their offsets, and must fit into a proxy's limit for a header.

@@ -9,11 +9,12 @@ use std::{
 
 use proglog_engine::joined::Configured;
 
-use super::{Need, forks};
+use super::forks;
 use crate::{
     ErrorKind, Home, Outcome, Quotas, Result, ServerError, Streams,
     home::{CONFIG_FILE, Racing},
     lock,
+    served::Need,
     streams::{Config, OwnerKey, Stream},
 };
 

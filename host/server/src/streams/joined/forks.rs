@@ -3,10 +3,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Need;
 use crate::{
     ErrorKind, Home, Outcome, Result, Streams,
     home::until_won,
+    served::Need,
     streams::{Config, home_of},
 };
 
