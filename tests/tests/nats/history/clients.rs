@@ -10,8 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use fastrand::Rng;
 use serde::Deserialize;
+use serde_json::{Value, json};
 use ureq::{Agent, http::Request};
 
 use super::checker::{Did, Event, TTL};
@@ -194,11 +196,11 @@ impl<'a> Client<'a> {
         let bodies = self.produced.entry(stream.to_owned()).or_default();
         bodies.push(body);
         let sequence = bodies.len() - 1;
-        if let Some(answer) = self.send_as_producer(stream, sequence, &[200, 204]) {
+        if let Some(offset) = self.send_as_producer(stream, sequence, &[200, 204]) {
             let did = Did::Append {
                 value,
                 expected: None,
-                offset: (answer.status == 200).then(|| offset_of(&answer.cursor) - 1),
+                offset,
             };
             self.record(stream, began, true, did);
         }
@@ -211,15 +213,29 @@ impl<'a> Client<'a> {
         }
     }
 
-    fn send_as_producer(&mut self, stream: &str, sequence: usize, ok: &[u16]) -> Option<Answer> {
+    /// Returns the message's offset, if the answer has it. Every other client names its producer in the record.
+    fn send_as_producer(
+        &mut self,
+        stream: &str,
+        sequence: usize,
+        ok: &[u16],
+    ) -> Option<Option<u64>> {
         let body = self.produced[stream][sequence].clone();
+        if self.id % 2 == 1 {
+            let producer = json!({"id": self.id.to_string().repeat(4), "sequence": sequence});
+            let record = json!({"value": BASE64_STANDARD.encode(body), "producer": producer});
+            let line = format!("POST /v1/records/{stream}");
+            let answer = self.insist((&line, &[], &record.to_string()), &[200])?;
+            return Some(serde_json::from_str::<Value>(&answer.body).unwrap()["offset"].as_u64());
+        }
         let (id, sequence) = (self.id.to_string(), sequence.to_string());
         let headers = [
             ("producer-id", &*id),
             ("producer-epoch", "0"),
             ("producer-seq", &sequence),
         ];
-        self.insist((&format!("POST /v1/stream/{stream}"), &headers, &body), ok)
+        let answer = self.insist((&format!("POST /v1/stream/{stream}"), &headers, &body), ok)?;
+        Some((answer.status == 200).then(|| offset_of(&answer.cursor) - 1))
     }
 
     /// Appends without a producer, and so without retries.
