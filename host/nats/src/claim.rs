@@ -51,7 +51,9 @@ impl Claim {
             && (own != JOINED || *answer != JOINED)
         {
             let rival = match (own, &**answer) {
-                (_, JOINED) => "servers with --join; give --join too, or stop them first",
+                (_, JOINED) => {
+                    "servers with --join; give --join too, use a server's URL, or stop them first"
+                }
                 (JOINED, _) => "a writer without --join; stop it first",
                 _ => "another writer; stop it first",
             };

@@ -380,7 +380,7 @@ impl ApiError {
         } else if self.err_code == NO_PLACEMENT {
             let advice = format!(
                 "it needs {} nodes, and counts only those that were running at some time since the cluster's leader \
-                 started; start the nodes that are down",
+                 started; start the nodes that are down, or lower --nats-replicas",
                 config["num_replicas"]
             );
             (ErrorKind::Unavailable, advice)

@@ -81,7 +81,7 @@ impl Answers {
                 Some(_) => {
                     return Err(unsupported(&format!(
                         "the NATS node at {url} acknowledges records before they are synced; set `sync_interval: \
-                         always` in its `jetstream` block, or append with --durability written"
+                         always` in its `jetstream` block, or append with --durability written (in a URL: ?durability=written)"
                     )));
                 }
             }
