@@ -2,10 +2,14 @@
 
 use std::{fs, io::Write, process::Stdio};
 
+use proglog_tests::program::Running;
 use serde_json::json;
 
 use super::{deaf_node, join};
-use crate::{nodes::Nodes, served::Served};
+use crate::{
+    nodes::{Nodes, wait_until},
+    served::Served,
+};
 
 /// Runs the program with this input, expects this exit code, and returns what it has printed.
 fn run(nodes: &Nodes, words: &str, input: &str, code: i32) -> String {
@@ -100,6 +104,39 @@ fn the_command_line_repeats_no_line_that_a_summary_has_replaced() {
             [&info["lowest_offset"], &info["next_offset"]],
             [lines + 1; 2]
         );
+    }
+}
+
+#[test]
+fn a_follower_that_was_killed_continues_after_lines_that_are_removed() {
+    let (nodes, directory) = (deaf_node(), tempfile::tempdir().unwrap());
+    let ([a, b], file) = (&join(&nodes, ""), directory.path().join("access.log"));
+    a.ask("PUT /v1/stream/s", &[("content-type", "text/plain")], "");
+    let append = |server: &Served, how| {
+        format!("append {}/v1/stream/s {} {how}", server.url, file.display())
+    };
+    let (mut output, mut lines) = (fs::File::create(&file).unwrap(), 0);
+    let mut write = || {
+        lines += 1;
+        writeln!(output, "{lines}").unwrap();
+        lines
+    };
+    for has_new_line in [true, false] {
+        let mut follower = Running::start(&mut nodes.proglog(&append(a, "--follow")));
+        for _ in 0..3 {
+            let lines = write();
+            wait_until("the line arrives", || {
+                a.json("GET /v1/info/s", "")["next_offset"] == lines
+            });
+        }
+        follower.kill();
+        a.ok(&a.summary_request("s"), "sum");
+        let new = has_new_line.then(&mut write);
+        run(&nodes, &append(b, "--resume"), "", 0);
+        let last = write();
+        run(&nodes, &append(a, "--resume"), "", 0);
+        let expected = String::from_iter(new.into_iter().chain([last]).map(|it| it.to_string()));
+        assert_eq!(b.ok("GET /v1/stream/s", ""), expected);
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::Offset;
+use proglog::{Offset, ProducerLast};
 use proglog_host::positions::FilePosition;
 
 use self::step::Stamp;
@@ -264,6 +264,29 @@ impl FollowedFile {
         if (batch.lines.records.last()).is_some_and(|it| matches!(it.piece, None | Some("last"))) {
             self.line_bytes_max = usize::MAX;
         }
+    }
+
+    /// Fits a batch to a log that has removed the file's last record, but still refuses its sequence. Returns the batch
+    /// unless the log has had all its lines.
+    pub(super) fn continue_after(
+        &mut self,
+        last: ProducerLast,
+        mut batch: Box<Batch>,
+    ) -> Option<Box<Batch>> {
+        let (part_number, position) = split_sequence(last.sequence);
+        if batch.part_number != self.part_number || !self.is_in_doubt {
+            // No mark shows that this is the part which the log has had, so its lines come again.
+            batch.part_number = batch.part_number.max(part_number + 1);
+            return Some(batch);
+        }
+        let is_new = |end| (self.part_number, end) > (part_number, position);
+        batch.lines.records.retain(|it| is_new(it.end));
+        if !batch.lines.records.is_empty() {
+            return Some(batch);
+        }
+        self.commit(*batch, last.offset);
+        self.is_in_doubt = true;
+        None
     }
 
     /// Makes the next batch smaller than one that the log has refused. Returns `false` if that is impossible.

@@ -346,6 +346,20 @@ impl<'a> Follower<'a> {
             self.store(to, Some(true))?;
         }
         round.retain(|it| self.files[it.0].file.sequence() == before[it.0]);
+        for (at, batch) in std::mem::take(round) {
+            let Turn {
+                file, conflicts, ..
+            } = &mut self.files[at];
+            // Loading the positions resolves a conflict, unless its records are gone.
+            let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
+            let batch = match last.transpose()?.flatten() {
+                Some(last) if last.offset < to.log.lowest_offset()? => {
+                    file.continue_after(last, batch)
+                }
+                _ => Some(batch),
+            };
+            round.extend(batch.map(|it| (at, it)));
+        }
         self.has_backlog = round.iter().all(|it| !it.1.is_last());
         Ok(())
     }
