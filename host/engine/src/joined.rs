@@ -68,9 +68,10 @@ pub trait JoinedLog {
     fn confirm(&self) -> Result<()>;
     /// Ends the turn, unless its race was lost.
     fn end_turn(&self);
-    /// Stores a mark. With a `version`, only if that is still the log's. Without one, [`Mark::End`] removes the records
-    /// of a full log to make room.
+    /// Stores a mark. With a `version`, only if that is still the log's.
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()>;
+    /// Erases the log, but not its files. Unlike [`Mark::End`], this needs no room and has no condition.
+    fn erase(&self) -> Result<()>;
 }
 
 /// A change of a stream's configuration file.

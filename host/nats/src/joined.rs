@@ -356,7 +356,11 @@ impl JoinedHome for Joined {
     }
 
     fn erase_if(&self, version: u64) -> Result<()> {
-        let lease = self.take_lease(version)?;
+        let lease = match self.take_lease(version) {
+            // A deletion is the way to make room. Nothing can be created meanwhile either.
+            Err(error) if error.kind() == ErrorKind::Full => version,
+            lease => lease?,
+        };
         match self.clear(lease) {
             // The next holder of the lease erases the rest.
             Err(error) if is_lost_race(&error) => Ok(()),

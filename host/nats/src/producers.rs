@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
-    ErrorKind, Result,
+    Error, ErrorKind, Result,
     block::records,
     reader::{Key, Reader},
     scan::READ_BYTES,
@@ -124,6 +124,11 @@ impl Producers {
                 Err(error)
                     if is_lost_race(&error)
                         && began.elapsed() < reader.stream.cluster.options.timeout => {}
+                Err(error) if error.kind() == ErrorKind::Full => {
+                    let message = "NATS has no room to store the producers of these records before their removal; \
+                                   delete a stream, or stop the servers and run `proglog truncate`";
+                    return Err(Error::new(ErrorKind::Full, message));
+                }
                 written => return written,
             }
         }

@@ -487,6 +487,28 @@ fn an_abandoned_creation_is_taken_over_and_a_foreign_log_is_not() {
 }
 
 #[test]
+fn small_streams_can_be_deleted_on_a_full_node() {
+    let nodes = Nodes::start(1, &SYNCED.replace(" }", ", max_file_store: 3000000 }"));
+    let [a, b] = &join(&nodes, "");
+    for name in ["small", "large"] {
+        a.ok(&format!("PUT /v1/stream/{name}"), "0");
+        b.ok(&format!("POST /v1/stream/{name}"), "1");
+    }
+    let body = format!("\"{}\"", "x".repeat(400_000));
+    wait_until("the node is full", || {
+        a.ask("POST /v1/stream/large", &[], &body).0 == 507
+    });
+    for name in ["small", "large"] {
+        a.ok(&format!("DELETE /v1/stream/{name}"), "");
+        assert_eq!(b.status(&format!("GET /v1/stream/{name}")), 404);
+    }
+    wait_until("there is room", || {
+        b.ask("PUT /v1/stream/small", &[], "2").0 == 201
+    });
+    assert_eq!(a.ok("GET /v1/stream/small", ""), "[2]");
+}
+
+#[test]
 fn a_stream_that_is_full_or_has_lost_its_log_can_be_deleted() {
     let nodes = Nodes::start(1, SYNCED);
     let [a, b] = &join(&nodes, "--nats-bytes-max 20K");
@@ -497,6 +519,12 @@ fn a_stream_that_is_full_or_has_lost_its_log_can_be_deleted() {
             b.ask("POST /v1/stream/full", &[], &body).0 == 507
         });
     }
+    let end = a.end("full").unwrap();
+    assert_eq!(
+        a.ask("DELETE /v1/stream/full", &[("if-match", &end)], "").0,
+        507
+    );
+    assert_eq!(b.json("GET /v1/info/full", "")["lowest_offset"], 0);
     a.ok("PUT /v1/stream/lost", "1");
     nodes.api("DELETE", "shop/streams/lost", &json!({}));
     assert!(

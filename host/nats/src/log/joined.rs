@@ -10,7 +10,7 @@ use proglog_engine::joined::{JoinedLog, Mark, Tip};
 
 use super::NatsLog;
 use crate::{
-    ErrorKind, Result,
+    Result,
     block::Block,
     cluster::WRONG_SEQUENCE,
     lock,
@@ -132,18 +132,10 @@ impl JoinedLog for NatsLog {
     }
 
     fn mark(&self, mark: Mark, version: Option<u64>) -> Result<()> {
-        let store = || self.with_writer(|writer| writer.mark(mark, version));
-        match store() {
-            // A deletion must work on a full log, because it is the way to make room.
-            Err(error)
-                if error.kind() == ErrorKind::Full && (mark, version) == (Mark::End, None) =>
-            {
-                // Ignore errors: there may be no room for the block that takes the records' place.
-                let _ = self.purge_before(self.published());
-                self.catch_up()?;
-                store()
-            }
-            stored => stored,
-        }
+        self.with_writer(|writer| writer.mark(mark, version))
+    }
+
+    fn erase(&self) -> Result<()> {
+        self.with_writer(Writer::erase)
     }
 }

@@ -81,6 +81,13 @@ impl Writer {
         Ok(self.published.is_end)
     }
 
+    /// Deletes the log's stream, which ends the turn: there is nothing left to confirm.
+    pub(crate) fn erase(&mut self) -> Result<()> {
+        self.reader.stream.delete()?;
+        self.race().is_confirmed = true;
+        Ok(())
+    }
+
     pub(crate) fn confirm(&mut self) -> Result<()> {
         self.settle()?;
         self.flush()?;

@@ -28,7 +28,7 @@ use super::{
     writer::{Job, Writer, reopened},
 };
 use crate::{
-    ErrorKind, Outcome, Result, ServerError, blocking,
+    Error, ErrorKind, Outcome, Result, ServerError, blocking,
     home::{Racing, until_won},
     lock,
     tenant::Work,
@@ -133,9 +133,16 @@ impl ServedLog {
         let confirmed = blocking::spawn(move || {
             let _turn = turn;
             need.since = Instant::now();
-            last.insert((need, self.finish_call(confirm(&self, need))))
-                .1
-                .clone()
+            let outcome = self.finish_call(confirm(&self, need));
+            // All who have waited for an outage fail with it, instead of each waiting for a timeout of its own.
+            if outcome
+                .as_ref()
+                .is_err_and(|it| it.log_kind() == Some(ErrorKind::Unavailable))
+            {
+                (need.since, need.is_use, need.with_metadata) = (Instant::now(), true, true);
+            }
+            *last = Some((need, outcome.clone()));
+            outcome
         });
         confirmed.await.unwrap_or(Err(ServerError::Bug))
     }
@@ -280,15 +287,26 @@ impl ServedLog {
 
     /// Stores a mark in the log. With a `version`, fails as a lost race unless that is still the log's.
     pub(crate) fn mark(&self, mark: Mark, version: Option<u64>) -> Outcome<()> {
-        self.mark_at(None, mark, version)
+        self.change_at(None, |log| log.mark(mark, version))
     }
 
-    /// Like [`ServedLog::mark`]. With `ends`, fails unless the log ends at one of them.
-    pub(crate) fn mark_at(
+    /// Fences all later appends. With `ends`, fails unless the log ends at one of them.
+    pub(crate) fn end_at(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
+        self.change_at(ends, |log| match log.mark(Mark::End, None) {
+            Err(error) if error.kind() == ErrorKind::Full && ends.is_some() => {
+                let message = "a full stream cannot be deleted on a condition; leave out If-Match";
+                Err(Error::new(ErrorKind::Full, message))
+            }
+            // A deletion must work on a full log, because it is the way to make room.
+            Err(error) if error.kind() == ErrorKind::Full => log.erase(),
+            marked => marked,
+        })
+    }
+
+    fn change_at(
         &self,
         ends: Option<&[Cursor]>,
-        mark: Mark,
-        version: Option<u64>,
+        change: impl FnOnce(&dyn JoinedLog) -> Result<()>,
     ) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         if writer.is_deleted {
@@ -297,8 +315,7 @@ impl ServedLog {
         self.in_turn(writer, |writer| {
             self.check_end(writer, ends)?;
             let open = self.ready(writer)?;
-            let log = open.engine().joined().ok_or(ServerError::Bug)?;
-            Ok(log.mark(mark, version)?)
+            Ok(change(open.engine().joined().ok_or(ServerError::Bug)?)?)
         })
     }
 

@@ -112,7 +112,7 @@ impl Streams {
                 .and_then(|()| self.get(name))
             {
                 Ok(stream) => {
-                    match stream.log().mark_at(ends, Mark::End, None) {
+                    match stream.log().end_at(ends) {
                         Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                         marked => marked?,
                     }
