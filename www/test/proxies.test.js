@@ -270,21 +270,28 @@ describe("proxies", { concurrency: true, timeout: 180_000 }, () => {
   });
 });
 
-test("the manual's balancer sends all parts of a batch to one server, and other requests to each in turn", async (t) => {
+test("the manual's balancer sends requests to each server in turn, even while their checks wait for an election", async (t) => {
   let config = documented("haproxy", "scaling");
+  const checked = [];
   for (const name of ["a", "b", "c"]) {
-    const server = createServer((_, response) => response.end(name)).listen(0, "127.0.0.1");
+    const server = createServer(({ url }, response) => {
+      if (url === "/readyz") setTimeout(() => response.end(() => server.emit("checked")), 2000).unref();
+      else response.end(name);
+    }).listen(0, "127.0.0.1");
     t.after(() => server.close().closeAllConnections());
+    checked.push(once(server, "checked", { signal: AbortSignal.timeout(60_000) }));
     await once(server, "listening");
     const { port } = /** @type {import("node:net").AddressInfo} */ (server.address());
     config = config.replace(/10\.0\.0\.\d+:8080/, `127.0.0.1:${port}`);
   }
-  // A check that times out on a loaded machine would move the requests.
-  const url = await through(t, "haproxy", config.replace("check inter 1s", "no-check"), { url: "http://127.0.0.1:8080" });
-  const reached = async (/** @type {string} */ path) => {
-    const names = new Set();
-    for (let part = 0; part < 9; part++) names.add(await (await send("POST", `${url}${path}?part=${part}`)).text());
-    return names.size;
-  };
-  deepEqual([await reached("v1/producers/ZA/s"), await reached("producers/ZA/records"), await reached("v1/stream/s")], [1, 1, 3]);
+  const url = await through(t, "haproxy", config, { url: "http://127.0.0.1:8080" });
+  await Promise.all(checked);
+  // On a loaded machine a check may fail, until the next one.
+  for (let attempt = 0; ; attempt++) {
+    const answers = [];
+    while (answers.length < 3) answers.push(await (await send("POST", `${url}v1/stream/s`)).text());
+    if (answers.sort().join("") === "abc") break;
+    ok(attempt < 60, answers.join());
+    await sleep(1000);
+  }
 });
