@@ -68,7 +68,10 @@ fn changes_heed_their_conditions() {
         }
     }
     let delete = |end| site.send("DELETE /v1/stream/a", &[("if-match", &at(end))], "");
+    let invalid = || site.send("DELETE /v1/stream/a", &[("if-match", "other")], "");
+    assert_eq!(invalid().status(), 400);
     assert_eq!([delete(2).status(), delete(3).status()], [412, 204]);
+    assert_eq!(invalid().status(), 404);
 }
 
 #[test]

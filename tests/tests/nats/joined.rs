@@ -13,6 +13,7 @@ use std::{
 
 use proglog::{AppendOptions, Clock, NewRecord, Offset, Options, Sequencer};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
 use crate::{
     nodes::{Nodes, SYNCED, wait_until},
@@ -91,6 +92,22 @@ impl Served {
             self.ok("GET /metrics", "").contains(&gauge)
         });
     }
+}
+
+fn bearer(token: &str) -> String {
+    format!("Bearer {}", token.trim())
+}
+
+/// Returns the path of a new tokens file, and the `Authorization` of its administrator.
+fn admin_token(nodes: &Nodes, directory: &TempDir) -> (String, String) {
+    let file = directory.path().join("tokens").display().to_string();
+    let output = nodes
+        .proglog(&format!("token {file} ops --admin *"))
+        .output();
+    (
+        file,
+        bearer(str::from_utf8(&output.unwrap().stdout).unwrap()),
+    )
 }
 
 fn stream_count(nodes: &Nodes) -> u64 {
@@ -207,13 +224,7 @@ fn a_use_on_any_server_extends_the_time_to_live() {
 #[test]
 fn a_token_of_one_server_is_valid_on_the_others_and_limits_count_all_streams() {
     let (nodes, directory) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
-    let file = directory.path().join("tokens").display().to_string();
-    let output = nodes
-        .proglog(&format!("token {file} ops --admin *"))
-        .output()
-        .unwrap();
-    let bearer = |token: &str| format!("Bearer {}", token.trim());
-    let ops = bearer(&String::from_utf8(output.stdout).unwrap());
+    let (file, ops) = admin_token(&nodes, &directory);
     let servers = join::<3>(&nodes, &format!("--tokens {file} --token-streams-max 3"));
     let issue = |server: &Served| {
         let (_, answer) = server.ask(
@@ -251,12 +262,7 @@ fn a_token_of_one_server_is_valid_on_the_others_and_limits_count_all_streams() {
 #[test]
 fn bytes_that_retention_or_another_server_frees_count_no_longer() {
     let (nodes, directory) = (Nodes::start(1, SYNCED), tempfile::tempdir().unwrap());
-    let file = directory.path().join("tokens").display().to_string();
-    let output = nodes
-        .proglog(&format!("token {file} ops --admin *"))
-        .output();
-    let token = String::from_utf8(output.unwrap().stdout).unwrap();
-    let bearer = format!("Bearer {}", token.trim());
+    let (file, bearer) = admin_token(&nodes, &directory);
     let ops = ("authorization", &*bearer);
     let [a, b] = &join(&nodes, &format!("--tokens {file} --token-bytes-max 200K"));
     let append = |name: &str, bytes| {

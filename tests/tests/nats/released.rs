@@ -1,4 +1,4 @@
-//! What commit 5a7169e has stored on NATS opens whole.
+//! Opens the logs and metadata that commit 5a7169e stored on NATS.
 //!
 //! `store.tar.gz` is the directory of a node under a server of that commit, which was restarted once and then killed.
 //! Each line of `answers.jsonl` has a request that changes nothing, and that server's status and body.

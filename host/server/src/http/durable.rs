@@ -136,7 +136,8 @@ fn check_reserved(call: &Call) -> Outcome<()> {
 
 pub(super) async fn delete(call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
-    let ends = expected_ends(&call.head.headers)?;
+    // A missing stream comes before an invalid condition.
+    let ends = expected_ends(&call.head.headers).or_else(|error| call.stream().and(Err(error)))?;
     let name = call.param("name").to_owned();
     call.with_streams(move |streams| streams.delete(&name, ends.as_deref()))
         .await?;

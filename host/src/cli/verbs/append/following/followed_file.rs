@@ -274,6 +274,9 @@ impl FollowedFile {
         mut batch: Box<Batch>,
     ) -> Option<Box<Batch>> {
         let (part_number, position) = split_sequence(last.sequence);
+        if self.sequence() >= last.sequence {
+            return Some(batch);
+        }
         if batch.part_number != self.part_number || !self.is_in_doubt {
             // No mark shows that this is the part which the log has had, so its lines come again.
             batch.part_number = batch.part_number.max(part_number + 1);
