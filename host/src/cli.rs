@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`,
-//! `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `text`.
+//! `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`.
 
 mod exchange;
 mod failure;
@@ -12,6 +12,7 @@ mod options;
 mod output;
 mod signals;
 mod skip_damaged;
+mod stderr;
 mod text;
 mod usage;
 mod verbs;
@@ -52,7 +53,9 @@ pub(crate) fn run() -> ExitCode {
     };
     signals::take_file_size_signal();
     proglog_host::journal::report_waits_to(output::note);
-    verb.run(command)
+    let exit = verb.run(command);
+    stderr::flush();
+    exit
 }
 
 /// Runs a valid command line in this process, for `make fuzz`.

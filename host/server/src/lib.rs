@@ -26,6 +26,8 @@ use crate::error::{Outcome, ServerError};
 pub use access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens};
 pub use budget::limit_memory;
 pub use home::{EngineKind, Home, open, open_telling};
+#[doc(hidden)]
+pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
 pub use streams::{StreamLimits, Streams, snapshot_streams};

@@ -59,6 +59,7 @@ metrics! {
         => "request" in Seconds, "Time until the response headers were ready, including any wait for new records";
     failures: Counter = Counter::default() => "failed_requests", "Requests answered with a status of 500 or more";
     pub(crate) damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
+    dropped_lines: Counter = Counter::default() => "dropped_log_lines", "Lines of the log that standard error did not take";
     restarts: Counter = Counter::default()
         => "sandbox_restarts", "How often a wasm module was discarded and started again";
     pub(crate) checkpoints: Counter = Counter::default()
@@ -75,6 +76,11 @@ metrics! {
     next_offset: Gauge<u64, AtomicU64> = Gauge::default() => "next_offset", "The next offset of the log at /";
     durable_offset: Gauge<u64, AtomicU64> = Gauge::default()
         => "durable_offset", "The offset up to which the log at / is on stable storage";
+}
+
+/// Counts lines of the server's log that were dropped.
+pub fn count_dropped_lines(lines: u64) {
+    METRICS.dropped_lines.inc_by(lines);
 }
 
 fn durations() -> Histogram {

@@ -1,10 +1,6 @@
 //! The errors of verbs: their exit codes, and how they are printed for people and for scripts.
 
-use std::{
-    io::{self, Write},
-    path::Path,
-    process::ExitCode,
-};
+use std::{io, path::Path, process::ExitCode};
 
 use proglog_host::{
     Error, ErrorKind,
@@ -12,7 +8,10 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use crate::cli::text::{visible_line, without_secrets};
+use crate::cli::{
+    stderr::print_line,
+    text::{visible_line, without_secrets},
+};
 
 /// The exit codes of failures. `proglog help` lists them.
 pub(crate) mod exit {
@@ -161,8 +160,7 @@ impl Failure {
             format!("proglog: {}", visible_line(&message))
         };
         if self.exit != 0 {
-            // Ignore a failed write: the exit code still reports the failure.
-            let _ = writeln!(io::stderr(), "{line}");
+            print_line(&line);
         }
         ExitCode::from(self.exit)
     }

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::cli::{
     failure::Failure,
+    stderr::print_line,
     text::{visible, without_secrets},
 };
 
@@ -20,8 +21,7 @@ pub(crate) fn note(text: &str) {
         tracing::warn!("{text}");
         return;
     }
-    // Nothing depends on the note, so ignore a failed write.
-    let _ = writeln!(io::stderr(), "proglog: {}", visible(text.as_bytes()));
+    print_line(&format!("proglog: {}", visible(text.as_bytes())));
 }
 
 /// Prints the result of a command that changed something. Falls back to standard error if standard output fails,

@@ -41,6 +41,7 @@ mod serve_events;
 mod serve_jwt;
 mod serve_kills;
 mod serve_limits;
+mod serve_logging;
 mod serve_readers;
 mod serve_sockets;
 mod serve_state;

@@ -33,7 +33,7 @@ use tokio::{
 };
 
 use self::{
-    log_format::{LogFormat, LogLevel, log_to_stderr},
+    log_format::{LogFormat, LogLevel, log_without_waiting},
     quotas::QuotaArgs,
     retention::{RetentionArgs, retain},
     tokens::TokenArgs,
@@ -44,12 +44,16 @@ use crate::cli::{
     options::{StorageArgs, parse_bytes},
     output::note,
     signals::Signals,
+    stderr,
     text::visible,
 };
 
 /// The time limit for shutdown: up to [`GRACE`] for running requests, and the rest for closing the logs. Kept below the
 /// ten seconds after which Docker kills a container.
 const STOPPING_MAX: Duration = Duration::from_secs(9);
+
+/// How long the start waits for the reader of standard output.
+const PRINTING_MAX: Duration = Duration::from_secs(1);
 
 /// How many connections may wait to be accepted, unless the system allows fewer. Beyond that, the system drops a
 /// client's request to connect, and the client repeats it only after a second.
@@ -178,9 +182,8 @@ pub(crate) struct Serve {
 
 impl Serve {
     pub(crate) fn run(&self) -> Done {
-        let runtime = Builder::new_multi_thread()
-            .enable_all()
-            .build()
+        let runtime = log_without_waiting(self.log_format, self.log_level)
+            .and_then(|()| Builder::new_multi_thread().enable_all().build())
             .map_err(|error| Failure::new("io", format!("could not start threads: {error}")))?;
         let done = runtime.block_on(self.serve());
         // Do not wait for blocking tasks: any that still run at this point are stuck.
@@ -189,7 +192,6 @@ impl Serve {
     }
 
     async fn serve(&self) -> Done {
-        log_to_stderr(self.log_format, self.log_level);
         set_file_limit(self.descriptors_max);
         limit_memory(self.memory_max);
         // Listen first, so that the log is not touched if the port is taken.
@@ -236,7 +238,7 @@ impl Serve {
         });
 
         let scheme = if tls.is_some() { "https" } else { "http" };
-        self.print_address(&listener, scheme);
+        self.print_address(&listener, scheme).await;
         if let Ok(address) = listener.local_addr() {
             warning(address, self.is_guarded(), tls.is_some())
                 .into_iter()
@@ -312,18 +314,23 @@ impl Serve {
         options
     }
 
-    /// Prints the server's URL, which is not known in advance if the port is 0. A failed write does not stop the
-    /// server.
-    fn print_address(&self, listener: &TcpListener, scheme: &str) {
+    /// Prints the server's URL, which is not known in advance if the port is 0. A write that fails or hangs does not
+    /// stop the server.
+    async fn print_address(&self, listener: &TcpListener, scheme: &str) {
         let Ok(address) = listener.local_addr() else {
             return;
         };
-        let _ = writeln!(
-            io::stdout(),
+        let line = format!(
             "proglog serves {} at {scheme}://{address} with the {} engine",
             visible(self.dir.display().to_string().as_bytes()),
             self.engine.name(&self.dir),
         );
+        let print = spawn_blocking(move || {
+            // Whoever has seen this line can rely on having the messages of the start.
+            stderr::flush();
+            writeln!(io::stdout(), "{line}")
+        });
+        let _ = timeout(PRINTING_MAX, print).await;
     }
 }
 
@@ -413,6 +420,7 @@ fn tidy(streams: &Streams) {
         // Exiting at once is safe: every record that was acknowledged as written or synced is already on NATS.
         Err(error) if error.kind() == ErrorKind::Locked => {
             note(&error.to_string());
+            stderr::flush();
             std::process::exit(exit::LOCKED.into());
         }
         Err(_) => {}

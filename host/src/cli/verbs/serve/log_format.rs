@@ -1,8 +1,13 @@
 //! The server's log output, as text or as lines of JSON.
 
-use std::io;
+use std::{
+    backtrace::{Backtrace, BacktraceStatus},
+    io, panic, thread,
+    time::SystemTime,
+};
 
 use clap::ValueEnum;
+use serde_json::json;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     Layer,
@@ -13,7 +18,10 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::cli::text::visible;
+use crate::cli::{
+    stderr::{self, Stderr},
+    text::{count, visible},
+};
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub(crate) enum LogFormat {
@@ -41,7 +49,7 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
     };
     // Only this project's crates log. Their names all begin with `proglog`.
     let own = Targets::new().with_target("proglog", level);
-    let log = fmt::layer().with_writer(io::stderr).with_target(false);
+    let log = fmt::layer().with_writer(|| Stderr).with_target(false);
     let text = debug_fn(|out, field, value| match field.name() {
         "message" => write!(out, "proglog: {}", visible(format!("{value:?}").as_bytes())),
         _ => Ok(()),
@@ -56,4 +64,35 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
     };
     // This fails only if a logger is already installed.
     let _ = registry().with(log).with(own).try_init();
+}
+
+/// Like [`log_to_stderr`], but no thread waits for the reader of standard error, not even one that panics.
+pub(super) fn log_without_waiting(format: LogFormat, level: LogLevel) -> io::Result<()> {
+    stderr::use_queue(move |lines| {
+        let message = format!(
+            "dropped {} of this log, which standard error did not take",
+            count(lines, "line")
+        );
+        let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+        match format {
+            LogFormat::Text => format!("proglog: {message}"),
+            LogFormat::Json => {
+                json!({ "timestamp": now, "level": "WARN", "message": message }).to_string()
+            }
+        }
+    })?;
+    log_to_stderr(format, level);
+    panic::set_hook(Box::new(|panic| {
+        let (thread, backtrace) = (thread::current(), Backtrace::capture());
+        let name = thread.name().unwrap_or_default();
+        match backtrace.status() {
+            BacktraceStatus::Captured => tracing::error!("thread {name:?} {panic}\n{backtrace}"),
+            _ => tracing::error!("thread {name:?} {panic}"),
+        }
+        // The process ends with this thread.
+        if name == "main" {
+            stderr::flush();
+        }
+    }));
+    Ok(())
 }

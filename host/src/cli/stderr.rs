@@ -1,0 +1,155 @@
+//! Standard error. A command waits for its reader, but a server must not: its lines go through a queue, which drops
+//! the oldest when it is full. So the last lines, which say why the server ended, are never the ones to go.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Write},
+    mem,
+    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    thread,
+    time::Duration,
+};
+
+use proglog_engine::lock;
+use proglog_server::count_dropped_lines;
+
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// A pipe takes this much whole or not at all, so an exit leaves no half line in it.
+const WRITE_BYTES: usize = 4096;
+/// [`flush`] waits this long for all lines, and once more for the last ones.
+const FLUSH_WAIT: Duration = Duration::from_millis(450);
+/// The pause after a write to a full pipe that is in non-blocking mode.
+const RETRY_AFTER: Duration = Duration::from_millis(10);
+
+static QUEUE: Mutex<Queue> = Mutex::new(Queue {
+    is_used: false,
+    lines: VecDeque::new(),
+    bytes: 0,
+    dropped: 0,
+    is_writing: false,
+});
+static FILLED: Condvar = Condvar::new();
+static EMPTIED: Condvar = Condvar::new();
+
+struct Queue {
+    is_used: bool,
+    lines: VecDeque<Box<[u8]>>,
+    bytes: usize,
+    /// How many lines were dropped since the last report of that.
+    dropped: u64,
+    is_writing: bool,
+}
+
+impl Queue {
+    fn pop(&mut self) -> Option<Box<[u8]>> {
+        (self.lines.pop_front()).inspect(|line| self.bytes -= line.len())
+    }
+
+    /// Drops the oldest lines until the others fit. The newest always stays.
+    fn shorten_to(&mut self, bytes_max: usize) {
+        while self.bytes > bytes_max && self.lines.len() > 1 {
+            self.pop();
+            self.dropped += 1;
+            count_dropped_lines(1);
+        }
+    }
+
+    /// Moves lines to `batch` while they fit into one write, but at least one. Returns their number.
+    fn fill(&mut self, batch: &mut Vec<u8>) -> u64 {
+        let mut lines = 0;
+        while (self.lines.front())
+            .is_some_and(|it| lines == 0 || batch.len() + it.len() <= WRITE_BYTES)
+        {
+            batch.extend_from_slice(&self.pop().unwrap_or_default());
+            lines += 1;
+        }
+        lines
+    }
+}
+
+/// A writer that takes whole lines in each call, and never fails.
+pub(crate) struct Stderr;
+
+impl Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut queue = lock(&QUEUE);
+        if queue.is_used {
+            queue.bytes += line.len();
+            queue.lines.push_back(line.into());
+            queue.shorten_to(QUEUE_BYTES_MAX);
+            FILLED.notify_one();
+        } else {
+            drop(queue);
+            // There is no other place to report this failure.
+            let _ = io::stderr().write_all(line);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) fn print_line(line: &str) {
+    let _ = Stderr.write(format!("{line}\n").as_bytes());
+}
+
+/// Makes [`Stderr`] queue its lines from now on. `report` returns the line that stands for so many dropped ones.
+pub(crate) fn use_queue(report: impl Fn(u64) -> String + Send + 'static) -> io::Result<()> {
+    let writer = thread::Builder::new().name("stderr".to_owned());
+    writer.spawn(move || write_queued(&report))?;
+    lock(&QUEUE).is_used = true;
+    Ok(())
+}
+
+/// Waits for the queued lines to be written, for less than a second. If the reader is slow, it gets only the last.
+pub(crate) fn flush() {
+    let wait = |queue: MutexGuard<'static, Queue>| {
+        let is_busy = |it: &mut Queue| it.is_writing || !it.lines.is_empty();
+        let waited = EMPTIED.wait_timeout_while(queue, FLUSH_WAIT, is_busy);
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    };
+    let mut queue = wait(lock(&QUEUE));
+    queue.shorten_to(WRITE_BYTES);
+    drop(wait(queue));
+}
+
+fn write_queued(report: &dyn Fn(u64) -> String) {
+    let mut queue = lock(&QUEUE);
+    loop {
+        let filled = FILLED.wait_while(queue, |it| it.lines.is_empty());
+        queue = filled.unwrap_or_else(PoisonError::into_inner);
+        let dropped = mem::take(&mut queue.dropped);
+        let mut batch = Vec::new();
+        if dropped > 0 {
+            batch = format!("{}\n", report(dropped)).into_bytes();
+        }
+        let lines = queue.fill(&mut batch);
+        queue.is_writing = true;
+        drop(queue);
+        let written = write_waiting(&batch);
+        queue = lock(&QUEUE);
+        queue.is_writing = false;
+        // Standard error may be a file on a full disk.
+        if written.is_err() {
+            queue.dropped += dropped + lines;
+            count_dropped_lines(lines);
+        }
+        EMPTIED.notify_all();
+    }
+}
+
+/// Writes all bytes, also if another process has put the pipe into non-blocking mode.
+fn write_waiting(mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match io::stderr().write(bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => bytes = &bytes[written..],
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => thread::sleep(RETRY_AFTER),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
