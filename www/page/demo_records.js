@@ -8,7 +8,7 @@ import { excerptText } from "./records.js";
 import { pathOf, request } from "./server.js";
 import { nameText, reason } from "./text.js";
 
-const SHOWN_OFFSETS = 50;
+const SHOWN_RECORDS = 50;
 const RETRY_MS = 1000;
 
 export class DemoRecords {
@@ -49,7 +49,7 @@ export class DemoRecords {
       while (isStale && !signal.aborted) {
         isStale = false;
         try {
-          const frames = await (await request(`${pathOf("records", name)}?last=${SHOWN_OFFSETS}`, { signal })).arrayBuffer();
+          const frames = await (await request(`${pathOf("records", name)}?last=${SHOWN_RECORDS}`, { signal })).arrayBuffer();
           signal.throwIfAborted();
           this.#draw(decodeFrames(new Uint8Array(frames)));
           setText(problem, "");
@@ -75,7 +75,7 @@ export class DemoRecords {
    * @param {bigint[]} offsets
    */
   credit(device, offsets) {
-    for (const offset of offsets.slice(-SHOWN_OFFSETS)) this.#authors.set(`${offset}`, device);
+    for (const offset of offsets.slice(-SHOWN_RECORDS)) this.#authors.set(`${offset}`, device);
     this.#drawAuthors();
   }
 

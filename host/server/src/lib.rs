@@ -30,6 +30,8 @@ pub use home::{EngineKind, Home, open, open_telling};
 pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
+#[doc(hidden)]
+pub use served::first_of_last;
 pub use streams::{StreamLimits, Streams, snapshot_streams};
 
 /// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.

@@ -10,6 +10,7 @@ mod chunk;
 mod joined;
 mod journal;
 mod journaling;
+mod last;
 mod live;
 mod lives;
 mod open_logs;
@@ -36,6 +37,7 @@ use tokio::{
     time::Instant,
 };
 
+pub use self::last::first_of_last;
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     joined::Need,

@@ -38,6 +38,7 @@ mod serve_caching;
 mod serve_damage;
 mod serve_durability;
 mod serve_events;
+mod serve_gaps;
 mod serve_jwt;
 mod serve_kills;
 mod serve_limits;

@@ -60,7 +60,7 @@ pub(crate) enum Start {
     At(Cursor),
     /// The first record with this timestamp or a later one.
     Since(u64),
-    /// This many offsets before the end.
+    /// The first of this many records or messages at the end. A record that only marks the closure does not count.
     Last(u64),
     /// The position of a named reader.
     Reader(String),
@@ -238,12 +238,12 @@ impl ServedLog {
         format: impl Format,
         bytes_max: usize,
     ) -> Option<Outcome<(Chunk, Vec<u8>)>> {
-        if !read.can_use_tail() || matches!(read.start, Start::Reader(_)) && bytes_max < usize::MAX
-        {
+        let may_take_long = matches!(read.start, Start::Reader(_) | Start::Last(_));
+        if !read.can_use_tail() || may_take_long && bytes_max < usize::MAX {
             return None;
         }
         let bounds = self.known_bounds()?;
-        let (offsets, skipped) = self.offsets_of(None, read, &bounds).ok()?;
+        let (offsets, skipped) = self.offsets_of(None, read, &bounds).ok()??;
         let view = self.view.borrow();
         if view.tail.start()? > offsets.start || view.bounds.cuts != bounds.cuts {
             return None;
@@ -263,13 +263,14 @@ impl ServedLog {
         )
     }
 
-    /// Returns the offsets that a read may return, and the number of offsets that its named reader has missed.
+    /// Returns the offsets that a read may return, and the number of offsets that its named reader has missed. `files`
+    /// and the result `None` are those of [`ServedLog::start_of_last`].
     fn offsets_of(
         &self,
-        engine: Option<&dyn Engine>,
+        files: Option<(&dyn Engine, Offset)>,
         read: &Read,
         bounds: &Bounds,
-    ) -> Outcome<(Range<Offset>, u64)> {
+    ) -> Outcome<Option<(Range<Offset>, u64)>> {
         if bounds.is_deleted {
             return Err(ServerError::NoSuchStream);
         }
@@ -283,8 +284,11 @@ impl ServedLog {
                 return Err(ServerError::UnknownOffset { offsets });
             }
             Start::At(cursor) => cursor.offset,
-            Start::Since(ms) => engine.ok_or(ServerError::Bug)?.first_since(*ms)?.min(end),
-            Start::Last(count) => Offset(bounds.end().0.saturating_sub(*count)).max(offsets.start),
+            Start::Since(ms) => files.ok_or(ServerError::Bug)?.0.first_since(*ms)?.min(end),
+            Start::Last(count) => match self.start_of_last(*count, read.scope, bounds, files)? {
+                Some(first) => first.clamp(offsets.start, end),
+                None => return Ok(None),
+            },
             Start::Reader(name) => {
                 let position = self
                     .readers
@@ -309,7 +313,7 @@ impl ServedLog {
                 }
             });
         }
-        Ok((from..end, skipped))
+        Ok(Some((from..end, skipped)))
     }
 
     /// Reads the offsets below `tail_start` from the engine, and the others from the tail. Returns `None` if a
@@ -322,7 +326,10 @@ impl ServedLog {
         tail_start: Offset,
         format: impl Format,
     ) -> Outcome<Option<(Chunk, Vec<u8>)>> {
-        let (Range { start: from, end }, skipped) = self.offsets_of(Some(engine), read, &bounds)?;
+        let offsets = self.offsets_of(Some((engine, tail_start)), read, &bounds)?;
+        let Some((Range { start: from, end }, skipped)) = offsets else {
+            return Ok(None);
+        };
         let lives = Arc::clone(&bounds.lives);
         let mut chunk = Rendering::new(format, bounds, from..end, read.bytes_max);
         let added = match read.scope {
@@ -391,17 +398,40 @@ pub(crate) fn sound_records_while(
     is_wanted: impl Fn() -> bool,
     mut visit: impl FnMut(&Record),
 ) -> Result<Option<Error>> {
-    let (mut next, end) = (
-        offsets.start.max(engine.lowest_offset()?),
-        offsets.end.min(engine.next_offset()?),
-    );
+    let offsets =
+        offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
     let mut damage = None;
+    walk(
+        engine,
+        offsets,
+        batch_bytes,
+        is_wanted,
+        |_, record| match record {
+            Ok(record) => visit(record),
+            Err(error) => drop(damage.get_or_insert(error)),
+        },
+    )?;
+    Ok(damage)
+}
+
+/// Calls `visit` with the offset of each record within `offsets`, and with the record or its damage. The last damage
+/// may lie beyond them, after a gap.
+pub(super) fn walk(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    batch_bytes: usize,
+    is_wanted: impl Fn() -> bool,
+    mut visit: impl FnMut(Offset, Result<&Record>),
+) -> Result<()> {
+    let (mut next, end) = (offsets.start, offsets.end);
     let mut frames = Frames::default();
     while next < end {
         let error = match frames.next_frame() {
             Some(Ok(frame)) => {
                 match &frame {
-                    Frame::Record(record) if record.offset() < end => visit(record),
+                    Frame::Record(record) if record.offset() < end => {
+                        visit(record.offset(), Ok(record))
+                    }
                     _ => {}
                 }
                 next = frame.offsets().end;
@@ -419,8 +449,9 @@ pub(crate) fn sound_records_while(
                 Err(error) => return Err(error),
             },
         };
-        damage.get_or_insert(error);
-        (next, frames) = (past_gaps(engine, next).next(), Frames::default());
+        let offset = past_gaps(engine, next);
+        visit(offset, Err(error));
+        (next, frames) = (offset.next(), Frames::default());
     }
-    Ok(damage)
+    Ok(())
 }

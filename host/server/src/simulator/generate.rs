@@ -296,15 +296,18 @@ impl Simulation {
                     Some(at(position.max(log.lowest))),
                 )
             }
+            4 if !races && (is_of_records || random.bool()) => {
+                let count = random.usize(..4);
+                (
+                    format!("last={count}"),
+                    Some(at(log.first_of_last(count, is_of_records))),
+                )
+            }
             _ if is_of_records => {
                 let offset = self.offset(random, name);
                 (format!("from={offset}"), Some(at(offset)))
             }
             2 | 3 if !races => ("offset=-1".to_owned(), Some(at(log.lowest.min(log.end())))),
-            4 if !races && random.bool() => {
-                let first = log.end().saturating_sub(2).max(log.lowest.min(log.end()));
-                ("last=2".to_owned(), Some(at(first)))
-            }
             4 if !races => ("offset=now".to_owned(), Some(at(log.end()))),
             2..=4 if !waits => ("offset=now".to_owned(), None),
             _ => {

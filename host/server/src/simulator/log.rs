@@ -162,6 +162,19 @@ impl Log {
         self.slots.len() - usize::from(self.slots.last().is_some_and(only_closes))
     }
 
+    /// Returns where a read of the last `count` messages or records begins.
+    pub(super) fn first_of_last(&self, count: usize, is_of_records: bool) -> usize {
+        let end = self.end();
+        let kept = (self.lowest..end).filter(|&it| self.slots[it].condition != Condition::Removed);
+        let first = kept
+            .chain([end])
+            .rev()
+            .nth(count)
+            .unwrap_or(0)
+            .max(self.lowest);
+        if is_of_records { first } else { first.min(end) }
+    }
+
     pub(super) fn is_closed(&self) -> bool {
         self.slots.last().is_some_and(|slot| slot.marks.closes)
     }

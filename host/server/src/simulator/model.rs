@@ -350,7 +350,7 @@ impl Model {
                 let is_fit = |it: &Slot| it.is_sound() && it.value_bytes >= fork.value_bytes;
                 part.iter()
                     .all(|it| is_fit(it) && it.request == part[0].request)
-                    && (part.is_empty() || offset >= source.lowest)
+                    && offset >= source.lowest.min(source.end())
             };
             let part = part.filter(is_whole).filter(|_| may);
             let may_lack = offset < source.lowest || fork.messages > 0 && source.may_lack(offset);

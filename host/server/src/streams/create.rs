@@ -371,6 +371,12 @@ impl Streams {
         config: &Config,
     ) -> Outcome<()> {
         let (lowest, end) = (engine.lowest_offset()?, config.own_start());
+        // A fork begins only where a read can. Retention may have passed the offset since the request arrived.
+        let source_end = source.log().known_bounds().map_or(lowest, |it| it.end());
+        if end < lowest.min(source_end) {
+            let offsets = lowest.min(source_end)..source_end;
+            return Err(ServerError::Removed { offsets });
+        }
         // Flush first: the fork may include buffered records, which are not in any file yet.
         if engine.durable_offset()? < end {
             source.log().flush()?;
@@ -466,6 +472,10 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
             "Stream-Fork-Offset is not an offset of {name:?}; use an offset returned by a read"
         )));
     }
+    let offsets = bounds.lowest.min(bounds.end())..bounds.end();
+    if cursor.offset < offsets.start {
+        return Err(ServerError::Removed { offsets });
+    }
     config.fork = Some(Box::new(Fork {
         from: name,
         id: source.config.id,
@@ -487,9 +497,13 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
     let mut messages = Vec::new();
     while messages.len() < wanted {
         let offset = cursor.offset.plus(messages.len() as u64);
+        if offset >= offsets.end {
+            return Err(too_high());
+        }
+        // Refuse a gap or a tombstone: the client may or may not have counted it.
         let read = Read {
             start: Start::At(offset.into()),
-            scope: Scope::Messages,
+            scope: Scope::OneRecord,
             bytes_max: 1,
             wait: Duration::ZERO,
         };
@@ -505,6 +519,11 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
         }
         if wanted - messages.len() - 1 > record.batch_remaining() as usize {
             return Err(too_high());
+        }
+        if record.value().is_empty() {
+            return Err(ServerError::invalid(format!(
+                "Stream-Fork-Sub-Offset includes record {offset}, which is no message; fork at an offset alone"
+            )));
         }
         messages.push(record.value().to_vec());
     }

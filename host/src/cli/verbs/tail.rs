@@ -3,8 +3,8 @@
 use std::{fs, io, path::PathBuf, process::ExitCode, thread, time::Duration};
 
 use clap::Args;
-use proglog::{Next, Offset};
-use proglog_host::{Engine, ErrorKind, Records};
+use proglog::{Next, Offset, Record};
+use proglog_host::{Engine, ErrorKind};
 
 use crate::cli::{
     failure::{Done, Failure},
@@ -15,7 +15,6 @@ use crate::cli::{
         records::{OutputArgs, RecordWriter, note_removed, with_advice},
     },
     signals::Stopped,
-    skip_damaged::SkipDamaged,
 };
 
 /// How often `--follow` checks whether the output is still open and the directory still exists.
@@ -49,6 +48,8 @@ pub(crate) struct Tail {
     #[arg(value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
     /// Number of records to print
+    ///
+    /// Removed records do not count, and neither does an empty last record that only closes a stream.
     #[arg(
         short = 'n',
         long,
@@ -161,34 +162,18 @@ impl Tail {
     }
 }
 
-/// Returns the offset at which the last `count` records begin. Offsets in gaps are not counted.
+/// Returns the offset at which the last `count` records begin, as `last=` does on a server.
 fn first_of_last(log: &dyn Engine, count: u64, skip_damaged: bool) -> Result<Offset, Failure> {
-    let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
-    let scan = |from| -> Records<'_> {
-        match skip_damaged {
-            true => Box::new(SkipDamaged::new(log, from..next)),
-            false => log.scan(from),
-        }
+    let only_closes = |record: &Record<&[u8]>| {
+        record.value().is_empty() && record.headers().any(|(name, _)| name == ":closed")
     };
-    let mut offsets = count;
-    loop {
-        let from = Offset(next.0.saturating_sub(offsets)).max(lowest);
-        if from == next {
-            return Ok(next);
-        }
-        // Stop counting at the first damaged record. The damage is reported when the records are printed.
-        let read = |record: &proglog_host::Result<_>| record.is_ok();
-        let found = scan(from).take_while(read).count() as u64;
-        if found >= count || from == lowest || found == next.since(from) {
-            let passed = usize::try_from(found.saturating_sub(count)).unwrap_or(usize::MAX);
-            let first = scan(from).nth(passed).and_then(Result::ok);
-            return Ok(first.map_or(from, |record| record.offset()));
-        }
-        if scan(from).any(|record| record.is_err()) {
-            return Ok(from);
-        }
-        offsets = offsets.saturating_mul(2);
-    }
+    let offsets = log.lowest_offset()?..log.next_offset()?;
+    Ok(proglog_server::first_of_last(
+        log,
+        offsets,
+        count,
+        |record| record.map_or(!skip_damaged, |it| !only_closes(it)),
+    )?)
 }
 
 /// Returns the offset to resume from when `next` is out of range because either end of the log was truncated.

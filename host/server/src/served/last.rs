@@ -1,0 +1,123 @@
+//! Finds where the last records of a log begin. An offset in a gap has no record, so it does not count.
+
+use std::ops::Range;
+
+use proglog::{Frames, Offset, Record};
+
+use super::{Bounds, Read, Scope, ServedLog, read::walk};
+use crate::{Engine, Result};
+
+/// The most offsets that are examined in one step.
+const STEP_MAX: u64 = 1 << 16;
+/// How many bytes are read at a time for each offset of a step.
+const RECORD_BYTES_GUESS: usize = 1 << 10;
+
+/// Returns the offset of the first of the last `count` records within `offsets`, or their start if there are fewer.
+/// `counts` selects the records, and gets `None` for a damaged one. The work does not depend on the size of a gap.
+///
+/// # Errors
+///
+/// Those of [`Engine::read_batch`], except for damage.
+pub fn first_of_last(
+    log: &dyn Engine,
+    offsets: Range<Offset>,
+    mut count: u64,
+    counts: impl Fn(Option<&Record<&[u8]>>) -> bool,
+) -> Result<Offset> {
+    let (mut end, mut step) = (offsets.end, count.min(STEP_MAX));
+    while count > 0 {
+        if count >= end.0.saturating_sub(offsets.start.0) {
+            return Ok(offsets.start);
+        }
+        let start = Offset(end.0.saturating_sub(step)).max(offsets.start);
+        if let Some(first) = count_down(&counted(log, start..end, &counts)?, &mut count) {
+            return Ok(first);
+        }
+        // Ignore errors: the next step meets them again.
+        let gap = log.locate(start).ok().and_then(|it| it.gap);
+        end = gap.map_or(start, |it| it.first.min(start));
+        step = (2 * step).min(STEP_MAX);
+    }
+    Ok(end)
+}
+
+/// Returns the offsets of the records that count.
+fn counted(
+    log: &dyn Engine,
+    offsets: Range<Offset>,
+    counts: &impl Fn(Option<&Record<&[u8]>>) -> bool,
+) -> Result<Vec<Offset>> {
+    let records = usize::try_from(offsets.end.since(offsets.start)).unwrap_or(usize::MAX);
+    let bytes = records
+        .saturating_mul(RECORD_BYTES_GUESS)
+        .min(Read::BYTES_MAX);
+    let (mut found, mut next) = (Vec::new(), offsets.start);
+    log.visit_records(offsets.clone(), bytes, &mut |record| {
+        found.extend(counts(Some(record)).then(|| record.offset()));
+        next = record.offset().next();
+        true
+    });
+    walk(
+        log,
+        next..offsets.end,
+        bytes,
+        || true,
+        |offset, record| {
+            let record = record.ok().map(Record::as_borrowed);
+            found.extend((offset < offsets.end && counts(record.as_ref())).then_some(offset));
+        },
+    )?;
+    Ok(found)
+}
+
+/// Returns the `count`-th last of these offsets. If there are fewer, lowers `count` by their number instead.
+fn count_down(offsets: &[Offset], count: &mut u64) -> Option<Offset> {
+    let back = usize::try_from(*count).ok()?;
+    *count = count.saturating_sub(offsets.len() as u64);
+    offsets.get(offsets.len().checked_sub(back)?).copied()
+}
+
+impl ServedLog {
+    /// Returns where the last `count` records or messages begin. `files` is an engine with the offset from which the
+    /// tail takes over. Returns `None` if the search needs records that neither has.
+    pub(super) fn start_of_last(
+        &self,
+        mut count: u64,
+        scope: Scope,
+        bounds: &Bounds,
+        files: Option<(&dyn Engine, Offset)>,
+    ) -> Result<Option<Offset>> {
+        let end = bounds.end();
+        // A damaged record counts, so that the read reports it. A tombstone is a record, but no message.
+        let counts = |record: Option<&Record<&[u8]>>| {
+            scope != Scope::Messages || record.is_none_or(|it| !it.value().is_empty())
+        };
+        if count == 0 {
+            return Ok(Some(end));
+        }
+        let view = self.view.borrow();
+        let in_memory = view.tail.start().unwrap_or(end).min(end);
+        let stored_end = files.map_or(in_memory, |(_, tail_start)| tail_start.min(end));
+        if stored_end < in_memory {
+            return Ok(None);
+        }
+        let pieces = view.tail.pieces.iter().rev();
+        for piece in pieces.take_while(|it| it.offsets.end > stored_end) {
+            let records = Frames::new(piece.frames.to_vec()).flatten();
+            let records = records.filter(|it| it.offset() < end && counts(Some(&it.as_borrowed())));
+            if let Some(first) =
+                count_down(&Vec::from_iter(records.map(|it| it.offset())), &mut count)
+            {
+                return Ok(Some(first));
+            }
+        }
+        drop(view);
+        match files {
+            _ if stored_end <= bounds.lowest => Ok(Some(bounds.lowest)),
+            Some((engine, _)) => {
+                first_of_last(engine, bounds.lowest..stored_end, count, counts).map(Some)
+            }
+            None => Ok(None),
+        }
+    }
+}
