@@ -144,10 +144,12 @@ impl Running {
     /// Waits until the program ends. Returns its exit code, and the rest of its standard output and standard error.
     pub(crate) fn end(mut self) -> (Option<i32>, String, String) {
         let (mut out, mut err) = (String::new(), String::new());
-        if let Some(mut stdout) = self.stdout.take() {
-            stdout.read_to_string(&mut out).unwrap();
-        }
-        self.stderr.read_to_string(&mut err).unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| self.stderr.read_to_string(&mut err).unwrap());
+            if let Some(mut stdout) = self.stdout.take() {
+                stdout.read_to_string(&mut out).unwrap();
+            }
+        });
         (self.child.wait().unwrap().code(), out, err)
     }
 }
