@@ -145,6 +145,52 @@ impl FsBackend {
         make_directory(directory).map_err(|e| Error::io("create directory", show(directory), e))
     }
 
+    /// Creates a file, and opens it for writing. On Unix, its mode is at most `mode_max`. If root creates the file in
+    /// another user's directory, it gets the owner, group and mode of the log's files there, or else of the directory.
+    /// Syncs nothing.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`File::create_new`].
+    ///
+    /// # Example
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir()?;
+    /// use proglog::FsBackend;
+    /// let keys = directory.path().join("private/keys");
+    /// FsBackend::create_directories(&keys)?;
+    /// FsBackend::create_file(&keys.join("first"), 0o600)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[cfg_attr(not(unix), expect(unused_variables))]
+    pub fn create_file(path: &Path, mode_max: u32) -> io::Result<File> {
+        let mut options = OpenOptions::new();
+        // This follows no link, so root gives away no file but the new one.
+        options.write(true).create_new(true);
+        #[cfg(unix)]
+        match Owner::of_new_file(path, mode_max) {
+            Some(owner) => return owner.make_file(&mut options, path),
+            None => std::os::unix::fs::OpenOptionsExt::mode(&mut options, mode_max),
+        };
+        options.open(path)
+    }
+
+    /// Creates a directory and its missing parents. Those that root creates in another user's directory get its owner,
+    /// group and mode. Syncs nothing. [`FsBackend::create_file`] has an example.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`fs::create_dir_all`].
+    pub fn create_directories(path: &Path) -> io::Result<()> {
+        match (create_directory(path), path.parent()) {
+            (Err(e), Some(parent)) if e.kind() == io::ErrorKind::NotFound => {
+                Self::create_directories(parent).and_then(|()| create_directory(path))
+            }
+            (created, _) => created,
+        }
+    }
+
     /// Wraps a file that is already open and has this name in the directory.
     #[must_use]
     pub fn adopt(&self, file: File, name: &str) -> FsFile {
@@ -496,11 +542,19 @@ fn make_directory(directory: &Path) -> io::Result<()> {
     if let Some(parent) = parent {
         make_directory(parent)?;
     }
+    create_directory(directory)?;
+    sync_directory(parent.unwrap_or(Path::new(".")))
+}
+
+/// Creates a directory for the owner of its parent, unless it exists.
+fn create_directory(directory: &Path) -> io::Result<()> {
     match fs::create_dir(directory) {
-        Err(e) if e.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => {}
+        Err(_) if directory.is_dir() => return Ok(()),
         made => made?,
     }
-    sync_directory(parent.unwrap_or(Path::new(".")))
+    #[cfg(unix)]
+    Owner::give_new_directory(directory);
+    Ok(())
 }
 
 #[cfg(unix)]

@@ -3,14 +3,21 @@
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{MetadataExt, PermissionsExt, chown},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-use crate::program::{NewLog, on_both_engines, printed};
+use rustix::process::Signal;
+
+use crate::{
+    crowd::{Crowd, eventually},
+    program::{NewLog, on_both_engines, printed},
+    served::Site,
+};
 
 on_both_engines!(
     new_files_are_whose_the_log_is,
-    a_new_log_is_whose_its_directory_is
+    a_new_log_is_whose_its_directory_is,
+    all_that_root_makes_in_a_servers_directory_is_its_owners
 );
 
 /// Sets a mode that no `umask` produces, and another owner if this process is root. Returns the user, the group and the
@@ -70,4 +77,85 @@ fn a_new_log_is_whose_its_directory_is(engine: &str) {
         let (found_user, found_group, _) = owner(&entry.unwrap().path());
         assert_eq!((found_user, found_group), (user, group));
     }
+}
+
+/// Returns a directory and everything below it.
+fn tree(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten();
+    let below = entries.flat_map(|it| tree(&it.unwrap().path()));
+    below.chain([path.to_owned()]).collect()
+}
+
+fn all_that_root_makes_in_a_servers_directory_is_its_owners(engine: &str) {
+    if !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let root = tempfile::tempdir().unwrap();
+    let (user, group, _) = give(root.path(), 0o750);
+    let mut site = Site::of(engine, &[], root);
+    let check = |site: &Site, after: &str| {
+        for path in tree(site.dir.parent().unwrap()) {
+            let mode = match path.is_dir() {
+                true => 0o750,
+                false if path.ends_with("signing-key.json") => 0o600,
+                false => 0o640,
+            };
+            assert_eq!(
+                owner(&path),
+                (user, group, mode),
+                "{after}: {}",
+                path.display()
+            );
+        }
+    };
+    site.create("s", &[], r#"["a","b","damaged","d"]"#);
+    site.fork("fork", "/v1/stream/s");
+    site.ok("PUT /v1/readers/r/s", r#"{"offset":4}"#);
+    site.ok("DELETE /v1/records/fork?offset=0", "");
+    let mut attempt = 0;
+    eventually("a stream that only the journal has", || {
+        attempt += 1;
+        let name = format!("new{attempt}");
+        Crowd::during(&mut site, 4, 12, |site, _| {
+            eventually("the journal", || {
+                (site.metric("journal_bytes") > 0).then_some(())
+            });
+            site.create(&name, &[], "1");
+        });
+        site.end(Signal::KILL);
+        let is_missing = !site.file(&name, "").exists();
+        assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+        site.start();
+        is_missing.then_some(())
+    });
+    site.end(Signal::TERM);
+    check(&site, "serve and checkpoint");
+
+    site.damage("s", "damaged");
+    let (stream, export, tokens) = (
+        site.file("s", ""),
+        site.beside("export"),
+        site.beside("tokens"),
+    );
+    let commands: [(&str, &[&dyn AsRef<std::ffi::OsStr>], i32); 7] = [
+        ("repair", &[&site.dir], 1),
+        ("redact", &[&stream, &"1"], 0),
+        ("compact", &[&stream], 0),
+        ("export", &[&stream, &export], 0),
+        ("truncate", &[&stream, &"--after=0"], 0),
+        ("import", &[&site.beside("new/imported"), &export], 0),
+        ("append", &[&site.beside("other/appended"), &export], 0),
+    ];
+    for (verb, args, code) in commands {
+        let (found, output) = site.run(verb, args);
+        assert_eq!(found, code, "{verb}: {output}");
+        check(&site, verb);
+    }
+    let mut token = std::process::Command::new(env!("CARGO_BIN_EXE_proglog"));
+    token
+        .arg("token")
+        .arg(tokens)
+        .args(["admin", "--admin", "*"]);
+    assert!(token.output().unwrap().status.success());
+    check(&site, "token");
 }

@@ -2,6 +2,7 @@
 //!
 //! An administrator may work on a service's log as another user, and the service must still be able to use the files.
 //! So a new file gets the owner, group and mode of the log's existing files, as far as the process may set them.
+//! All else that root creates, such as a server's metadata and its streams' directories, gets the owner of its directory.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
@@ -10,6 +11,13 @@ use std::{
     path::Path,
 };
 
+use rustix::{
+    fs::{Mode, OFlags},
+    process::geteuid,
+};
+
+/// The mode of a directory in which everyone may create files, but only remove their own, such as `/tmp`.
+const STICKY: u32 = 0o1000;
 /// How many times to look for the newest store again if a writer removes it in the meantime.
 const LOOKS_MAX: u32 = 100;
 
@@ -48,8 +56,49 @@ impl Owner {
         Ok(match newest.transpose()? {
             // The log's owner must always be able to read and write the new file.
             Some(found) if found.is_file() => Self::of(&found, Some(found.mode() & 0o777 | 0o600)),
-            _ => Self::of(&fs::metadata(directory)?, None),
+            _ => {
+                let found = fs::metadata(directory)?;
+                Self::of(
+                    &found,
+                    is_foreign(&found).then(|| found.mode() & 0o664 | 0o600),
+                )
+            }
         })
+    }
+
+    /// Returns the owner of a new file at `path`, or `None` if the system's choice is right. Only root gives files away,
+    /// so other users pay one system call for this.
+    pub(super) fn of_new_file(path: &Path, mode_max: u32) -> Option<Self> {
+        let owner = Self::of_log(foreign_parent(path)?.0).ok()?;
+        let mode = Some(owner.mode? & mode_max);
+        Self { mode, ..owner }.unless_root()
+    }
+
+    /// Gives a directory that root has just created the owner of its parent.
+    pub(super) fn give_new_directory(path: &Path) {
+        let owner = foreign_parent(path).and_then(|(parent, found)| {
+            let mode = Some(found.mode() & 0o2775 | 0o700);
+            // In a directory that root has opened to all, only the log's files show who works there.
+            match found.uid() == 0 && found.mode() & 0o002 != 0 {
+                true => Self {
+                    mode,
+                    ..Self::of_log(parent).ok()?
+                },
+                false => Self::of(&found, mode),
+            }
+            .unless_root()
+        });
+        // The parent's owner could have replaced the directory with a link.
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        if let Some(owner) = owner
+            && let Ok(directory) = rustix::fs::open(path, flags, Mode::empty())
+        {
+            owner.take(&directory.into());
+        }
+    }
+
+    fn unless_root(self) -> Option<Self> {
+        Some(self).filter(|it| (it.user, it.group) != (0, 0))
     }
 
     fn of(found: &Metadata, mode: Option<u32>) -> Self {
@@ -87,6 +136,24 @@ impl Owner {
             let _ = fchown(file, Some(self.user), None);
         }
     }
+}
+
+/// Returns whether this process is root, and the directory is another user's, or is open to one.
+fn is_foreign(directory: &Metadata) -> bool {
+    let others = if directory.gid() == 0 { 0o002 } else { 0o022 };
+    let is_of_another = directory.uid() != 0 || directory.mode() & others != 0;
+    is_of_another && directory.mode() & STICKY == 0 && geteuid().is_root()
+}
+
+/// Returns the directory of `path` if it [`is_foreign`].
+fn foreign_parent(path: &Path) -> Option<(&Path, Metadata)> {
+    let parent = path.parent().filter(|_| geteuid().is_root())?;
+    let parent = if parent.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        parent
+    };
+    Some((parent, fs::metadata(parent).ok().filter(is_foreign)?))
 }
 
 /// The owners of a log's directory and files, for a copy that will replace the log.

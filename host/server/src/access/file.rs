@@ -160,6 +160,10 @@ pub(super) fn add(
     let newline = if is_unfinished { "\n" } else { "" };
     let write = || -> io::Result<()> {
         let line = serde_json::to_string(&line)?;
+        match proglog::FsBackend::create_file(file, 0o666) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
         let mut file = OpenOptions::new().create(true).append(true).open(file)?;
         file.write_all(format!("{newline}{line}\n").as_bytes())?;
         file.sync_all()

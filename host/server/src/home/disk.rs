@@ -116,17 +116,15 @@ impl Disk for FileSystem {
     }
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {
-        let mut file = File::create(file)?;
+        let mut file = create(file)?;
         file.write_all(content)?;
         file.sync_all()
     }
 
-    #[cfg(unix)]
     fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
-        use std::os::unix::fs::OpenOptionsExt;
         // An existing file would keep its mode. Ignore errors: the creation then fails.
         let _ = fs::remove_file(file);
-        let mut file = (File::options().write(true).create_new(true).mode(0o600)).open(file)?;
+        let mut file = FsBackend::create_file(file, 0o600)?;
         file.write_all(content)?;
         file.sync_all()
     }
@@ -140,7 +138,7 @@ impl Disk for FileSystem {
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
-        fs::create_dir_all(path)
+        FsBackend::create_directories(path)
     }
 
     fn sync_directory(&self, path: &Path) -> io::Result<()> {
@@ -208,7 +206,7 @@ impl Disk for FileSystem {
     }
 
     fn write_unsynced(&self, file: &Path, content: &[u8]) -> io::Result<()> {
-        fs::write(file, content)
+        create(file)?.write_all(content)
     }
 
     fn append(&self, file: &Path, position: u64, content: &[u8]) -> io::Result<()> {
@@ -282,6 +280,22 @@ impl Disk for FileSystem {
             }
         }
         Ok(Box::new(DirectoryLock::acquire(path)?))
+    }
+}
+
+/// Creates a file for the owner of its directory, or empties the one that exists.
+fn create(file: &Path) -> io::Result<File> {
+    let new = || FsBackend::create_file(file, 0o666);
+    match new() {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+        created => return created,
+    }
+    match open_to_change(file, File::options().write(true).truncate(true)) {
+        // Root's command was killed before it gave the file away.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            fs::remove_file(file).and_then(|()| new())
+        }
+        opened => opened,
     }
 }
 
