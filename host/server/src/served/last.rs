@@ -95,6 +95,9 @@ impl ServedLog {
         if count == 0 {
             return Ok(Some(end));
         }
+        if count >= end.0.saturating_sub(bounds.lowest.0) {
+            return Ok(Some(bounds.lowest.min(end)));
+        }
         let view = self.view.borrow();
         let in_memory = view.tail.start().unwrap_or(end).min(end);
         let stored_end = files.map_or(in_memory, |(_, tail_start)| tail_start.min(end));
