@@ -283,6 +283,7 @@ pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
     let Some(path) = server.backend.path() else {
         return Ok(homes);
     };
+    homes.retain(|it| !matches!(it.backend.is_discarded(), Ok(true)));
     // Examine the directories before the journal: a stream leaves the journal only when its files are complete.
     let lacks_index = |home: &mut Home| home.backend.path().is_some_and(|it| !has_index(it));
     let mut doubtful: Vec<_> = homes.extract_if(.., lacks_index).collect();

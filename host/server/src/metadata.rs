@@ -3,12 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use percent_encoding::percent_decode_str;
-use proglog::{Offset, Options};
+use proglog::{FsBackend, Offset, Options};
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
 pub use crate::streams::offline::{Removal, remove_records};
@@ -86,7 +86,34 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
         }
     }
     directories.sort();
+    // A listing may have a name twice if its stream is created again meanwhile.
+    directories.dedup();
     Ok(directories)
+}
+
+/// Runs `read` on one of the [`stream_directories`] of a server that may be running. Returns `None` if the server
+/// removes the stream before `read` is done: its error or its result may then be due to that.
+///
+/// # Errors
+///
+/// Those of `read`. For a stream whose files a checkpoint has yet to create, the errors of [`wait_for_stream`].
+pub fn unless_removed<T, E: From<Error>>(
+    directory: &Path,
+    read: impl FnOnce() -> std::result::Result<T, E>,
+) -> std::result::Result<Option<T>, E> {
+    // While the directory is open, no other can get its inode.
+    let held = match FsBackend::open_read_only(directory) {
+        Err(proglog::Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        held => held.map_err(Error::from)?,
+    };
+    let is_removed = || matches!(held.is_in_place(), Ok(false));
+    // Another stream may have taken the name since the listing.
+    let read = wait_for_files(directory)
+        .map_err(E::from)
+        .and_then(|()| read());
+    (!is_removed()).then_some(read).transpose()
 }
 
 /// Returns the damaged metadata files in a log's directory. With `is_stream`, a missing `stream.json` also counts as

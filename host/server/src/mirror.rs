@@ -206,7 +206,11 @@ impl Mirror {
         let (mut polled, mut lag) = (Vec::new(), 0_u64);
         for (stream, pair) in &mut self.pairs {
             if let Some(&with_files) = due.map_or(Some(&true), |due| due.get(&pair.name)) {
-                let found = unless_removed(pair.poll(with_files), &pair.from, id_of(stream))?;
+                let found = unless_removed(
+                    pair.poll(id_of(stream), with_files),
+                    &pair.from,
+                    id_of(stream),
+                )?;
                 let (files, behind) = found.unwrap_or_default();
                 polled.push((stream, pair, files));
                 lag = lag.saturating_add(behind);
@@ -319,13 +323,19 @@ impl Pair {
     }
 
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
-    fn poll(&self, with_files: bool) -> Result<(ChangedFiles, u64)> {
+    fn poll(&self, id: Option<u64>, with_files: bool) -> Result<(ChangedFiles, u64)> {
         // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
         let files = match with_files {
             true => self.changed_files()?,
             false => Vec::new(),
         };
         self.source.refresh()?;
+        // Otherwise the files are those of a later stream of the same name.
+        if let Some(id) = id.filter(|_| {
+            self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE)
+        }) {
+            self.config_of(id)?;
+        }
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
@@ -396,13 +406,7 @@ impl Pair {
     /// Creates an empty copy. `id` identifies the stream, or is `None` for the top-level log.
     fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
         if let Some(id) = id {
-            let Some(config) = Config::read(&self.from)?.filter(|it| it.id == id) else {
-                let message = format!(
-                    "{} was removed while it was being copied; try again",
-                    self.from
-                );
-                return Err(Error::new(ErrorKind::NotFound, message));
-            };
+            let config = self.config_of(id)?;
             let unfinished = Home::of(self.to.backend.begin(id)?);
             self.open_copy(&unfinished, options)?.close()?;
             config.write(&unfinished)?;
@@ -410,6 +414,19 @@ impl Pair {
         }
         self.target = Some(self.open_copy(&self.to, options)?);
         Ok(())
+    }
+
+    /// Returns the original's configuration. Fails unless it is still the stream with this id.
+    fn config_of(&self, id: u64) -> Result<Config> {
+        Config::read(&self.from)?
+            .filter(|it| it.id == id)
+            .ok_or_else(|| {
+                let message = format!(
+                    "{} was removed while it was being copied; try again",
+                    self.from
+                );
+                Error::new(ErrorKind::NotFound, message)
+            })
     }
 
     /// Returns the first offset that is not copied yet.

@@ -8,6 +8,7 @@ use std::{
     env, fs,
     io::{self, IsTerminal},
     path::{Path, PathBuf},
+    process::ExitCode,
 };
 
 use proglog::{Backend, Durability, FileAccess, FsBackend, Log, Offset, Options, Report};
@@ -16,7 +17,7 @@ use proglog_host::{
 };
 
 use crate::cli::{
-    failure::Failure,
+    failure::{Done, Failure},
     open::engine::EngineArgs,
     options::url_in,
     output::{findings::verify_advice, note},
@@ -67,8 +68,37 @@ pub(crate) fn open_to_read(
     open_without_waiting(engine, directory)
 }
 
+/// Waits like [`open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as that of a deleted
+/// stream does, that is the verb's failure, instead of the damage or the other log's records that it may have met.
+pub(crate) fn while_in_place(
+    engine: &EngineArgs,
+    directory: &Path,
+    verb: impl FnOnce() -> Done,
+) -> Done {
+    wait_for_journal(engine, directory)?;
+    // While the directory is open, no other can get its inode.
+    let held = (!engine.is_remote(directory)).then(|| files_to_read(directory));
+    let done = verb();
+    let has_succeeded = done.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS);
+    match held {
+        Some(Ok(held))
+            if matches!(held.is_in_place(), Ok(false))
+                && (!has_succeeded || directory.exists()) =>
+        {
+            Err(removed(directory))
+        }
+        _ => done,
+    }
+}
+
+pub(crate) fn removed(directory: &Path) -> Failure {
+    let name = directory.display();
+    let message = format!("{name} was removed or replaced; run the command again");
+    Failure::new("not_found", message)
+}
+
 /// If the log is a stream's directory, waits until it has all records that the server has acknowledged.
-pub(crate) fn wait_for_journal(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
+fn wait_for_journal(engine: &EngineArgs, directory: &Path) -> Result<(), Failure> {
     match engine.is_remote(directory) {
         true => Ok(()),
         false => Ok(wait_for_stream(directory)?),

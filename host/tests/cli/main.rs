@@ -12,6 +12,7 @@ mod append_again;
 mod append_and_read;
 mod append_files;
 mod append_following;
+mod beside_server;
 mod client;
 mod compact;
 mod crowd;

@@ -17,7 +17,7 @@ use serde::Serialize;
 use self::index_file::{Entry, IndexFile, IndexSummary};
 use crate::cli::{
     failure::{Done, Failure, exit},
-    open::{engine::EngineArgs, open_to_read, require_files},
+    open::{engine::EngineArgs, open_without_waiting, require_files, while_in_place},
     options::{parse_number, parse_offset},
     output::{
         findings::{damage_note, tail_note},
@@ -100,8 +100,12 @@ enum Item<'a> {
 
 impl Dump {
     pub(crate) fn run(&self) -> Done {
+        while_in_place(&self.engine, &self.dir, || self.dump())
+    }
+
+    fn dump(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
-        let log = open_to_read(&self.engine, &self.dir)?;
+        let log = open_without_waiting(&self.engine, &self.dir)?;
         let index = self.segment.map(|base| self.index_of(&*log, base));
         let index = index.transpose()?;
         let from = self.from.or(self.segment);

@@ -16,7 +16,7 @@ use crate::cli::{
     exchange::{Encoder, Format, Marker},
     failure::{Done, Failure},
     offsets::Stretch,
-    open::{engine::EngineArgs, open_to_read},
+    open::{engine::EngineArgs, open_without_waiting, while_in_place},
     options::parse_offset,
     output::{note, progress::Progress, records::with_advice},
     text::count,
@@ -90,7 +90,11 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(&self.engine, &self.dir)?;
+        while_in_place(&self.engine, &self.dir, || self.export())
+    }
+
+    fn export(&self) -> Done {
+        let log = open_without_waiting(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);
         // Read the missing offset to get the log's error message.
@@ -397,7 +401,8 @@ impl<'a> Output<'a> {
             });
         };
         let name = path.display();
-        let opened = File::create_new(path).and_then(|file| Ok((file.try_clone()?, file)));
+        let opened = proglog::FsBackend::create_file(path, 0o666)
+            .and_then(|file| Ok((file.try_clone()?, file)));
         let (file, to_sync) = opened.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists => Failure::new(
                 "exists",

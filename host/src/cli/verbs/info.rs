@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::cli::{
     failure::Done,
     offsets::Stretch,
-    open::{engine::EngineArgs, open_to_read},
+    open::{engine::EngineArgs, open_without_waiting, while_in_place},
     output::{findings::print_findings, write_json},
     text::{bytes, offsets, visible, without_secrets},
 };
@@ -66,7 +66,11 @@ struct Summary<'a> {
 
 impl Info {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(&self.engine, &self.dir)?;
+        while_in_place(&self.engine, &self.dir, || self.summarize())
+    }
+
+    fn summarize(&self) -> Done {
+        let log = open_without_waiting(&self.engine, &self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let (segments, scanned) = (log.segments()?, log.recovery_report()?);
         let missing = missing(&*log, &segments);

@@ -8,7 +8,7 @@ use proglog_host::ErrorKind;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{engine::EngineArgs, open_to_read},
+    open::{engine::EngineArgs, open_without_waiting, while_in_place},
     options::{parse_number, parse_offset, parse_time},
     output::records::{OutputArgs, RecordWriter, with_advice},
 };
@@ -46,7 +46,11 @@ pub(crate) struct Read {
 
 impl Read {
     pub(crate) fn run(&self) -> Done {
-        let log = open_to_read(&self.engine, &self.dir)?;
+        while_in_place(&self.engine, &self.dir, || self.print())
+    }
+
+    fn print(&self) -> Done {
+        let log = open_without_waiting(&self.engine, &self.dir)?;
         let mut next = match (self.offset, self.since) {
             (Some(offset), _) => offset,
             (None, since) => log.first_since(since.unwrap_or_default())?,

@@ -8,7 +8,7 @@ use proglog_host::{Engine, ErrorKind};
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{Identity, engine::EngineArgs, identity, open_without_waiting, wait_for_journal},
+    open::{Identity, engine::EngineArgs, identity, open_without_waiting, removed, while_in_place},
     options::{parse_number, parse_offset, parse_time, url_in},
     output::{
         note,
@@ -80,8 +80,10 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub(crate) fn run(&self) -> Done {
-        // Wait first: a new stream gets its directory at a checkpoint.
-        wait_for_journal(&self.engine, &self.dir)?;
+        while_in_place(&self.engine, &self.dir, || self.print())
+    }
+
+    fn print(&self) -> Done {
         let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
         let log = open_without_waiting(&self.engine, &self.dir)?;
         let from = match (self.from, self.since) {
@@ -119,9 +121,7 @@ impl Tail {
             {
                 return Ok(());
             }
-            let name = self.dir.display();
-            let message = format!("{name} was removed or replaced; run the command again");
-            Err(Failure::new("not_found", message))
+            Err(removed(&self.dir))
         };
         let mut subscription = log.subscribe(next);
         while stopped.exit().is_none() && !is_closed(&io::stdout()) {

@@ -11,15 +11,15 @@ use std::{
 
 use clap::Args;
 use proglog::{Report, TornTail};
-use proglog_host::{
-    journal::wait_for_stream,
-    metadata::{self, DamagedFile},
-};
+use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit},
-    open::{engine::EngineArgs, indexes_without_store, open_without_waiting, require_files},
+    open::{
+        engine::EngineArgs, indexes_without_store, open_without_waiting, require_files,
+        while_in_place,
+    },
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
@@ -30,7 +30,8 @@ use crate::cli::{
 
 /// Check every byte of a log; exit with 1 if it is damaged
 ///
-/// In a server's directory, this also checks all streams and the metadata files.
+/// In a server's directory, this also checks all streams and the metadata files. It leaves out a stream that the server
+/// removes meanwhile.
 ///
 /// The log is never changed. A torn tail or a bad index is reported as a note, not as damage: no acknowledged record is
 /// lost, and the next append repairs the file.
@@ -81,12 +82,18 @@ struct Verdict {
 impl Verify {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
-        wait_for_stream(&self.dir)?;
+        while_in_place(&self.engine, &self.dir, || self.verify_all())
+    }
+
+    fn verify_all(&self) -> Done {
         let mut verdict = self.verify(&self.dir, false)?;
         for directory in metadata::stream_directories(&self.dir)? {
-            let stream = self.verify(&directory, true)?;
-            verdict.sound &= stream.sound;
-            verdict.streams.push(stream);
+            if let Some(stream) =
+                metadata::unless_removed(&directory, || self.verify(&directory, true))?
+            {
+                verdict.sound &= stream.sound;
+                verdict.streams.push(stream);
+            }
         }
         let mut out = io::stdout().lock();
         if self.json {

@@ -1,0 +1,102 @@
+//! Commands that read a server's directory while its streams come and go.
+
+use std::{ffi::OsStr, fs::File, io::Write, process::Command};
+
+use crate::{
+    program::{Running, json_lines, on_both_engines, proglog},
+    served::Site,
+};
+
+on_both_engines!(
+    verify_leaves_out_streams_that_go_meanwhile,
+    a_reader_says_that_its_stream_was_replaced,
+);
+
+fn delete(site: &Site, stream: &str) {
+    site.ok(&format!("DELETE /v1/stream/{stream}"), "");
+}
+
+/// Starts `verify`, and returns when it waits for the content of a stream's `positions.json`.
+fn paused_verify(site: &Site, directory: &dyn AsRef<OsStr>, stream: &str) -> (Running, File) {
+    let pipe = site.file(stream, "positions.json");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let verify = Running::start(proglog(site.engine(), "verify", &[directory, &"--json"]));
+    (verify, File::options().write(true).open(pipe).unwrap())
+}
+
+fn verify_leaves_out_streams_that_go_meanwhile(engine: &str) {
+    let site = Site::new(engine, &[]);
+    for stream in ["being-read", "deleted", "kept", "replaced"] {
+        site.create(stream, &[], "1");
+    }
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    let (verify, mut pipe) = paused_verify(&site, &site.dir, "being-read");
+    for stream in ["being-read", "deleted", "replaced"] {
+        delete(&site, stream);
+    }
+    for stream in ["being-read", "replaced"] {
+        site.create(stream, &[], "[1,2]");
+    }
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    pipe.write_all(b"looks damaged").unwrap();
+    drop(pipe);
+    let (code, report, errors) = verify.end();
+    assert_eq!((code, &*errors), (Some(0), ""), "{report}");
+    let report = json_lines(report.as_bytes()).remove(0);
+    let records = report["streams"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| &it["records"]);
+    assert_eq!(Vec::from_iter(records), [1, 2]);
+
+    let (verify, pipe) = paused_verify(&site, &site.file("kept", ""), "kept");
+    delete(&site, "kept");
+    drop(pipe);
+    let (code, _, error) = verify.end();
+    assert!(
+        code == Some(4) && error.contains("was removed"),
+        "{code:?} {error}"
+    );
+}
+
+fn a_reader_says_that_its_stream_was_replaced(engine: &str) {
+    let site = Site::new(engine, &[]);
+    let (stream, messages) = (site.file("s", ""), vec!["x".repeat(100); 8000]);
+    site.create("s", &[], "");
+    for _ in 0..2 {
+        assert_eq!(
+            site.append("s", &serde_json::json!(messages).to_string()),
+            204
+        );
+    }
+    let verbs: [(_, &[_]); 4] = [
+        ("tail", &["--from=0"]),
+        ("read", &["0", "-n99999"]),
+        ("dump", &[]),
+        ("export", &[]),
+    ];
+    // Each stops in the middle, when its output is full.
+    let readers = verbs.map(|(verb, args)| {
+        let mut command = proglog(engine, verb, &[&stream]);
+        command.args(args);
+        let mut reader = Running::start(command);
+        reader.line();
+        reader
+    });
+    delete(&site, "s");
+    site.create("s", &[], "1");
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    for (code, _, error) in readers.map(Running::end) {
+        assert!(
+            code == Some(4) && error.contains("removed or replaced"),
+            "{code:?} {error}"
+        );
+    }
+}
