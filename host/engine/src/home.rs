@@ -17,6 +17,39 @@ pub type Wake = Box<dyn Fn(&str, bool) + Send + Sync>;
 /// Ends [`HomeBackend::watch`] when it is dropped.
 pub type Watching = Box<dyn Send + Sync>;
 
+/// An amount of disk space.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
+impl Space {
+    /// Stands for an amount that has no limit, or is unknown.
+    pub const UNLIMITED: Self = Self {
+        bytes: u64::MAX,
+        inodes: u64::MAX,
+    };
+
+    pub fn covers(self, wanted: Self) -> bool {
+        self.bytes >= wanted.bytes && self.inodes >= wanted.inodes
+    }
+}
+
+/// The space of a file system.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    pub free: Space,
+    pub total: Space,
+}
+
+impl DiskSpace {
+    pub const UNLIMITED: Self = Self {
+        free: Space::UNLIMITED,
+        total: Space::UNLIMITED,
+    };
+}
+
 /// The place where a log is stored (its home): a directory, or a name on NATS.
 pub trait HomeBackend: fmt::Display + Send + Sync {
     fn open(&self, mode: Mode, options: Options, report: OutageReporter)
@@ -52,11 +85,10 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     fn snapshot_to(&self, _copy: &dyn HomeBackend) -> Option<Result<()>> {
         None
     }
-    /// Returns the free disk space in bytes, if known.
-    fn free_bytes(&self) -> Option<u64> {
-        None
+    fn space(&self) -> DiskSpace {
+        DiskSpace::UNLIMITED
     }
-    /// Reserves `bytes` of disk space, so that removals work on a full disk. Pass 0 to release the space.
+    /// Reserves `bytes` of disk space and a few inodes, so that removals work on a full disk. Pass 0 to release the space.
     fn set_aside(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }

@@ -64,7 +64,7 @@ pub(crate) enum ServerError {
     )]
     StreamFull { bytes_max: u64 },
     #[error(
-        "the server's disk is nearly full; delete streams or remove old messages, then try again"
+        "the server's disk is nearly full, or has few inodes left; delete streams or remove old messages, then try again"
     )]
     DiskFull,
     #[error("no position is stored for this reader; store one with PUT")]

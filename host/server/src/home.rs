@@ -13,6 +13,7 @@ pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
 pub use self::open::{EngineKind, open, open_telling};
 pub(crate) use self::{
+    directory::{REMOVED, SPARE_INODES},
     joined::{Racing, until_won},
     json::{corrected, sealed},
 };

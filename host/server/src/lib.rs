@@ -13,6 +13,7 @@ mod mirror;
 #[doc(hidden)]
 pub mod positions;
 mod quota;
+mod reserve;
 mod served;
 #[cfg(test)]
 mod simulator;

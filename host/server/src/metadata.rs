@@ -18,7 +18,7 @@ use crate::{
     journal::{Backlog, created_streams, wait_for_files, wait_for_stream},
     positions,
     served::{Position, READERS_FILE, sound_records},
-    streams::{Config, checkpoint, clock, directory_name, summary},
+    streams::{Config, checkpoint, clock, directory_name, removal, summary},
 };
 
 /// A metadata file that cannot be used.
@@ -35,7 +35,7 @@ pub struct DamagedFile {
 
 type Check = fn(&Home, &str) -> Result<()>;
 
-const FILES: [(&str, Check, &str); 6] = [
+const FILES: [(&str, Check, &str); 7] = [
     (
         CONFIG_FILE,
         |home, _| Config::of_log(home).map(drop),
@@ -66,6 +66,11 @@ const FILES: [(&str, Check, &str); 6] = [
         clock::FILE,
         parses::<clock::Stored>,
         "the last trusted time; at its next start, the server recovers it from the streams' last records",
+    ),
+    (
+        removal::FILE,
+        parses::<removal::Expired>,
+        "the list of streams that had expired at the last stop; their time to live begins again",
     ),
 ];
 

@@ -12,13 +12,14 @@ use prometheus_client::{
     encoding::text::encode,
     metrics::{
         counter::Counter,
+        family::Family,
         gauge::Gauge,
         histogram::{Histogram, exponential_buckets},
     },
     registry::{Registry, Unit},
 };
 
-use crate::{Error, posted::PostedRecord};
+use crate::{Error, posted::PostedRecord, reserve::Space};
 
 /// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
@@ -66,6 +67,12 @@ metrics! {
         => "checkpoints", "How often the journal's records were written to the streams and removed from it";
     pub(crate) journal_bytes: Gauge<u64, AtomicU64> = Gauge::default()
         => "journal" in Bytes, "The size of the journal's records; 0 if the streams' own files have all records";
+    pub(crate) streams: Gauge<u64, AtomicU64> = Gauge::default()
+        => "streams", "Streams, including those that wait for their removal; with --join, those that this server knows";
+    pub(crate) streams_removed: Gauge<u64, AtomicU64> = Gauge::default()
+        => "removed_streams", "Deleted and expired streams whose files are still kept";
+    conditions: Family<[(&'static str, &'static str); 1], Gauge> = Family::default()
+        => "condition", "1 while the condition of this name stops some or all streams";
     pub(crate) streams_open: Gauge = Gauge::default() => "open_streams", "Streams whose log is open";
     pub(crate) readers_waiting: Gauge = Gauge::default() => "waiting_readers", "Requests that wait for new records";
     pub(crate) connections: Gauge = Gauge::default() => "connections", "Open connections";
@@ -73,6 +80,11 @@ metrics! {
         => "resident" in Bytes, "The memory of the process that is in RAM; 0 except on Linux";
     disk_free_bytes: Gauge<u64, AtomicU64> = Gauge::default()
         => "disk_free" in Bytes, "Free space on the disk of the streams; 0 if unknown";
+    disk_bytes: Gauge<u64, AtomicU64> = Gauge::default() => "disk" in Bytes, "The size of that disk; 0 if unknown";
+    disk_free_inodes: Gauge<u64, AtomicU64> = Gauge::default()
+        => "disk_free_inodes", "Free inodes on that disk; 0 if unknown or unlimited";
+    disk_inodes: Gauge<u64, AtomicU64> = Gauge::default()
+        => "disk_inodes", "All inodes of that disk; 0 if unknown or unlimited";
     next_offset: Gauge<u64, AtomicU64> = Gauge::default() => "next_offset", "The next offset of the log at /";
     durable_offset: Gauge<u64, AtomicU64> = Gauge::default()
         => "durable_offset", "The offset up to which the log at / is on stable storage";
@@ -118,19 +130,28 @@ impl Metrics {
         }
     }
 
+    pub(crate) fn set_condition(&self, name: &'static str, holds: bool) {
+        (self.conditions.get_or_create(&[("name", name)])).set(holds.into());
+    }
+
+    pub(crate) fn set_disk(&self, free: Space, total: Space) {
+        for (gauge, amount) in [
+            (&self.disk_free_bytes, free.bytes),
+            (&self.disk_bytes, total.bytes),
+            (&self.disk_free_inodes, free.inodes),
+            (&self.disk_inodes, total.inodes),
+        ] {
+            gauge.set(if amount == u64::MAX { 0 } else { amount });
+        }
+    }
+
     /// Returns all metrics in the OpenMetrics text format.
-    pub(crate) fn text(
-        &self,
-        next_offset: u64,
-        durable_offset: u64,
-        disk_free_bytes: Option<u64>,
-    ) -> String {
+    pub(crate) fn text(&self, next_offset: u64, durable_offset: u64) -> String {
         let restarts = proglog_sandbox::RESTARTS.load(Relaxed);
         self.restarts.inner().store(restarts, Relaxed);
         self.next_offset.set(next_offset);
         self.durable_offset.set(durable_offset);
         self.resident_bytes.set(resident_bytes().unwrap_or(0));
-        self.disk_free_bytes.set(disk_free_bytes.unwrap_or(0));
         let mut text = String::new();
         // Writing to a string does not fail.
         let _ = encode(&mut text, &self.registry);

@@ -25,7 +25,7 @@ mod writer;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, Weak,
+        Arc, Mutex, MutexGuard, TryLockError, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -45,6 +45,7 @@ pub(crate) use self::{
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, Policy, Summary},
+    queue::{Queue, Worker, submit},
     read::{Read, Scope, Start, sound_records, sound_records_while},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
     redacted::{OffsetRange, Redacted},
@@ -52,10 +53,7 @@ pub(crate) use self::{
     tail::Tail,
     writer::{Append, Appended, flush},
 };
-use self::{
-    joined::Joined, live::Rounds, open_logs::OpenLog, policy::NoPolicy, queue::Queue,
-    writer::Writer,
-};
+use self::{joined::Joined, live::Rounds, open_logs::OpenLog, policy::NoPolicy, writer::Writer};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
@@ -316,6 +314,14 @@ impl ServedLog {
 
     pub(crate) fn is_deleted(&self) -> bool {
         self.view.borrow().bounds.is_deleted
+    }
+
+    /// Returns whether the log could be closed without waiting for other work, and without doing a checkpoint's.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        let is_failing = || (self.member.as_ref()).is_some_and(|it| it.journal.failure().is_some());
+        let has_tail = !self.view.borrow().tail.is_empty();
+        let is_free = !matches!(self.maintenance.try_lock(), Err(TryLockError::WouldBlock));
+        is_free && (!has_tail || is_failing())
     }
 
     pub(crate) fn is_in_use(&self) -> bool {

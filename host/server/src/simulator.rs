@@ -12,7 +12,7 @@
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`], [`removals`] | compare the two |
-//! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`], [`journal`] | choose what happens |
+//! | [`plan`], [`generate`], [`steps`], [`faults`], [`damage`], [`journal`], [`removed`] | choose what happens |
 //! | [`cases`] | sequences that the random runs do not reach |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
@@ -31,6 +31,7 @@ mod model;
 mod plan;
 mod reading;
 mod removals;
+mod removed;
 mod request;
 mod server;
 mod simulation;
@@ -68,6 +69,7 @@ impl Run {
         run.plan.draw_journal(&mut Rng::with_seed(!seed));
         run.plan
             .draw_replicas(&mut Rng::with_seed(seed.rotate_left(32) ^ 1));
+        (run.plan).draw_removal(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x46));
         run
     }
 

@@ -2,8 +2,10 @@
 
 mod accounts;
 pub(crate) mod checkpoint;
+mod claims;
 pub(crate) mod clock;
 mod compact;
+mod conditions;
 mod config;
 mod create;
 mod forks;
@@ -12,24 +14,26 @@ mod joined;
 pub(crate) mod offline;
 mod policy;
 mod redact;
+mod remains;
+pub(crate) mod removal;
 mod replay;
 mod revision;
 mod settings;
 pub(crate) mod snapshot;
+mod space;
 mod state;
 mod stream;
 pub(crate) mod summary;
 mod tidy;
 
 use std::{
-    array,
     collections::{BTreeMap, HashMap},
-    hash::{BuildHasher, RandomState},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        Arc, Mutex, MutexGuard, OnceLock, RwLock,
+        atomic::{AtomicBool, AtomicU64},
     },
+    time::Duration,
 };
 
 use proglog::{Offset, Options};
@@ -37,6 +41,7 @@ use tokio::{sync::watch, time::Instant};
 
 pub(crate) use self::{
     accounts::OwnerKey,
+    conditions::Condition,
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     gaps::Gap,
@@ -46,12 +51,14 @@ pub(crate) use self::{
     summary::Summarize,
 };
 use self::{
-    accounts::Usage, clock::ServerClock, joined::Catalog, settings::Settings, stream::Origin,
+    claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
+    removal::Deletion, settings::Settings, stream::Origin,
 };
 pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
-    served::{Cursor, Journal, JournalLimits, READERS_FILE},
+    reserve::Reserve,
+    served::{Journal, JournalLimits, Queue, READERS_FILE},
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -59,10 +66,11 @@ pub(crate) const FILES: [&str; 3] = [checkpoint::FILE, READERS_FILE, crate::posi
 
 /// How many threads read the streams' configurations at the start.
 const READ_AT_ONCE: usize = 4;
+const REMOVED_KEPT_DEFAULT: Duration = Duration::from_secs(24 * 60 * 60);
 
 type Named = HashMap<String, Arc<Stream>, NameHasher>;
 #[cfg(not(test))]
-type NameHasher = RandomState;
+type NameHasher = std::hash::RandomState;
 /// The simulator needs the same order in each run.
 #[cfg(test)]
 type NameHasher = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
@@ -76,28 +84,27 @@ pub struct Streams {
     catalog: Option<Catalog>,
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
-    hasher: RandomState,
-    /// Held while a stream is created, removed or redacted. The value is the time and error of the last cluster outage
-    /// during such a change.
-    changing: Mutex<Option<(Instant, Error)>>,
-    /// One of these is held during a creation. A hash of the stream's name chooses it.
-    creating: Box<[tokio::sync::Mutex<()>; 256]>,
+    claims: Arc<Claims>,
+    conditions: Conditions,
     /// Why the journal could not be read. No stream is served then, because each may lack records.
     journal_error: Option<Error>,
     /// The streams that have records in the journal, but could not be read at the start. They wait for the next one.
     held_back: BTreeMap<String, Error>,
-    /// The homes of removed streams whose files still exist, each with its removal time. For streams removed before
-    /// this run, that time is the server's start time.
-    removed: Mutex<Vec<(Instant, Home)>>,
-    /// Whether a failed removal may have left a name free that a power cut would give back to the removed stream. Changed
-    /// under `changing`.
-    is_name_in_doubt: AtomicBool,
+    remains: Remains,
+    removed_kept: Duration,
+    deletions: Queue<Deletion>,
+    /// Read during a batch of removals in the background, and written while the streams are closed.
+    removing: RwLock<()>,
+    /// Whether [`removal::FILE`] may exist.
+    has_expired_file: AtomicBool,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
     /// When retention by age was last enforced.
     retained: Mutex<Instant>,
-    /// The disk space that is set aside for removals on a full disk.
-    spare_bytes: AtomicU64,
+    /// When the streams were last searched for expired ones.
+    swept: Mutex<Instant>,
+    /// The disk space that is set aside for removals on a full disk. Held while that space or `clock.json` is written.
+    spare_bytes: Mutex<u64>,
     /// Whether [`Streams::store_precautions`] has run.
     has_precautions: AtomicBool,
 }
@@ -156,12 +163,15 @@ impl Streams {
         journal: JournalLimits,
     ) -> Self {
         let clock = ServerClock::load(&home, options.clock);
-        let journal = Journal::new(&home, options.clone(), journal, limits.disk_reserve_bytes);
+        let reserve = Arc::new(Reserve::new(home.clone(), limits.disk_reserve_bytes));
+        let journal = Journal::new(&home, options.clone(), journal, Arc::clone(&reserve));
         Self {
+            remains: Remains::new(home.clone()),
             settings: Arc::new(Settings {
                 home,
                 options,
                 limits,
+                reserve,
                 clock,
                 journal,
                 accounts: Default::default(),
@@ -172,17 +182,19 @@ impl Streams {
             named: Mutex::default(),
             catalog: None,
             damaged: Mutex::default(),
-            hasher: RandomState::new(),
-            changing: Mutex::default(),
-            creating: Box::new(array::from_fn(|_| Default::default())),
+            claims: Arc::default(),
+            conditions: Conditions::default(),
             journal_error: None,
             held_back: BTreeMap::new(),
-            removed: Mutex::default(),
-            is_name_in_doubt: AtomicBool::new(false),
+            removed_kept: REMOVED_KEPT_DEFAULT,
+            deletions: Queue::default(),
+            removing: RwLock::default(),
+            has_expired_file: AtomicBool::new(false),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
-            spare_bytes: AtomicU64::new(0),
+            swept: Mutex::new(Instant::now()),
+            spare_bytes: Mutex::default(),
             has_precautions: AtomicBool::new(false),
         }
     }
@@ -242,7 +254,8 @@ impl Streams {
         if !streams.settings.clock.is_stored() {
             streams.settings.clock.resume_from(streams.last_append_ms());
         }
-        streams.finish_operations();
+        streams.load_expired();
+        streams.finish_operations(&streams.all());
         (streams, None)
     }
 
@@ -250,12 +263,8 @@ impl Streams {
     /// for deletion instead. Ignores a home that has no stream.
     fn adopt(&self, home: &Home) -> Result<Option<Arc<Config>>> {
         if home.backend.is_discarded()? {
-            // Remember the last life (generation of offsets), so that a new stream with this name does not reuse its
-            // number.
-            if let Ok(Some(config)) = Config::read(home) {
-                self.settings.clock.note_life(config.lives.latest());
-            }
-            lock(&self.removed).push((Instant::now(), home.clone()));
+            let life = self.remains.adopt(home, self.now_ms());
+            self.settings.clock.note_life(life);
             return Ok(None);
         }
         let config = Config::of_log(home)?;
@@ -324,6 +333,15 @@ impl Streams {
         self.stopping.subscribe()
     }
 
+    fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Returns the trusted time.
+    fn now_ms(&self) -> u64 {
+        self.settings.clock.now_ms()
+    }
+
     pub(crate) fn home(&self) -> &Home {
         &self.settings.home
     }
@@ -375,6 +393,7 @@ impl Streams {
     }
 
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
+        self.check_not_replaced()?;
         let Some(stream) = self.named().get(name).cloned() else {
             return Err(self
                 .damage_of(name)
@@ -382,11 +401,11 @@ impl Streams {
         };
         match (stream.is_leaving(), stream.is_expired()) {
             (false, false) => Ok(stream),
-            (true, _) if stream.is_deleted() => Err(ServerError::Deleted),
-            (_, true) if self.forks_of(&stream).is_empty() => Err(ServerError::NoSuchStream),
-            (_, true) => Err(ServerError::Deleted),
             // The deletion is not durable yet.
-            (true, false) => Err(ServerError::Busy),
+            (true, false) if !stream.is_deleted() => Err(ServerError::Busy),
+            // A joined server does not know all forks, but keeps a deleted stream only for them.
+            _ if self.is_joined() || self.has_forks(&stream) => Err(ServerError::Deleted),
+            _ => Err(ServerError::NoSuchStream),
         }
     }
 
@@ -399,96 +418,6 @@ impl Streams {
             .or(damaged.get(&self.home().to_string()))
             .or(self.journal_error.as_ref())
             .cloned()
-    }
-
-    /// Deletes a stream. With `ends`, only if it ends at one of them.
-    pub(crate) fn delete(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
-        if self.is_joined() {
-            return self.delete_joined(name, ends);
-        }
-        self.change(|| {
-            let found = self.named().get(name).cloned();
-            match (self.get(name), found) {
-                (Ok(stream), _) | (Err(ServerError::Busy), Some(stream)) => {
-                    if ends.is_some() && !stream.is_leaving() {
-                        stream.log().begin_deletion_at(ends)?;
-                    }
-                    self.with_space(|| self.remove(&stream))
-                }
-                (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
-                    let home = home_of(self.home(), name)?;
-                    self.void_entries(name)?;
-                    // The stream's id is unknown. Derive one from the name, so that a retry finds the renamed home.
-                    self.discard(&home, self.hasher.hash_one(name))?;
-                    lock(&self.damaged).remove(&home.to_string());
-                    Ok(())
-                }
-                (Err(error), _) => Err(error),
-            }
-        })
-    }
-
-    /// Runs one change at a time. If a change fails because the cluster is unavailable, the changes queued behind it
-    /// fail with the same error, instead of each waiting for its own timeout.
-    fn change<T>(&self, change: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
-        let arrived = Instant::now();
-        let mut outage = self.changing();
-        if let Some((_, error)) = outage.as_ref().filter(|(time, _)| *time > arrived) {
-            return Err(error.clone().into());
-        }
-        let changed = change();
-        if let Err(ServerError::Log(error)) = &changed
-            && error.kind() == ErrorKind::Unavailable
-        {
-            *outage = Some((Instant::now(), error.clone()));
-        }
-        changed
-    }
-
-    /// Removes a stream. A stream that still has forks is only marked as deleted. Removing the last fork of a deleted
-    /// source also removes that source.
-    fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
-        stream.is_leaving.store(true, SeqCst);
-        stream.log().begin_deletion();
-        stream.log().leave_journal()?;
-        if !self.forks_of(stream).is_empty() {
-            if !stream.is_deleted() {
-                stream.file.update(|config| config.is_deleted = true)?;
-            }
-            stream.log().mark_deleted();
-            stream.log().close_if_unused();
-            self.release_if_pinned(stream);
-            return Ok(());
-        }
-        // Ignore errors: the records are being deleted.
-        let _ = stream.log().close();
-        self.discard(&stream.file.home, stream.config.id)?;
-        stream.log().mark_deleted();
-        self.named().remove(&stream.config.name);
-        stream.file.usage.iter().for_each(Usage::release);
-        self.settings.forks.remove(stream);
-        if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
-            // Ignore errors: `tidy` retries the removal, as does a request to create a stream of that name.
-            let _ = self.remove(&source);
-        }
-        Ok(())
-    }
-
-    /// Makes sure that no replay of the journal gives records or a configuration to a stream of this name.
-    fn void_entries(&self, name: &str) -> Result<()> {
-        self.settings
-            .journal
-            .as_ref()
-            .map_or(Ok(()), |it| it.void(name))
-    }
-
-    fn discard(&self, home: &Home, id: u64) -> Result<()> {
-        let remains = home.backend.discard(id);
-        // A successful call has synced all names.
-        self.is_name_in_doubt.store(remains.is_err(), SeqCst);
-        let remains = remains?;
-        lock(&self.removed).extend(remains.map(|it| (Instant::now(), Home::of(it))));
-        Ok(())
     }
 
     fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
@@ -505,6 +434,10 @@ impl Streams {
         forks
     }
 
+    fn has_forks(&self, source: &Stream) -> bool {
+        !self.forks_of(source).is_empty()
+    }
+
     /// Returns whether this is the stream that its name leads to.
     fn is_named(&self, stream: &Arc<Stream>) -> bool {
         (self.named().get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
@@ -516,10 +449,6 @@ impl Streams {
 
     fn named(&self) -> MutexGuard<'_, Named> {
         lock(&self.named)
-    }
-
-    fn changing(&self) -> MutexGuard<'_, Option<(Instant, Error)>> {
-        lock(&self.changing)
     }
 }
 

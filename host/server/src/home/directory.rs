@@ -7,7 +7,10 @@ use std::{
 };
 
 use proglog::{JournalOwner, Options};
-use proglog_engine::{home::STREAMS, outage::OutageReporter};
+use proglog_engine::{
+    home::{DiskSpace, STREAMS},
+    outage::OutageReporter,
+};
 
 use super::{
     Home, HomeBackend,
@@ -17,9 +20,13 @@ use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
 /// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
 const UNFINISHED: &str = ".unfinished-";
-const REMOVED: &str = ".removed-";
+pub(crate) const REMOVED: &str = ".removed-";
 /// The file that reserves disk space so that data can still be removed when the disk is full.
 const SPARE_FILE: &str = "streams.spare";
+/// The directory whose empty files do the same for inodes.
+const SPARE_DIRECTORY: &str = "streams.spare-inodes";
+/// Enough for a part of the journal, and for the files of a stream that only the journal has.
+pub(crate) const SPARE_INODES: u64 = 16;
 
 struct Directory {
     disk: Arc<dyn Disk>,
@@ -198,16 +205,30 @@ impl HomeBackend for Directory {
         Some(self.disk.snapshot_log(&self.path, copy.path()?))
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        self.disk.free_bytes(&self.path)
+    fn space(&self) -> DiskSpace {
+        self.disk.space(&self.path)
     }
 
     fn set_aside(&self, bytes: u64) -> Result<()> {
+        let inodes = self.at(self.path.join(SPARE_DIRECTORY));
+        let Ok(bytes @ 1..) = usize::try_from(bytes) else {
+            return self.unlink(SPARE_FILE).and(inodes.delete());
+        };
         // Replace the whole file at once, so that the previously reserved space is kept if the write fails.
-        if let Ok(bytes @ 1..) = usize::try_from(bytes) {
-            return self.write(SPARE_FILE, &vec![0; bytes]);
+        self.write(SPARE_FILE, &vec![0; bytes])?;
+        if let Some(path) = inodes
+            .path()
+            .filter(|_| self.space().total.inodes < u64::MAX)
+        {
+            let create = |number: u64| {
+                self.disk
+                    .write_unsynced(&path.join(number.to_string()), &[])
+            };
+            let created = self.disk.create_directory(path);
+            (created.and_then(|()| (0..SPARE_INODES).try_for_each(create)))
+                .map_err(|error| failed("create", path, &error))?;
         }
-        self.unlink(SPARE_FILE)
+        Ok(())
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use proglog::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner, LogEnd, Options};
-use proglog_engine::{native::open_to_read, outage::OutageReporter};
+use proglog_engine::{home::DiskSpace, native::open_to_read, outage::OutageReporter};
 
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
@@ -60,7 +60,7 @@ pub(crate) trait Disk: Send + Sync {
     fn identity(&self, path: &Path) -> Option<Identity>;
     /// Unlike [`Disk::identity`], tells a failing disk from a missing file.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    fn free_bytes(&self, path: &Path) -> Option<u64>;
+    fn space(&self, path: &Path) -> DiskSpace;
 
     /// Returns the end of a closed log, as [`LogEnd::find`] does, or `None` if another writer has the log open.
     fn log_end(
@@ -179,13 +179,21 @@ impl Disk for FileSystem {
         path.try_exists()
     }
 
-    fn free_bytes(&self, _path: &Path) -> Option<u64> {
-        // Some file systems report no size.
+    fn space(&self, _path: &Path) -> DiskSpace {
+        #[cfg_attr(not(unix), expect(unused_mut))]
+        let mut space = DiskSpace::UNLIMITED;
+        // Some file systems report no size, or have no limit of inodes.
         #[cfg(unix)]
-        if let Some(disk) = rustix::fs::statvfs(_path).ok().filter(|it| it.f_blocks > 0) {
-            return disk.f_bavail.checked_mul(disk.f_frsize);
+        if let Ok(disk) = rustix::fs::statvfs(_path) {
+            if disk.f_blocks > 0 {
+                space.free.bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+                space.total.bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+            }
+            if disk.f_files > 0 {
+                (space.free.inodes, space.total.inodes) = (disk.f_favail, disk.f_files);
+            }
         }
-        None
+        space
     }
 
     fn log_end(

@@ -11,7 +11,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{Server, query::Query, upload::Upload};
 use crate::{
-    Outcome, ServerError, Streams,
+    Outcome, ServerError,
     access::{Caller, LogName, Owner, Right},
     blocking,
     budget::{BUDGET, Charged, Share},
@@ -139,21 +139,6 @@ impl Call {
         lists
             .flat_map(|it| it.split(','))
             .any(|it| it.trim().starts_with(content_type))
-    }
-
-    /// Runs `work`, which may block, on another thread, and passes it the server's streams.
-    pub(super) fn with_streams<
-        T: Send + 'static,
-        W: FnOnce(&Streams) -> Outcome<T> + Send + 'static,
-    >(
-        &self,
-        work: W,
-    ) -> impl Future<Output = Outcome<T>> + use<T, W> {
-        let server = Arc::clone(&self.server);
-        async move {
-            let streams = Arc::clone(server.streams()?);
-            blocking::run(&server.calls, move || work(&streams)).await
-        }
     }
 
     /// Receives a body without records, of at most [`SMALL_BODY_BYTES`].

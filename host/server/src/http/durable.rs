@@ -139,8 +139,8 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
     // A missing stream comes before an invalid condition.
     let ends = expected_ends(&call.head.headers).or_else(|error| call.stream().and(Err(error)))?;
     let name = call.param("name").to_owned();
-    call.with_streams(move |streams| streams.delete(&name, ends.as_deref()))
-        .await?;
+    let streams = Arc::clone(call.server.streams()?);
+    streams.delete(name, ends, &call.server.calls).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -176,6 +176,7 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
 
 pub(super) async fn list(call: Call) -> Outcome<Response> {
     let (streams, visible) = (Arc::clone(call.server.streams()?), call.visibility());
+    streams.check_not_replaced()?;
     let names = ["prefix", "after", "limit"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
     let [prefix, after] = ["prefix", "after"].map(|it| query.take(it).unwrap_or_default());

@@ -284,7 +284,7 @@ impl From<ServerError> for Status {
 
 /// Returns whether the log at `/` takes appends.
 async fn serving_status(server: &Server) -> HealthCheckResponse {
-    let status = match health_of(&server.root).await {
+    let status = match health_of(server).await {
         Ok(health) if health.error.is_none() => ServingStatus::Serving.into(),
         _ => ServingStatus::NotServing.into(),
     };

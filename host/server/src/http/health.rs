@@ -10,13 +10,14 @@ use proglog::Offset;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::{call::Call, json_line, json_response};
+use super::{Server, call::Call, json_line, json_response};
 use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
     blocking,
     metrics::METRICS,
     served::ServedLog,
+    streams::Condition,
 };
 
 #[derive(Serialize)]
@@ -24,26 +25,32 @@ pub(super) struct Health {
     status: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) error: Option<String>,
+    /// Only their names: these routes are public, and the causes may name streams.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    conditions: Vec<Condition>,
     lowest_offset: Offset,
     next_offset: Offset,
     durable_offset: Offset,
 }
 
-pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
+pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
     /// Checks have threads of their own, so that they never wait behind other requests to the log.
     static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(16)));
-    let log = Arc::clone(log);
+    let (log, streams) = (Arc::clone(&server.root), server.streams.clone());
     blocking::run(&THREADS, move || {
+        let conditions = streams.as_ref().map(|it| it.conditions());
         // If the engine has no health check, use the result of the last append.
         let failure = log
             .inspect(|engine, _| Ok(engine.check()))?
             .map_or_else(|| log.last_failure(), Result::err)
             .map(ServerError::from)
-            .or_else(|| log.check_metadata().err());
+            .or_else(|| log.check_metadata().err())
+            .or_else(|| streams?.check_not_replaced().err());
         log.inspect(|engine, bounds| {
             Ok(Health {
                 status: if failure.is_none() { "ok" } else { "failed" },
                 error: failure.map(|it| it.to_string()),
+                conditions: conditions.unwrap_or_default(),
                 lowest_offset: bounds.lowest,
                 next_offset: bounds.next,
                 durable_offset: engine.durable_offset()?,
@@ -54,21 +61,29 @@ pub(super) async fn health_of(log: &Arc<ServedLog>) -> Outcome<Health> {
 }
 
 pub(super) async fn health(call: Call) -> Outcome<Response> {
-    let health = health_of(&call.server.root).await?;
-    let status = if health.error.is_none() {
-        StatusCode::OK
-    } else {
-        StatusCode::SERVICE_UNAVAILABLE
-    };
-    Ok(json_response(status, json_line(&health)?.into()))
+    let health = health_of(&call.server).await?;
+    answer(&health, health.error.is_none())
 }
 
-/// Answers like [`health`], but also fails during shutdown, so that load balancers stop sending requests.
+/// Answers like [`health`], for load balancers: also fails during shutdown, but not because the disk is full, since
+/// reads go on then.
 pub(super) async fn readiness(call: Call) -> Outcome<Response> {
     if *call.server.stopping.borrow() {
         return Err(ServerError::Stopping);
     }
-    health(call).await
+    let health = health_of(&call.server).await?;
+    let has = |condition| health.conditions.contains(&condition);
+    let is_full = has(Condition::DiskFull) || has(Condition::InodesFull);
+    let can_read = health.error.is_none() || is_full && !has(Condition::DirectoryReplaced);
+    answer(&health, can_read)
+}
+
+fn answer(health: &Health, is_ok: bool) -> Outcome<Response> {
+    let status = match is_ok {
+        true => StatusCode::OK,
+        false => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    Ok(json_response(status, json_line(health)?.into()))
 }
 
 pub(super) async fn metrics(call: Call) -> Outcome<Response> {
@@ -80,8 +95,8 @@ pub(super) async fn metrics(call: Call) -> Outcome<Response> {
     let text = move |log: &ServedLog| {
         let (next, durable) =
             log.inspect(|engine, _| Ok((engine.next_offset()?, engine.durable_offset()?)))?;
-        let free_bytes = streams.and_then(|it| it.home().backend.free_bytes());
-        Ok(METRICS.text(next.0, durable.0, free_bytes))
+        streams.inspect(|it| it.update_metrics());
+        Ok(METRICS.text(next.0, durable.0))
     };
     let text = call.server.root.call(text).await?;
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";

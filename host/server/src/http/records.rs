@@ -295,25 +295,29 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
     let offsets = (offset("before")?, offset("after")?, offset("offset")?);
     query.end()?;
     let (streams, visible) = (call.server.streams()?.clone(), call.visibility());
+    let redacted = match (offsets, stream) {
+        ((None, None, Some(offset)), Some(stream)) => {
+            Some(streams.clone().redact(stream, offset, visible).await?)
+        }
+        _ => None,
+    };
     let remove = move |log: &ServedLog| {
-        let copies = match (offsets, stream) {
-            ((Some(offset), None, None), _) => {
+        let copies = match offsets {
+            _ if redacted.is_some() => redacted,
+            (Some(offset), None, None) => {
                 streams.with_space(|| {
                     let remove = |engine: &dyn Engine| engine.truncate_before(offset);
                     until_won(|| log.mutate(Change::RemoveBefore(offset), remove))
                 })?;
                 None
             }
-            ((None, Some(offset), None), _) => {
+            (None, Some(offset), None) => {
                 log.mutate(Change::CutAfter(offset), |engine| {
                     engine.truncate_after(offset)
                 })?;
                 None
             }
-            ((None, None, Some(offset)), Some(stream)) => {
-                Some(streams.redact(&stream, offset, visible)?)
-            }
-            ((None, None, Some(offset)), None) => log.mutate(Change::Redact(offset), |engine| {
+            (None, None, Some(offset)) => log.mutate(Change::Redact(offset), |engine| {
                 engine.redact_and_list(offset)
             })?,
             _ => {

@@ -166,6 +166,10 @@ impl Route {
         request: Request,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
         let is_guarded = server.tokens.is_some();
+        let streams = server
+            .streams
+            .clone()
+            .filter(|_| self.path.starts_with("/v1/"));
         let is_bearer = is_guarded && access::is_bearer(&request);
         // Move the request into the handler's future at once. Each future that holds it costs a copy.
         let answer = params.and_then(|params| {
@@ -183,7 +187,11 @@ impl Route {
         });
         let answer = answer.unwrap_or_else(|error| Box::pin(async { Err(error) }));
         async move {
-            let mut response = answer.await.into_response();
+            let answer = answer.await;
+            if let (Err(error), Some(streams)) = (&answer, streams) {
+                streams.note_failure(error);
+            }
+            let mut response = answer.into_response();
             self.add_headers(response.headers_mut(), is_guarded);
             if is_bearer && response.status() == StatusCode::UNAUTHORIZED {
                 access::ask_for_bearer(response.headers_mut());

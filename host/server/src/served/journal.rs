@@ -42,6 +42,7 @@ use crate::{
     home::disk::{Disk, Guard, failed},
     lock,
     metrics::METRICS,
+    reserve::Reserve,
 };
 
 /// How many zeros a part writes ahead. Larger steps delay more than one commit in a hundred.
@@ -99,8 +100,9 @@ pub(crate) struct Journal {
     /// Encodes records with the options of the streams.
     pub(super) sequencer: Sequencer,
     limits: JournalLimits,
-    /// The journal is not used while the disk has fewer free bytes than this.
-    disk_reserve_bytes: u64,
+    reserve: Arc<Reserve>,
+    /// Why the last checkpoint has left entries in the journal.
+    failure: Mutex<Option<String>>,
     /// Whether checkpoints run on the caller's thread, and only when they are asked for.
     is_simulated: bool,
     queue: Queue<(Arc<ServedLog>, Job)>,
@@ -171,7 +173,7 @@ impl Journal {
         server: &Home,
         options: Options,
         limits: JournalLimits,
-        disk_reserve_bytes: u64,
+        reserve: Arc<Reserve>,
     ) -> Option<Arc<Self>> {
         let (disk, streams) = (server.disk.clone()?, server.backend.path()?.join(STREAMS));
         Some(Arc::new_cyclic(|this| Self {
@@ -182,7 +184,8 @@ impl Journal {
             streams,
             sequencer: Sequencer::new(options),
             limits,
-            disk_reserve_bytes,
+            reserve,
+            failure: Mutex::default(),
             is_simulated: blocking::is_simulated(),
             queue: Queue::default(),
             crowd: Crowd::new(limits.few_logs, limits.window_ms),
@@ -314,14 +317,14 @@ impl Journal {
             .map_err(|error| failed("create", path, &error))
     }
 
-    /// Durably marks all entries of the log with this name as obsolete. Call this after its records are in its own
-    /// files, and before their offsets or the name can be reused.
-    pub(crate) fn void(&self, name: &str) -> Result<()> {
+    /// Durably marks all entries of the logs with these names as obsolete. Call this after their records are in their
+    /// own files, and before their offsets or the names can be reused.
+    pub(crate) fn void(&self, names: &[&str]) -> Result<()> {
         if self.opening() == 0 {
             return Ok(());
         }
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
-        entries.void(name);
+        names.iter().for_each(|name| entries.void(name));
         match self.opening() {
             0 => Ok(()),
             _ => self.append(parts, &entries),
@@ -430,7 +433,7 @@ impl Journal {
         self.abandon();
         let cause = match stored {
             Ok(()) if !remains => return Ok(()),
-            Ok(()) => "a stream cannot be written, as was logged before".to_owned(),
+            Ok(()) => self.failure().unwrap_or("it is still in use".to_owned()),
             Err(error) => error.to_string(),
         };
         let message = format!(

@@ -87,14 +87,14 @@ fn a_deletion_that_is_not_durable_does_not_undo_the_next_creation() {
         let config = format!("{STREAM}/stream.json");
         simulation.disk.write(config.as_ref(), b"damaged").unwrap();
         simulation.start_journal();
-        // Count the operations of the void entry, so that the fault strikes the sync after the rename.
+        // Count the operations of the void entry, so that the fault strikes the sync after the lookup and the rename.
         let before = simulation.disk.volume().operations;
         simulation.server().runtime().block_on(async {
-            simulation.server().journal().void("c").unwrap();
+            simulation.server().journal().void(&["c"]).unwrap();
         });
         let operations = simulation.disk.volume().operations - before;
         let fault = DiskFault::Once(Fault::Error);
-        simulation.disk.volume().plan(operations + 1, fault);
+        simulation.disk.volume().plan(operations + 2, fault);
         assert_eq!(simulation.call("DELETE", "").0, 500);
         assert_eq!(simulation.disk.identity(STREAM.as_ref()), None);
         assert_eq!(simulation.call("PUT", "new").0, 201);

@@ -18,6 +18,7 @@ use crate::{
     Engine, Error, ErrorKind, Mode, Result,
     home::disk::{Disk, Guard, Identity, SyncAll},
     lock,
+    reserve::DiskSpace,
 };
 
 /// How many bytes the engine writes to test the disk.
@@ -28,7 +29,9 @@ pub(super) struct SimulatedDisk(Arc<Mutex<Volume>>);
 
 impl SimulatedDisk {
     pub(super) fn new(plan: &Plan) -> Self {
-        Self(Arc::new(Mutex::new(Volume::new(plan.has_shared_sync))))
+        let mut volume = Volume::new(plan.has_shared_sync);
+        volume.inodes = plan.has_inodes.then_some(100_000);
+        Self(Arc::new(Mutex::new(volume)))
     }
 
     pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
@@ -194,8 +197,8 @@ impl Disk for SimulatedDisk {
         Ok(self.identity(path).is_some())
     }
 
-    fn free_bytes(&self, _: &Path) -> Option<u64> {
-        self.volume().free_bytes()
+    fn space(&self, _: &Path) -> DiskSpace {
+        self.volume().space()
     }
 
     fn log_end(&self, path: &Path, bytes_max: usize) -> Result<Option<(LogEnd, Vec<u8>)>> {
@@ -340,7 +343,7 @@ impl Backend for LogDirectory {
         let (mut volume, files) = (self.volume()?, self.files.clone());
         let file = match files.open(name, Access::Read) {
             Err(_) if access == Access::Create => {
-                volume.change(self.number, 1, || files.open(name, access))?
+                volume.add_entry(self.number, || files.open(name, access))?
             }
             opened => opened?,
         };

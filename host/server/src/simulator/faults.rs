@@ -92,7 +92,14 @@ impl Fault {
 
 impl Simulation {
     pub(super) fn inject(&mut self, fault: Option<Fault>) {
-        if let Some(Fault { after, kind, .. }) = fault {
+        if let Some(Fault {
+            after, mut kind, ..
+        }) = fault
+        {
+            if let (DiskFault::Full { free_bytes }, true) = (kind, self.plan.has_inodes) {
+                let free_inodes = free_bytes.div_ceil(50);
+                kind = DiskFault::NoInodes { free_inodes };
+            }
             self.note(format_args!(
                 "{kind:?} after {after} operations of the disk"
             ));

@@ -51,6 +51,9 @@ pub(super) enum Action {
     Sight,
     /// Looks at it before and after a restart.
     Reconnect,
+    /// Streams come and go while few inodes are free.
+    Churn,
+    StopAfterExpiry,
 }
 
 /// How often each action is taken in a run that has it.
@@ -128,6 +131,8 @@ pub(super) struct Plan {
     pub(super) journal: Option<JournalLimits>,
     /// Whether one call can sync the whole file system.
     pub(super) has_shared_sync: bool,
+    /// Whether the disk has a limit of inodes.
+    pub(super) has_inodes: bool,
     actions: Vec<Action>,
 }
 
@@ -147,6 +152,7 @@ impl Plan {
             has_replicas: false,
             journal: None,
             has_shared_sync: false,
+            has_inodes: false,
             actions,
         }
     }
@@ -183,6 +189,17 @@ impl Plan {
         if one_in(random, 3) {
             (self.has_replicas, self.ships) = (true, !one_in(random, 4));
             self.actions.extend(draw_actions(random, &REPLICA_WEIGHTS));
+        }
+    }
+
+    /// Gives a fifth of the plans a limit of inodes, and lets streams expire shortly before a stop.
+    pub(super) fn draw_removal(&mut self, random: &mut Rng) {
+        self.has_inodes = one_in(random, 5);
+        if self.has_inodes && random.bool() {
+            self.actions.push(Action::Churn);
+        }
+        if self.has_expiry && random.bool() {
+            self.actions.extend([Action::StopAfterExpiry; 3]);
         }
     }
 

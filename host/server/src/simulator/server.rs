@@ -17,6 +17,7 @@ use super::{
     clock::wall_ms,
     disk::SimulatedDisk,
     plan::Plan,
+    removed::KEPT_MS,
     simulation::{Checked, violation},
 };
 use crate::{
@@ -64,12 +65,8 @@ impl Server {
             few_logs: u32::MAX,
             ..JournalLimits::default()
         });
-        let streams = Arc::new(Streams::open_with(
-            home,
-            options,
-            StreamLimits::default(),
-            journal,
-        )?);
+        let streams = Streams::open_with(home, options, StreamLimits::default(), journal)?;
+        let streams = Arc::new(streams.with_removed_kept(Duration::from_millis(KEPT_MS)));
         let (http, guards) = (
             HttpOptions::for_records(RECORD_BYTES_MAX),
             Guards::default(),

@@ -1,6 +1,6 @@
 //! A server beside its model: sends requests to the one, and keeps the states of the other that explain the answers.
 
-use std::fmt::Display;
+use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
 
 use proglog::Durability;
 
@@ -47,6 +47,8 @@ pub(super) struct Simulation {
     /// The states that replicas have seen, the latest last.
     pub(super) sights: [Vec<Sight>; NAMES],
     pub(super) readers: Vec<Reader>,
+    /// When the directory of each removed stream was first seen.
+    pub(super) removed: BTreeMap<PathBuf, u64>,
     /// The last number that a message or a stream has got.
     pub(super) number: u32,
     /// The last number when the server started.
@@ -74,6 +76,7 @@ impl Simulation {
             bookmarks: Default::default(),
             sights: Default::default(),
             readers: Vec::new(),
+            removed: BTreeMap::new(),
             number: 0,
             started_at: 0,
             is_moved: false,

@@ -86,6 +86,8 @@ impl Simulation {
                 self.sight(name)?;
                 self.change(random, action, name, fault)?;
             }
+            Action::Churn => self.churn()?,
+            Action::StopAfterExpiry => self.stop_after_expiry(random)?,
             Action::CloseLogs => self.close_logs(),
             Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
@@ -211,7 +213,7 @@ impl Simulation {
         Ok(())
     }
 
-    fn tidy(&mut self, random: &mut Rng, fault: Option<Fault>) -> Checked {
+    pub(super) fn tidy(&mut self, random: &mut Rng, fault: Option<Fault>) -> Checked {
         let now_ms = self.time.now_ms;
         for name in self.readers.iter().map(|it| it.name).collect::<Vec<_>>() {
             self.update(name, |log| log.used_ms.1 = now_ms);
@@ -219,6 +221,7 @@ impl Simulation {
         self.inject(fault);
         self.tidy_server();
         if !self.recover(random, fault, &[])? {
+            self.check_removed_files()?;
             self.settle(None, |_, log| match log.settings.retains() {
                 _ if log.may_forget() => Depth::Records,
                 true => Depth::Bounds,

@@ -14,6 +14,8 @@ use std::{
 use proglog::{Access, Backend, BackendFile, Fault, FaultBackend, FaultFile};
 use proglog_engine::reopening::PAUSE;
 
+use crate::reserve::DiskSpace;
+
 /// The server's reserve is never read. To save time, each byte of it stands for this many.
 pub(super) const RESERVE_SCALE: usize = 1 << 16;
 pub(super) const RESERVE: &str = "streams.spare";
@@ -26,6 +28,8 @@ pub(super) enum DiskFault {
     FailedSync,
     /// Only this many bytes are free, and those that are freed later.
     Full { free_bytes: u64 },
+    /// Only this many inodes are free, and those that are freed later.
+    NoInodes { free_inodes: u64 },
     /// The process ends: no operation has an effect any more.
     Crash,
 }
@@ -48,6 +52,10 @@ pub(super) struct Volume {
     /// How many syncs of files succeed before one fails.
     sound_syncs: Option<u64>,
     capacity_bytes: Option<u64>,
+    /// How many files and directories the disk holds. `None` if it has no such limit.
+    pub(super) inodes: Option<u64>,
+    /// How many of them other programs have taken.
+    foreign_inodes: u64,
     pub(super) is_crashed: bool,
     /// Whether an operation has failed since [`Volume::heal`].
     pub(super) has_failed: bool,
@@ -85,12 +93,16 @@ impl Volume {
             DiskFault::Full { free_bytes } => {
                 self.capacity_bytes = Some(self.used_bytes() + free_bytes);
             }
+            DiskFault::NoInodes { free_inodes } => {
+                self.foreign_inodes += self.space().free.inodes.saturating_sub(free_inodes);
+            }
         }
     }
 
     pub(super) fn heal(&mut self) {
         (self.planned, self.capacity_bytes, self.broken) = (None, None, None);
         (self.is_crashed, self.has_failed, self.sound_syncs) = (false, false, None);
+        self.foreign_inodes = 0;
         self.waited += PAUSE;
     }
 
@@ -167,6 +179,19 @@ impl Volume {
         changed
     }
 
+    /// Creates a file or a directory.
+    pub(super) fn add_entry<T>(
+        &mut self,
+        directory: usize,
+        create: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        if self.inodes.is_some() && !self.is_crashed && self.space().free.inodes == 0 {
+            self.has_failed = true;
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.change(directory, 1, create)
+    }
+
     /// Counts an operation that changes nothing, but may fail.
     pub(super) fn look(&mut self) -> io::Result<()> {
         let fails = matches!(self.planned, Some((at, DiskFault::Once(_))) if at == self.operations);
@@ -182,6 +207,26 @@ impl Volume {
 
     pub(super) fn free_bytes(&self) -> Option<u64> {
         Some(self.capacity_bytes?.saturating_sub(self.used_bytes()))
+    }
+
+    pub(super) fn space(&self) -> DiskSpace {
+        let mut space = DiskSpace::UNLIMITED;
+        if let Some((free, total)) = self.free_bytes().zip(self.capacity_bytes) {
+            (space.free.bytes, space.total.bytes) = (free, total);
+        }
+        if let Some(total) = self.inodes {
+            let used = self.inodes_below(0) + self.foreign_inodes;
+            (space.free.inodes, space.total.inodes) = (total.saturating_sub(used), total);
+        }
+        space
+    }
+
+    fn inodes_below(&self, directory: usize) -> u64 {
+        let names = self.directories[directory].files.list().unwrap();
+        let below = names
+            .iter()
+            .filter_map(|it| self.child(directory, it.strip_suffix('/')?));
+        names.len() as u64 + below.map(|it| self.inodes_below(it)).sum::<u64>()
     }
 
     fn used_bytes(&self) -> u64 {
@@ -232,9 +277,8 @@ impl Volume {
                 return Ok(child);
             }
             let (files, child) = (self.directories[parent].files.clone(), self.add_directory());
-            let entry = self.change(parent, 1, || {
-                files.open(&format!("{name}/"), Access::Create)
-            })?;
+            let entry =
+                self.add_entry(parent, || files.open(&format!("{name}/"), Access::Create))?;
             entry.write_at(&child.to_be_bytes(), 0)?;
             entry.sync()?;
             if syncs {

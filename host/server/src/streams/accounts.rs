@@ -314,7 +314,7 @@ impl Streams {
         }
     }
 
-    /// Removes an account's expired streams, and measures those that were not used since the start.
+    /// Stops counting an account's expired streams, and measures those that were not used since the start.
     async fn review(
         self: &Arc<Self>,
         account: Arc<Account>,
@@ -334,9 +334,13 @@ impl Streams {
                     this.confirm_largest(&streams);
                 }
                 for stream in streams.iter().filter_map(Weak::upgrade) {
-                    // Ignore errors: `tidy` tries again, and reports them.
-                    let _ = this.remove_if(&stream, |it| it.is_expired() && !it.is_deleted());
-                    this.release_if_pinned(&stream);
+                    if stream.is_expired() {
+                        stream.expire();
+                    }
+                    let mut next = Some(Arc::clone(&stream));
+                    while let Some(released) = next.filter(|it| this.release_if_pinned(it)) {
+                        next = this.source_of(&released);
+                    }
                     if must_measure {
                         this.measure(&stream);
                     }
@@ -363,13 +367,16 @@ impl Streams {
         }
     }
 
-    /// Stops counting a deleted stream that is kept only for other tenants' forks. Its owner could not remove those.
-    pub(super) fn release_if_pinned(&self, stream: &Stream) {
+    /// Stops counting a deleted or expired stream that is kept only until its removal, or for other tenants' forks. Its
+    /// owner could not remove those. Returns whether it is such a stream.
+    pub(super) fn release_if_pinned(&self, stream: &Stream) -> bool {
         let is_own =
             |fork: &Arc<Stream>| fork.config.owner == stream.config.owner && !fork.is_released();
-        if stream.is_deleted() && !self.forks_of(stream).iter().any(is_own) {
+        let is_pinned = stream.has_ended() && !self.forks_of(stream).iter().any(is_own);
+        if is_pinned {
             stream.file.usage.iter().for_each(Usage::release);
         }
+        is_pinned
     }
 
     /// Finds the size of a stream, unless it is known. A stream that cannot be read counts as empty until it is used.
@@ -414,6 +421,10 @@ impl Stream {
         Ok(())
     }
 
+    fn has_ended(&self) -> bool {
+        self.is_deleted() || self.is_marked_expired()
+    }
+
     fn is_released(&self) -> bool {
         (self.file.usage.as_ref()).is_some_and(|it| it.bytes.load(SeqCst) == RELEASED)
     }
@@ -429,7 +440,7 @@ impl Streams {
     /// Counts everything again, and describes the first difference. `with_logs` also measures and opens each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
         let (mut streams, mut counted) = (self.all(), HashMap::<_, [u64; 4]>::new());
-        streams.retain(|it| it.config.owner.is_some() && !(it.is_deleted() && it.is_released()));
+        streams.retain(|it| it.config.owner.is_some() && !(it.has_ended() && it.is_released()));
         for stream in &streams {
             let usage = stream
                 .file

@@ -1,7 +1,6 @@
 //! Creates streams and forks.
 
 use std::{
-    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     iter,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Duration,
@@ -12,7 +11,7 @@ use proglog::{
     Sequencer,
 };
 use proglog_engine::joined::lost_race;
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::sync::Semaphore;
 
 use super::{
     Config, Effect, Expiry, OwnerKey, Stream, StreamRetention, Streams,
@@ -28,7 +27,6 @@ use crate::{
     budget::Share,
     copy::copy_portion,
     home::until_won,
-    lock,
     metrics::METRICS,
     posted::PostedRecord,
     served::{Append, Bounds, Cursor, Need, Read, Scope, Start, Stored},
@@ -73,7 +71,7 @@ impl Streams {
         memory: Share,
         threads: Arc<Semaphore>,
     ) -> Outcome<Created> {
-        // Take turns first, so that one tenant's creations cannot hold all locks of names.
+        // Take turns first, so that a creation holds no name while it waits for its tenant's other ones.
         let turn = blocking::turn(Work::Creation).await?;
         if let Some(owner) = &mut create.owner {
             let bytes = create.messages.iter().map(|it| it.len() as u64).sum();
@@ -83,10 +81,10 @@ impl Streams {
         // A task continues if the client leaves. A stream that is in the journal must also be registered.
         let created = tokio::spawn(tenant::scope(tenant::admission(), async move {
             let _held = (memory, turn);
-            let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&name);
-            let _name = self.creating[usize::from(hash.to_le_bytes()[0])]
-                .lock()
-                .await;
+            // The source of a fork must be neither removed nor redacted meanwhile. Joined servers need no lock for that.
+            let source = create.fork.as_ref().filter(|_| !self.is_joined());
+            let names = Vec::from_iter(iter::once(&name).chain(source.map(|it| &it.name)));
+            let _claim = self.claims.claim(&names).await?;
             let this = Arc::clone(&self);
             match self.create_in_journal(&name, &create).await {
                 Ok(Some(created)) => Ok(created),
@@ -95,7 +93,7 @@ impl Streams {
                 }
                 Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
                     // The journal may have the stream after all. Ignore errors: the next checkpoint also removes it.
-                    let _ = blocking::run(&threads, move || Ok(this.void_entries(&name)?)).await;
+                    let _ = blocking::run(&threads, move || Ok(this.void_entries(&[&name])?)).await;
                     Err(error.into())
                 }
                 Err(error) => Err(error),
@@ -113,7 +111,7 @@ impl Streams {
             || self.named().contains_key(name)
             // The directory of a damaged stream may be in the middle of its removal.
             || self.damaged_count() > 0 && self.damage_of(name).is_some()
-            || self.is_name_in_doubt.load(SeqCst)
+            || self.remains.is_in_doubt()
         {
             return Ok(None);
         }
@@ -161,14 +159,14 @@ impl Streams {
         if self.is_joined() {
             return self.create_joined(name, &home, &create);
         }
-        let (stream, is_new) = self.change(|| {
-            if let Some(stream) = self.existing(name, &home)? {
-                return bounds_if_like(&stream, &create).map(|_| (stream, false));
+        let (stream, is_new) = match self.existing(name, &home)? {
+            Some(stream) => bounds_if_like(&stream, &create).map(|_| (stream, false))?,
+            None => {
+                let stream = self.build(name, home, create)?;
+                self.named().insert(name.to_owned(), Arc::clone(&stream));
+                (stream, true)
             }
-            let stream = self.build(name, home, create)?;
-            self.named().insert(name.to_owned(), Arc::clone(&stream));
-            Ok((stream, true))
-        })?;
+        };
         // Opening the log must not use up a new stream's time to live.
         let _in_use = is_new.then(|| stream.log().in_use());
         let bounds = stream.log().current_bounds()?;
@@ -218,6 +216,7 @@ impl Streams {
 
     /// Returns the home of a new stream, or the reason why no stream of this name can be created.
     fn home_for(&self, name: &str) -> Outcome<Home> {
+        self.check_not_replaced()?;
         let error = self.journal_error.as_ref().or(self.held_back.get(name));
         error.cloned().map_or(Ok(()), Err)?;
         home_of(self.home(), name).map_err(|error| ServerError::invalid(error.to_string()))
@@ -288,9 +287,7 @@ impl Streams {
             first_request(inherited_part, false),
             first_request(create.messages, create.is_closed),
         ];
-        if self.settings.is_disk_full() {
-            return Err(ServerError::DiskFull);
-        }
+        self.make_room_to_create()?;
         if let Some(bytes_max) = self
             .settings
             .limits
@@ -305,7 +302,7 @@ impl Streams {
         let bytes = inherited + requests.iter().map(Append::bytes).sum::<u64>();
         let usage = self.settings.accounts.reserve(&mut config, bytes)?;
         // The journal may have an earlier attempt that failed.
-        self.void_entries(name)?;
+        self.void_entries(&[name])?;
         let unfinished = Home::of(home.backend.begin(config.id)?);
         let filled = self.fill(&unfinished, &config, source.as_deref(), &requests);
         let built = filled.and_then(|()| {
@@ -316,17 +313,17 @@ impl Streams {
                 if home.backend.path().is_some()
                     && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
                 {
-                    let _ = self.discard(&home, config.id);
+                    let discarded = self.remains.add(&home, Some(&config), self.now_ms());
+                    let _ = discarded.and_then(|()| self.remains.sync());
                 }
                 error.into()
             })
         });
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
-            lock(&self.removed).push((Instant::now(), unfinished));
+            self.remains.adopt(&unfinished, self.now_ms());
         }
         built?;
-        self.is_name_in_doubt.store(false, SeqCst);
         Ok(Stream::counted(
             config,
             home,

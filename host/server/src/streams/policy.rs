@@ -24,6 +24,7 @@ use super::{
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
+    reserve::{INODES_PER_STREAM, Space},
     served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, Summary, Tail, flush},
 };
 
@@ -261,13 +262,11 @@ impl StreamPolicy {
             .iter()
             .rfind(|it| it.base < end)
             .map_or(0, |it| it.store_bytes);
-        if self
-            .file
-            .home
-            .backend
-            .free_bytes()
-            .is_some_and(|free| free < copied)
-        {
+        let needed = Space {
+            bytes: copied,
+            inodes: INODES_PER_STREAM,
+        };
+        if !self.file.home.backend.space().free.covers(needed) {
             return Err(ServerError::DiskFull);
         }
         self.store_checkpoint(engine)?;
@@ -432,7 +431,7 @@ impl Policy for StreamPolicy {
     }
 
     fn begin_commit(&mut self) {
-        self.is_disk_full = self.settings.is_disk_full();
+        self.is_disk_full = self.settings.reserve.refuses_appends();
     }
 
     fn check(

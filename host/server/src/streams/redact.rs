@@ -4,7 +4,7 @@ use std::{collections::HashSet, fs, iter, path::PathBuf, sync::Arc};
 
 use proglog::{Offset, Record};
 
-use super::{Config, Stream, Streams, checkpoint::fingerprint, config::Intent, summary};
+use super::{Stream, Streams, checkpoint::fingerprint, claims::Claim, config::Intent, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError, lock,
     served::{Bounds, Change, sound_records},
@@ -14,34 +14,66 @@ impl Streams {
     /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
     /// their summaries that may contain it. The stream's source and the source's other forks keep their copies. The result names only streams that `visible`
     /// accepts.
-    pub(crate) fn redact(
-        &self,
-        stream: &Arc<Stream>,
+    pub(crate) async fn redact(
+        self: Arc<Self>,
+        stream: Arc<Stream>,
         offset: Offset,
-        visible: impl Fn(&str) -> bool,
+        visible: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Outcome<Copies> {
         if self.is_joined() {
             let message = "NATS cannot remove a single record; to withdraw a summary, send DELETE /v1/summary/NAME";
             return Err(Error::new(ErrorKind::Unsupported, message).into());
         }
-        // A stream can store only one pending redaction at a time.
-        if stream
-            .file
-            .get()
-            .redacting
-            .as_ref()
-            .is_some_and(|it| it.offset != offset)
-        {
-            self.finish_redaction(stream).map_err(of_another_stream)?;
+        let (log, visible) = (stream.log(), Arc::new(visible));
+        let mut names = vec![stream.config.name.clone()];
+        loop {
+            let claim = self.claims.claim(&names).await?;
+            let (this, stream, visible) = (self.clone(), stream.clone(), visible.clone());
+            let redact = move |_: &_| {
+                let family = match this.claimed_family(&stream, &claim) {
+                    Ok(family) => family,
+                    Err(names) => return Ok(Err(names)),
+                };
+                // A stream can store only one pending redaction at a time.
+                if (stream.file.get().redacting.as_ref()).is_some_and(|it| it.offset != offset) {
+                    this.finish_redaction(&family).map_err(of_another_stream)?;
+                }
+                this.redact_in_family(&family, offset, &*visible).map(Ok)
+            };
+            match log.call(redact).await? {
+                Ok(copies) => return Ok(copies),
+                Err(all) => names = all,
+            }
         }
-        // Hold the lock, so that no fork is created during the redaction.
-        let _changing = self.changing();
+    }
+
+    /// Returns a stream's family if `claim` has all of it, so that no member is forked or removed. Otherwise returns the
+    /// names to claim.
+    fn claimed_family(
+        &self,
+        stream: &Arc<Stream>,
+        claim: &Claim,
+    ) -> Result<Vec<Arc<Stream>>, Vec<String>> {
+        let family = self.family(stream);
+        match family.iter().all(|it| claim.has(&it.config.name)) {
+            true => Ok(family),
+            false => Err(family.iter().map(|it| it.config.name.clone()).collect()),
+        }
+    }
+
+    /// Redacts a record of `family[0]`.
+    fn redact_in_family(
+        &self,
+        family: &[Arc<Stream>],
+        offset: Offset,
+        visible: impl Fn(&str) -> bool,
+    ) -> Outcome<Copies> {
+        let stream = &family[0];
         // Sync first: a failed log may still show a buffered record that it will lose when it is reopened.
         stream.log().flush()?;
-        let family = self.family(stream);
         let record = record_at(stream, offset)?;
         if record.is_none() && !is_summarized(stream, offset)? {
-            return Err(self.missing(&family, offset, visible));
+            return Err(self.missing(family, offset, visible));
         }
         // Empty the journal first, so that no crash can leave the record there. It cannot return: `record_at` has
         // stored the stream's tail.
@@ -80,7 +112,10 @@ impl Streams {
                 redacted => drop(redacted?),
             }
         }
-        are_left |= !self.delete_remains(&family) || !holders.is_empty();
+        let links = family.iter().map(|it| (it.config.id, &it.config.fork));
+        let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
+        are_left |=
+            !self.remains.delete_related(ids.collect(), self.now_ms()) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));
         // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
         are_left |= redact_in(stream, offset, record.as_ref(), &mut copies)?;
@@ -128,17 +163,28 @@ impl Streams {
     }
 
     /// Finishes a redaction that has reached only some of the streams, because of a failure or a crash.
-    pub(super) fn finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
+    /// Does nothing while a request has claimed one of them.
+    pub(super) fn try_to_finish_redaction(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        if stream.file.get().redacting.is_none() {
+            return Ok(());
+        }
+        let names = Vec::from_iter(self.family(stream).iter().map(|it| it.config.name.clone()));
+        let claim = (self.claims.try_claim(&names)).filter(|_| self.is_named(stream));
+        match claim.as_ref().map(|it| self.claimed_family(stream, it)) {
+            Some(Ok(family)) => self.finish_redaction(&family),
+            _ => Ok(()),
+        }
+    }
+
+    fn finish_redaction(&self, family: &[Arc<Stream>]) -> Outcome<()> {
+        let stream = &family[0];
         let Some(intent) = stream.file.get().redacting.clone() else {
             return Ok(());
         };
-        // Hold the lock, so that no new stream takes this name while `stream.json` is written.
-        let changing = self.changing();
         let now =
             (stream.log()).inspect(|engine, bounds| intent_at(engine, &bounds, intent.offset))?;
         if now.record.is_some() && now == *intent {
-            drop(changing);
-            return self.redact(stream, intent.offset, |_| false).map(drop);
+            return (self.redact_in_family(family, intent.offset, |_| false)).map(drop);
         }
         Ok(stream
             .file
@@ -227,40 +273,6 @@ impl Streams {
             // The record was appended just now.
             Ok(_) => ServerError::Busy,
         }
-    }
-
-    /// Deletes the files of removed streams that were related to `family`. Returns whether every deletion succeeded.
-    fn delete_remains(&self, family: &[Arc<Stream>]) -> bool {
-        let ids_of = |config: &Config| {
-            config
-                .fork
-                .as_ref()
-                .map(|fork| fork.id)
-                .into_iter()
-                .chain([config.id])
-        };
-        let mut ids: Vec<u64> = family.iter().flat_map(|it| ids_of(&it.config)).collect();
-        let mut removed = lock(&self.removed);
-        let mut remains: Vec<_> = removed
-            .drain(..)
-            .map(|it| (Config::read(&it.1).ok().flatten(), it))
-            .collect();
-        let mut is_clean = true;
-        // Treat a deleted stream with an unreadable config as related.
-        while let Some(at) = remains.iter().position(|(config, _)| {
-            config
-                .as_ref()
-                .is_none_or(|it| ids_of(it).any(|id| ids.contains(&id)))
-        }) {
-            let (config, remain) = remains.swap_remove(at);
-            ids.extend(config.iter().flat_map(ids_of));
-            if remain.1.backend.delete().is_err() {
-                is_clean = false;
-                removed.push(remain);
-            }
-        }
-        removed.extend(remains.into_iter().map(|(_, remain)| remain));
-        is_clean
     }
 }
 

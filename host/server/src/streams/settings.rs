@@ -11,7 +11,7 @@ use std::{
 use proglog::{Offset, Options};
 
 use super::{accounts::Accounts, clock::ServerClock, config::Config, forks::Forks};
-use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, served::Journal};
+use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, reserve::Reserve, served::Journal};
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
@@ -24,7 +24,8 @@ pub(super) const ENTRY_BYTES: u64 = 12;
 pub struct StreamLimits {
     /// Maximum size of each stream in bytes. `None` for no limit.
     pub bytes_max: Option<u64>,
-    /// Streams refuse appends while the disk has fewer free bytes than this.
+    /// Streams refuse appends while the disk has fewer free bytes than this. Unless it is 0, they also leave 2 % of the
+    /// inodes free, but at most 10,000.
     pub disk_reserve_bytes: u64,
 }
 
@@ -33,6 +34,7 @@ pub(super) struct Settings {
     pub(super) home: Home,
     pub(super) options: Options,
     pub(super) limits: StreamLimits,
+    pub(super) reserve: Arc<Reserve>,
     pub(super) accounts: Accounts,
     pub(super) forks: Forks,
     pub(super) clock: ServerClock,
@@ -74,19 +76,6 @@ impl Settings {
                 .min((bytes / 8).max(SEGMENT_BYTES_MIN));
         }
         options
-    }
-
-    pub(super) fn is_disk_full(&self) -> bool {
-        self.has_less_free_than(self.limits.disk_reserve_bytes)
-    }
-
-    pub(super) fn has_less_free_than(&self, bytes: u64) -> bool {
-        bytes > 0
-            && self
-                .home
-                .backend
-                .free_bytes()
-                .is_some_and(|free| free < bytes)
     }
 }
 

@@ -29,6 +29,8 @@ pub(crate) struct Stream {
     pub(super) file: Arc<ConfigFile>,
     /// Whether the deletion of this stream has begun. A failed deletion is retried later.
     pub(super) is_leaving: AtomicBool,
+    /// Set if the stream has expired whatever its settings and the clock say now.
+    is_marked_expired: AtomicBool,
     /// On a joined server, the time before which the stream cannot expire.
     pub(super) lasts_until_ms: AtomicU64,
     pub(super) settings: Arc<Settings>,
@@ -84,6 +86,7 @@ impl Stream {
             log: Mutex::new(Served::Resting(resting)),
             file: Arc::new(ConfigFile::new(home, Arc::clone(&config), is_behind, usage)),
             is_leaving: AtomicBool::new(config.is_deleted),
+            is_marked_expired: AtomicBool::new(false),
             settings: Arc::clone(settings),
             gaps: Mutex::default(),
             lasts_until_ms: AtomicU64::new(0),
@@ -182,6 +185,19 @@ impl Stream {
         self.is_leaving() && self.file.get().is_deleted
     }
 
+    /// Keeps the stream expired until it is removed.
+    pub(super) fn expire(&self) {
+        self.is_marked_expired.store(true, SeqCst);
+    }
+
+    pub(super) fn is_marked_expired(&self) -> bool {
+        self.is_marked_expired.load(SeqCst)
+    }
+
+    pub(super) fn id_and_life(&self) -> (u64, u64) {
+        (self.config.id, self.file.get().lives.latest())
+    }
+
     /// Never true on a joined server, which removes a stream when it finds it expired.
     pub(super) fn is_expired(&self) -> bool {
         let expiry = &self.config.expiry;
@@ -191,6 +207,6 @@ impl Stream {
             || expiry
                 .at_ms()
                 .is_some_and(|at_ms| at_ms <= self.settings.clock.now_ms());
-        is_due && !self.file.home.is_joined()
+        (is_due || self.is_marked_expired()) && !self.file.home.is_joined()
     }
 }

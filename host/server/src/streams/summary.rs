@@ -242,7 +242,7 @@ impl Stream {
         let (more, stored) = (bytes.saturating_sub(freed), old + store_bytes(engine)?);
         match self.settings.limits.bytes_max {
             _ if more == 0 => Ok(()),
-            _ if self.settings.is_disk_full() => Err(ServerError::DiskFull),
+            _ if self.settings.reserve.refuses_appends() => Err(ServerError::DiskFull),
             Some(bytes_max) if stored + more > bytes_max => {
                 Err(ServerError::StreamFull { bytes_max })
             }

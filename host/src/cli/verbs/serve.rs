@@ -41,7 +41,7 @@ use self::{
 use crate::cli::{
     failure::{Done, Failure, exit},
     open::{engine::EngineArgs, open_to_serve},
-    options::{StorageArgs, parse_bytes},
+    options::{StorageArgs, parse_bytes, parse_duration},
     output::note,
     signals::Signals,
     stderr,
@@ -59,8 +59,10 @@ const PRINTING_MAX: Duration = Duration::from_secs(1);
 /// client's request to connect, and the client repeats it only after a second.
 const BACKLOG: u32 = 16_384;
 
-/// How often the server closes idle streams, removes expired streams and reloads the tokens.
+/// How often the server closes idle streams and reloads the tokens.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
+/// How often it removes expired streams, and looks for conditions that stop streams.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// Serve a log over HTTP: REST for programs, a page for browsers
 ///
@@ -155,9 +157,16 @@ pub(crate) struct Serve {
     stream_bytes_max: u64,
     /// Refuse appends to streams when free disk space is below this
     ///
-    /// The main log, served at /, may still fill the disk.
+    /// Unless this is 0, streams also leave 2% of the inodes free, but at most 10,000. The main log, served at /, may
+    /// still fill the disk.
     #[arg(long, value_name = "BYTES", default_value = "1G", value_parser = parse_bytes, allow_hyphen_values = true)]
     disk_reserve: u64,
+    /// Keep the files of deleted and expired streams for this long, such as `1h` or `0s`
+    ///
+    /// Until then they can be put back by hand. They are deleted sooner, oldest first, when the disk runs low on space
+    /// or inodes.
+    #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_duration, allow_hyphen_values = true)]
+    keep_removed: Duration,
     /// Memory for requests, responses and open streams
     ///
     /// At least 16M. When the limit is reached, clients wait or get status 503, and idle streams are closed.
@@ -223,6 +232,7 @@ impl Serve {
         let early_signals = self.dir.is_dir().then(Signals::take).transpose()?;
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
+        let streams = streams.with_removed_kept(self.keep_removed);
         let streams = Arc::new(streams.with_quotas(self.quotas.quotas()));
         let mut signals = early_signals.map_or_else(Signals::take, Ok)?;
         let (stop, stopped) = oneshot::channel::<()>();
@@ -252,11 +262,17 @@ impl Serve {
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
-        // Run file reloading and stream cleanup as separate tasks, so that a blocked stream cannot delay token
-        // revocation.
-        tokio::spawn(repeat(move || reloaded.read()));
-        let to_tidy = Arc::clone(&streams);
-        tokio::spawn(repeat(move || tidy(&to_tidy)));
+        // Each has a task of its own, so that a blocked stream delays no token revocation, expiry or warning.
+        tokio::spawn(repeat(TIDY_EVERY, move || reloaded.read()));
+        let chores: [(_, fn(&Streams)); 3] = [
+            (TIDY_EVERY, tidy),
+            (SWEEP_EVERY, Streams::sweep),
+            (SWEEP_EVERY, Streams::watch),
+        ];
+        for (pause, chore) in chores {
+            let streams = Arc::clone(&streams);
+            tokio::spawn(repeat(pause, move || chore(&streams)));
+        }
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
         let app = app.with_cache_seconds(self.cache_seconds);
@@ -404,15 +420,15 @@ pub(super) fn set_file_limit(wanted: Option<u64>) {
 }
 
 /// Runs `work` periodically on a blocking thread, as long as the server runs.
-async fn repeat(work: impl FnOnce() + Clone + Send + 'static) {
+async fn repeat(pause: Duration, work: impl FnOnce() + Clone + Send + 'static) {
     loop {
         // Ignore a panic in `work`: it is already printed, and the next run may succeed.
         let _ = spawn_blocking(work.clone()).await;
-        sleep(TIDY_EVERY).await;
+        sleep(pause).await;
     }
 }
 
-/// Closes idle streams and removes expired streams. Ends the process if another server has taken over the streams on
+/// Does the background work on the streams. Ends the process if another server has taken over the streams on
 /// NATS.
 fn tidy(streams: &Streams) {
     match streams.check_in_charge() {

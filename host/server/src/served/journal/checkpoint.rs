@@ -168,13 +168,15 @@ impl Journal {
         }
         self.server.backend.check_in_charge()?;
         let (engine, mut logs) = (parts.end_active(), mem::take(&mut parts.dirty));
-        (parts.round, parts.created, parts.appended) = (parts.round + 1, 0, None);
+        let created = mem::take(&mut parts.created);
+        (parts.round, parts.appended) = (parts.round + 1, None);
         let ended = parts.ended.len();
         self.progress.begin(logs.len());
         drop((parts, engine));
         // Neighbours in this order were often created together, and so lie close to each other on the disk.
         logs.sort_by_key(|log| log.created);
-        let (behind, synced) = self.store_tails(&logs, between);
+        let (behind, cause, synced) = self.store_tails(&logs, between);
+        self.reserve.remove_unwritten(created);
         between();
         let carried = self.carry_forward(&behind).and(synced);
         between();
@@ -183,16 +185,22 @@ impl Journal {
             .and_then(|()| self.remove_parts(ended));
         self.progress.begin(0);
         between();
-        done.and_then(|()| self.remove_if_empty())?;
-        Ok(behind.is_empty())
+        let done = done.and_then(|()| self.remove_if_empty());
+        *lock(&self.failure) = cause.or(done.as_ref().err().map(Error::to_string));
+        done.map(|()| behind.is_empty())
     }
 
-    /// Returns the logs whose tails were not stored, and whether the index entries of the others are durable.
+    /// Returns why the last checkpoint has left entries in the journal.
+    pub(crate) fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone()
+    }
+
+    /// Returns the logs whose tails were not stored, the cause, and whether the index entries of the others are durable.
     fn store_tails(
         &self,
         logs: &[Arc<ServedLog>],
         between: &mut dyn FnMut(),
-    ) -> (Vec<Arc<ServedLog>>, Result<()>) {
+    ) -> (Vec<Arc<ServedLog>>, Option<String>, Result<()>) {
         let (mut behind, mut first_error, mut synced) = (Vec::new(), None, Ok(()));
         let mut leave_behind = |log: &Arc<ServedLog>, error: Option<ServerError>| {
             behind.push(Arc::clone(log));
@@ -246,13 +254,13 @@ impl Journal {
             }
             synced = synced.and(sync_all());
         }
-        if let Some(error) = first_error {
-            tracing::warn!(
+        let cause = first_error.map(|error| {
+            format!(
                 "{error}; remove that cause; until then the journal keeps the records of such streams ({} in all)",
                 behind.len()
-            );
-        }
-        (behind, synced)
+            )
+        });
+        (behind, cause, synced)
     }
 
     /// Appends the tails of logs to the journal again, so that its older parts can be removed.
@@ -329,12 +337,8 @@ fn run(journal: &Weak<Journal>) {
         {
             None => return,
             Some(None | Some(Ok(true))) => {}
-            Some(Some(outcome)) => {
-                outcome
-                    .inspect_err(|error| tracing::warn!("the journal: {error}"))
-                    .ok();
-                pause = RETRY_AFTER;
-            }
+            // The journal remembers the cause.
+            Some(Some(_)) => pause = RETRY_AFTER,
         }
     }
 }

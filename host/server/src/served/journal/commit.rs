@@ -9,6 +9,7 @@ use super::{Entries, Journal, Member};
 use crate::{
     Outcome, ServerError, lock,
     metrics::METRICS,
+    reserve::{INODES_PER_STREAM, Space},
     served::{
         Append, Appended, ServedLog,
         queue::{Queue, Worker, submit},
@@ -48,7 +49,7 @@ impl Worker for Journal {
 
     /// Waits for no log and touches no log's files. A request that would need that is passed to its log's own queue.
     fn carry_out(&self, mut jobs: Vec<Self::Job>) {
-        let has_room = self.wait_for_room() && !self.is_disk_full();
+        let has_room = self.wait_for_room() && self.has_disk_space(&jobs);
         // The sort is stable, so each log's requests stay in order.
         jobs.sort_by_cached_key(|(log, _)| log.member.as_ref().map(|it| it.number));
         let answers = self.commit(&jobs, has_room);
@@ -107,7 +108,10 @@ impl Journal {
                 && is_created.is_none_or(|it| it && appended.is_ok())
             {
                 parts.list(log);
-                parts.created += usize::from(is_created.is_some());
+                if is_created.is_some() {
+                    parts.created += 1;
+                    self.reserve.add_unwritten(1);
+                }
             }
         }
         if !entries.is_empty() {
@@ -122,14 +126,12 @@ impl Journal {
         answers
     }
 
-    /// Returns whether the logs' own files may lack the space for the tails.
-    fn is_disk_full(&self) -> bool {
-        let needed = self
-            .disk_reserve_bytes
-            .saturating_add(2 * self.limits.bytes_max);
-        self.server
-            .backend
-            .free_bytes()
-            .is_some_and(|free| free < needed)
+    /// Returns whether the disk has the space for the tails in the logs' own files, and for a new part.
+    fn has_disk_space(&self, jobs: &[(Arc<ServedLog>, Job)]) -> bool {
+        let created = jobs.iter().filter(|(_, job)| job.route == Route::Creation);
+        self.reserve.headroom().has(Space {
+            bytes: 2 * self.limits.bytes_max,
+            inodes: INODES_PER_STREAM * (created.count() as u64 + 2),
+        })
     }
 }

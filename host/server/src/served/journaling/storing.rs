@@ -207,11 +207,16 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Stores the tail in the log's own files, and voids the log's entries in the journal.
-    pub(crate) fn leave_journal(&self) -> Outcome<()> {
-        self.void_entries(&mut lock(&self.writer))
+    /// Stores the tail in the log's own files, so that the log's entries in the journal can be voided.
+    pub(crate) fn store_own_tail(&self) -> Outcome<()> {
+        let writer = &mut *lock(&self.writer);
+        if !self.view.borrow().tail.is_empty() {
+            self.ready(writer)?;
+        }
+        Ok(())
     }
 
+    /// Stores the tail in the log's own files, and voids the log's entries in the journal.
     pub(in crate::served) fn void_entries(&self, writer: &mut Writer) -> Outcome<()> {
         if !self.view.borrow().tail.is_empty() {
             self.ready(writer)?;
@@ -219,6 +224,6 @@ impl ServedLog {
         Ok(self
             .member
             .as_ref()
-            .map_or(Ok(()), |it| it.journal.void(it.name()))?)
+            .map_or(Ok(()), |it| it.journal.void(&[it.name()]))?)
     }
 }

@@ -1,0 +1,85 @@
+//! Compares the disk's free bytes and inodes with what streams must leave free.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+pub(crate) use proglog_engine::home::{DiskSpace, Space};
+
+use crate::Home;
+
+/// A stream's directory, `stream.json`, store and index.
+pub(crate) const INODES_PER_STREAM: u64 = 4;
+/// The reserve has one inode in 50, but at most this many.
+const INODES_MAX: u64 = 10_000;
+
+/// The space that streams leave free on the server's disk.
+pub(crate) struct Reserve {
+    server: Home,
+    /// With 0 there is no reserve of inodes either.
+    bytes: u64,
+    /// How many new streams in the journal may still need their files.
+    unwritten_streams: AtomicU64,
+}
+
+/// The disk's space at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct Headroom {
+    /// Excludes the inodes that the new streams in the journal will take.
+    pub(crate) free: Space,
+    pub(crate) total: Space,
+    pub(crate) reserve: Space,
+}
+
+impl Reserve {
+    pub(crate) fn new(server: Home, bytes: u64) -> Self {
+        Self {
+            server,
+            bytes,
+            unwritten_streams: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn headroom(&self) -> Headroom {
+        let DiskSpace { mut free, total } = self.server.backend.space();
+        let promised = INODES_PER_STREAM * self.unwritten_streams.load(SeqCst);
+        free.inodes = free.inodes.saturating_sub(promised);
+        let reserve = Space {
+            bytes: self.bytes,
+            inodes: match self.bytes {
+                0 => 0,
+                _ => (total.inodes / 50).min(INODES_MAX),
+            },
+        };
+        Headroom {
+            free,
+            total,
+            reserve,
+        }
+    }
+
+    /// Creations stop at the reserve. Appends may use half of its inodes, since they seldom need one.
+    pub(crate) fn refuses_appends(&self) -> bool {
+        self.bytes > 0 && {
+            let Headroom { free, reserve, .. } = self.headroom();
+            free.bytes < reserve.bytes || free.inodes < reserve.inodes / 2
+        }
+    }
+
+    /// Counts streams that were created in the journal.
+    pub(crate) fn add_unwritten(&self, streams: usize) {
+        self.unwritten_streams.fetch_add(streams as u64, SeqCst);
+    }
+
+    pub(crate) fn remove_unwritten(&self, streams: usize) {
+        self.unwritten_streams.fetch_sub(streams as u64, SeqCst);
+    }
+}
+
+impl Headroom {
+    /// Returns whether this much is free beyond the reserve.
+    pub(crate) fn has(&self, wanted: Space) -> bool {
+        self.free.covers(Space {
+            bytes: self.reserve.bytes.saturating_add(wanted.bytes),
+            inodes: self.reserve.inodes.saturating_add(wanted.inodes),
+        })
+    }
+}

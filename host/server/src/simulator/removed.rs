@@ -1,0 +1,73 @@
+//! Lets streams come and go, and checks that their files go too.
+
+use fastrand::Rng;
+
+use super::{
+    audit::Depth,
+    client::Call,
+    clock::HOUR_MS,
+    server::DIRECTORY,
+    simulation::{Checked, Simulation, violation},
+    volume::DiskFault,
+};
+use crate::home::{REMOVED, disk::Disk};
+
+/// How long the simulated server keeps the files of removed streams.
+pub(super) const KEPT_MS: u64 = HOUR_MS;
+/// Enough for one stream at a time, but not for the files of all in [`Simulation::churn`].
+const FREE_INODES: u64 = 60;
+
+impl Simulation {
+    /// Creates and deletes streams that the model does not know, on a disk with few free inodes.
+    pub(super) fn churn(&mut self) -> Checked {
+        self.empty_journal()?;
+        self.note(format_args!(
+            "{FREE_INODES} inodes are free; streams come and go"
+        ));
+        let free_inodes = FREE_INODES;
+        (self.disk.volume()).strike(DiskFault::NoInodes { free_inodes });
+        for _ in 0..FREE_INODES / 3 {
+            for method in ["PUT", "DELETE"] {
+                let answer = self.ask(&Call::new(method, "/v1/stream/brief".to_owned()));
+                if !answer.is_success() {
+                    return violation("removed streams use up the inodes", answer);
+                }
+            }
+            self.empty_journal()?;
+        }
+        self.disk.volume().heal();
+        Ok(())
+    }
+
+    /// Stops the server before its background work has seen that streams have expired.
+    pub(super) fn stop_after_expiry(&mut self, random: &mut Rng) -> Checked {
+        // A reader uses its stream, and the name of a source is free only once its forks are removed.
+        let has_forks = (self.model().logs.iter().flatten()).any(|it| it.source.is_some());
+        if has_forks || !self.readers.is_empty() {
+            return Ok(());
+        }
+        let ms = self.time.until_tick_ms(random.u64(1..=2));
+        self.note(format_args!("{ms} ms pass"));
+        self.advance(ms);
+        self.settle(None, |_, _| Depth::Existence)?;
+        self.stop(None)?;
+        self.settle(None, |_, _| Depth::Existence)?;
+        self.tidy(random, None)
+    }
+
+    /// Checks after the background work that no removed stream is kept for too long, whatever restarts came between.
+    pub(super) fn check_removed_files(&mut self) -> Checked {
+        let all = self
+            .disk
+            .subdirectories(format!("{DIRECTORY}/streams").as_ref());
+        for path in all.unwrap_or_default() {
+            if (path.file_name().unwrap().to_str().unwrap()).starts_with(REMOVED) {
+                let seen_ms = *self.removed.entry(path.clone()).or_insert(self.time.now_ms);
+                if self.time.age_min_ms(seen_ms) > KEPT_MS {
+                    return violation("a removed stream is kept for too long", path.display());
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! Locks the names of streams. A creation, a removal or a redaction claims the names that it concerns, so it delays no
+//! other stream.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex},
+};
+
+use tokio::{sync::Notify, time::timeout};
+
+use super::directory_name;
+use crate::{Home, Outcome, ServerError, blocking::WAIT_MAX, lock};
+
+#[derive(Default)]
+pub(super) struct Claims {
+    /// The claimed names, encoded as for a directory.
+    keys: Mutex<HashSet<String>>,
+    released: Notify,
+}
+
+/// Holds names until it is dropped.
+pub(super) struct Claim {
+    claims: Arc<Claims>,
+    keys: HashSet<String>,
+}
+
+impl Claims {
+    /// Claims all these names at once, and holds neither a name nor a thread while it waits.
+    pub(super) async fn claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Outcome<Claim> {
+        let claimed = async {
+            loop {
+                let released = self.released.notified();
+                match self.try_claim(names) {
+                    Some(claim) => return claim,
+                    None => released.await,
+                }
+            }
+        };
+        (timeout(WAIT_MAX, claimed).await).map_err(|_| ServerError::Busy)
+    }
+
+    /// Claims all these names, unless one is taken.
+    pub(super) fn try_claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Option<Claim> {
+        self.take(names.iter().map(|it| key(it.as_ref())).collect())
+    }
+
+    /// Claims the name that leads to this home.
+    pub(super) fn try_claim_home(self: &Arc<Self>, home: &Home) -> Option<Claim> {
+        let place = home.to_string();
+        self.take(HashSet::from([place.rsplit('/').next()?.to_owned()]))
+    }
+
+    fn take(self: &Arc<Self>, keys: HashSet<String>) -> Option<Claim> {
+        let mut taken = lock(&self.keys);
+        taken.is_disjoint(&keys).then(|| {
+            taken.extend(keys.iter().cloned());
+            let claims = Arc::clone(self);
+            Claim { claims, keys }
+        })
+    }
+}
+
+impl Claim {
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.keys.contains(&key(name))
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let mut taken = lock(&self.claims.keys);
+        self.keys.iter().for_each(|it| drop(taken.take(it)));
+        drop(taken);
+        self.claims.released.notify_waiters();
+    }
+}
+
+fn key(name: &str) -> String {
+    directory_name(name).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_claim_that_waits_holds_none_of_its_names() {
+        let claims = Arc::<Claims>::default();
+        let held = claims.try_claim(&["a"]);
+        let mut both = Box::pin(claims.claim(&["a", "b"]));
+        assert!(both.as_mut().now_or_never().is_none());
+        assert!(claims.try_claim(&["b"]).is_some());
+        drop(held);
+        let _both = both.await.unwrap();
+        assert!(claims.try_claim(&["b"]).is_none());
+    }
+}

@@ -1,0 +1,170 @@
+//! The conditions that stop streams. Each is logged when it begins and when it ends, and shows in the health routes and
+//! in the metrics.
+
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::Streams;
+use crate::{
+    ErrorKind, Outcome, ServerError, lock,
+    metrics::METRICS,
+    reserve::{INODES_PER_STREAM, Space},
+};
+
+/// [`Condition::StorageFailing`] ends after this time without a failure.
+const FAILURE_LASTS: Duration = Duration::from_secs(30);
+/// With fewer free bytes the disk counts as full, also without a reserve.
+const FREE_BYTES_MIN: u64 = 64 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "&str")]
+pub(crate) enum Condition {
+    DiskFull,
+    InodesFull,
+    DirectoryReplaced,
+    JournalFailing,
+    StorageFailing,
+    StreamsUnreadable,
+}
+
+impl Condition {
+    const ALL: [Self; 6] = [
+        Self::DiskFull,
+        Self::InodesFull,
+        Self::DirectoryReplaced,
+        Self::JournalFailing,
+        Self::StorageFailing,
+        Self::StreamsUnreadable,
+    ];
+}
+
+impl From<Condition> for &'static str {
+    fn from(condition: Condition) -> Self {
+        match condition {
+            Condition::DiskFull => "disk_full",
+            Condition::InodesFull => "inodes_full",
+            Condition::DirectoryReplaced => "directory_replaced",
+            Condition::JournalFailing => "journal_failing",
+            Condition::StorageFailing => "storage_failing",
+            Condition::StreamsUnreadable => "streams_unreadable",
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Conditions {
+    /// The conditions whose beginning was logged, and whose end was not.
+    logged: Mutex<Vec<Condition>>,
+    /// The time and the message of the storage's last failure.
+    failure: Mutex<Option<(Instant, String)>>,
+    is_replaced: AtomicBool,
+}
+
+impl Streams {
+    /// Logs the conditions that have begun or ended since the last call, such as a full disk. Streams refuse all
+    /// requests once a call has found the server's directory replaced. Call this every second.
+    pub fn watch(&self) {
+        self.conditions();
+    }
+
+    /// Like [`Streams::watch`], and returns the conditions that hold. Touches the disk.
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        let logged = &mut *lock(&self.conditions.logged);
+        let mut holding = Vec::new();
+        for condition in Condition::ALL {
+            let (name, cause) = (<&str>::from(condition), self.cause_of(condition));
+            match (&cause, logged.contains(&condition)) {
+                (Some(cause), false) => tracing::error!("{name} begins: {cause}"),
+                (None, true) => tracing::info!("{name} has ended"),
+                _ => {}
+            }
+            holding.extend(cause.map(|_| condition));
+        }
+        logged.clone_from(&holding);
+        holding
+    }
+
+    /// Returns what is wrong and what to do, if a condition holds.
+    fn cause_of(&self, condition: Condition) -> Option<String> {
+        let (home, disk) = (self.home(), || self.settings.reserve.headroom());
+        match condition {
+            Condition::DiskFull => {
+                let disk = disk();
+                (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
+                    format!(
+                        "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
+                         {}; delete streams, remove old messages, or enlarge the disk",
+                        disk.free.bytes, disk.reserve.bytes
+                    )
+                })
+            }
+            Condition::InodesFull => {
+                let Space { inodes: free, .. } = disk().free;
+                (free < disk().reserve.inodes + INODES_PER_STREAM).then(|| {
+                    format!(
+                        "no stream can be created, because the disk of {home} has only {free} inodes free; delete \
+                         streams, or move to a file system with more inodes"
+                    )
+                })
+            }
+            Condition::DirectoryReplaced => {
+                // On NATS the check takes a request, and a server that was replaced stops.
+                let error = (home.disk.as_ref()).and_then(|_| self.check_in_charge().err());
+                (self.conditions.is_replaced).store(error.is_some(), Relaxed);
+                error.map(|it| it.to_string())
+            }
+            Condition::JournalFailing => match &self.journal_error {
+                Some(error) => Some(error.to_string()),
+                None => self.settings.journal.as_ref()?.failure(),
+            },
+            Condition::StorageFailing => {
+                let failure = &mut *lock(&self.conditions.failure);
+                failure.take_if(|(time, _)| time.elapsed() >= FAILURE_LASTS);
+                failure.as_ref().map(|(_, message)| message.clone())
+            }
+            Condition::StreamsUnreadable => match self.damaged_count() {
+                0 => None,
+                count => Some(format!(
+                    "{count} of the streams in {home} cannot be read; delete them, or stop the server and run \
+                     `proglog repair`"
+                )),
+            },
+        }
+    }
+
+    /// Notes an error of a request or of the background work, if it is a failure of the disk or of the cluster.
+    pub(crate) fn note_failure(&self, error: &ServerError) {
+        use ErrorKind::{Full, Io, Locked, Poisoned, Trapped, Unavailable};
+        if let Some(Full | Io | Locked | Poisoned | Trapped | Unavailable) = error.log_kind() {
+            *lock(&self.conditions.failure) = Some((Instant::now(), error.to_string()));
+        }
+    }
+
+    /// Fails if the server's directory is known to be replaced. What the server remembers of its streams is then wrong.
+    pub(crate) fn check_not_replaced(&self) -> Outcome<()> {
+        match self.conditions.is_replaced.load(Relaxed) {
+            true => Ok(self.check_in_charge()?),
+            false => Ok(()),
+        }
+    }
+
+    /// Sets the metrics that describe the streams and their disk.
+    pub(crate) fn update_metrics(&self) {
+        let holding = self.conditions();
+        for condition in Condition::ALL {
+            METRICS.set_condition(condition.into(), holding.contains(&condition));
+        }
+        METRICS.streams.set(self.named().len() as u64);
+        METRICS.streams_removed.set(self.remains.count() as u64);
+        let disk = self.home().backend.space();
+        METRICS.set_disk(disk.free, disk.total);
+    }
+}

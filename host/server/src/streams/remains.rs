@@ -1,0 +1,248 @@
+//! The files of removed streams. They are kept for a while, so that an operator can put them back by hand.
+//!
+//! A removed stream's directory is renamed to `.removed-ID-TIME-LIFE-SOURCE`. That name has all that a later server
+//! must know, so a start reads none of these directories.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    mem,
+    ops::Bound::{Excluded, Unbounded},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
+
+use proglog_engine::home::STREAMS;
+
+use super::{Config, claims::Claims};
+use crate::{
+    Home, Result,
+    home::{REMOVED, disk::failed},
+    lock, random,
+};
+
+/// A value of [`Remnant::source`]: the stream may be related to any other.
+const UNKNOWN: u64 = u64::MAX;
+/// A round of deletions ends after this many have failed.
+const FAILURES_MAX: usize = 100;
+const DELETED_PER_SYNC: usize = 1024;
+
+pub(super) struct Remains {
+    server: Home,
+    /// Oldest first. An entry stays until its files are gone.
+    kept: Mutex<BTreeSet<Remnant>>,
+    /// Discarded homes without such a name: unfinished creations, those of earlier versions, and those on NATS.
+    leftovers: Mutex<Vec<Home>>,
+    /// Held while a directory is deleted.
+    deleting: Mutex<()>,
+    /// How many renames or syncs have failed, and how many of those failures a later sync has covered.
+    failures: AtomicU64,
+    covered_failures: AtomicU64,
+}
+
+/// The directory of one removed stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Remnant {
+    removed_ms: u64,
+    id: u64,
+    /// The stream's last life, whose number a new stream of its name must not get.
+    life: u64,
+    /// The id of the stream that it was forked from, 0 if it is no fork, or [`UNKNOWN`].
+    source: u64,
+}
+
+impl Remains {
+    pub(super) fn new(server: Home) -> Self {
+        Self {
+            server,
+            kept: Mutex::default(),
+            leftovers: Mutex::default(),
+            deleting: Mutex::default(),
+            failures: AtomicU64::new(0),
+            covered_failures: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        lock(&self.kept).len() + lock(&self.leftovers).len()
+    }
+
+    /// Registers a discarded home, and returns the last life of its stream.
+    pub(super) fn adopt(&self, home: &Home, now_ms: u64) -> u64 {
+        let name = home.backend.path().and_then(|it| it.file_name()?.to_str());
+        let remnant = name.and_then(Remnant::parse);
+        match remnant {
+            Some(remnant) if remnant.removed_ms <= now_ms => drop(lock(&self.kept).insert(remnant)),
+            // A time in the future comes from a wrong clock, and is replaced.
+            _ => lock(&self.leftovers).push(home.clone()),
+        }
+        let stored = || Some(Config::read(home).ok()??.lives.latest());
+        remnant.map(|it| it.life).or_else(stored).unwrap_or(0)
+    }
+
+    /// Takes a stream from its place. That is durable after [`Remains::sync`]. Safe to retry.
+    pub(super) fn add(&self, home: &Home, config: Option<&Config>, now_ms: u64) -> Result<()> {
+        let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
+            let left = home.backend.discard(0)?;
+            lock(&self.leftovers).extend(left.map(Home::of));
+            return Ok(());
+        };
+        self.server.backend.check_in_charge()?;
+        let remnant = Remnant::of(config, now_ms);
+        let renamed = disk.exists(path).and_then(|exists| {
+            if exists {
+                // The rename may happen despite an error.
+                let renamed = disk.rename(path, &path.with_file_name(remnant.name()));
+                if renamed.is_ok() || disk.identity(path).is_none() {
+                    lock(&self.kept).insert(remnant);
+                }
+                renamed?;
+            }
+            Ok(())
+        });
+        self.note(renamed.map_err(|error| failed("remove", path, &error)))
+    }
+
+    /// Makes all earlier calls of [`Remains::add`] durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        let (Some(disk), Some(server)) = (&self.server.disk, self.server.backend.path()) else {
+            return Ok(());
+        };
+        let (streams, failures) = (server.join(STREAMS), self.failures.load(SeqCst));
+        let synced = disk.sync_directory(&streams);
+        self.note(synced.map_err(|error| failed("sync", &streams, &error)))?;
+        self.covered_failures.fetch_max(failures, SeqCst);
+        Ok(())
+    }
+
+    fn note(&self, outcome: Result<()>) -> Result<()> {
+        self.failures.fetch_add(outcome.is_err().into(), SeqCst);
+        outcome
+    }
+
+    /// Returns whether a failed removal may have left a name free that a power cut would give back to its stream.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
+    }
+
+    /// Gives the leftover directories their names, and deletes the leftovers on NATS, until `go_on` returns `false`.
+    pub(super) fn sort_leftovers(
+        &self,
+        claims: &Arc<Claims>,
+        now_ms: u64,
+        go_on: impl Fn() -> bool,
+    ) {
+        let sort = |home: &Home| match home.backend.path() {
+            Some(_) => {
+                let config = Config::read(home).ok().flatten();
+                self.add(home, config.as_ref(), now_ms).is_ok()
+            }
+            // A new stream of the same name would use the same storage.
+            None => (claims.try_claim_home(home)).is_some_and(|_it| home.backend.delete().is_ok()),
+        };
+        self.retain_leftovers(|home| !(go_on() && sort(home)));
+    }
+
+    fn retain_leftovers(&self, keep: impl FnMut(&Home) -> bool) {
+        let _alone = lock(&self.deleting);
+        let mut homes = mem::take(&mut *lock(&self.leftovers));
+        homes.retain(keep);
+        lock(&self.leftovers).append(&mut homes);
+    }
+
+    /// Deletes files, oldest first, as long as `is_due` accepts the time of their stream's removal. Returns the first
+    /// error.
+    pub(super) fn delete_while(&self, is_due: impl Fn(u64) -> bool) -> Result<()> {
+        let (mut after, mut errors) = (Unbounded, Vec::new());
+        while errors.len() < FAILURES_MAX {
+            let oldest = |count| {
+                Vec::from_iter(
+                    lock(&self.kept)
+                        .range((after, Unbounded))
+                        .take(count)
+                        .copied(),
+                )
+            };
+            if !oldest(1).iter().any(|it| is_due(it.removed_ms)) {
+                break;
+            }
+            let batch = oldest(DELETED_PER_SYNC);
+            // A power cut must not give a name back to a directory that has lost files.
+            self.sync()?;
+            for remnant in batch {
+                let _alone = lock(&self.deleting);
+                if !is_due(remnant.removed_ms) {
+                    break;
+                }
+                errors.extend(self.delete(remnant).err());
+                after = Excluded(remnant);
+            }
+        }
+        errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    fn delete(&self, remnant: Remnant) -> Result<()> {
+        self.server.backend.stream(&remnant.name()).delete()?;
+        lock(&self.kept).remove(&remnant);
+        Ok(())
+    }
+
+    /// Deletes the files of all streams that are linked to one of these ids through forks. Returns whether none are
+    /// left.
+    pub(super) fn delete_related(&self, mut ids: HashSet<u64>, now_ms: u64) -> bool {
+        let is_directory = |home: &Home| home.backend.path().is_some();
+        self.retain_leftovers(|home| {
+            let config = Config::read(home).ok().flatten();
+            !is_directory(home) || self.add(home, config.as_ref(), now_ms).is_err()
+        });
+        let related = loop {
+            let is_related = |it: &&Remnant| {
+                it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
+            };
+            let found = Vec::from_iter(lock(&self.kept).iter().filter(is_related).copied());
+            let (known, linked) = (ids.len(), found.iter().flat_map(|it| [it.id, it.source]));
+            ids.extend(linked.filter(|&it| it != 0));
+            if ids.len() == known {
+                break found;
+            }
+        };
+        let _alone = lock(&self.deleting);
+        let is_synced = related.is_empty() || self.sync().is_ok();
+        let left = (related.into_iter()).filter(|&it| !is_synced || self.delete(it).is_err());
+        left.count() == 0 && !lock(&self.leftovers).iter().any(is_directory)
+    }
+}
+
+impl Remnant {
+    fn of(config: Option<&Config>, removed_ms: u64) -> Self {
+        Self {
+            removed_ms,
+            id: config.map_or_else(random, |it| it.id),
+            life: config.map_or(0, |it| it.lives.latest()),
+            source: config.map_or(UNKNOWN, |it| it.fork.as_ref().map_or(0, |it| it.id)),
+        }
+    }
+
+    fn name(&self) -> String {
+        let Self {
+            removed_ms,
+            id,
+            life,
+            source,
+        } = self;
+        format!("{REMOVED}{id:016x}-{removed_ms}-{life}-{source:x}")
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let mut parts = name.strip_prefix(REMOVED)?.split('-');
+        let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
+        let remnant = Self {
+            id: number(16)?,
+            removed_ms: number(10)?,
+            life: number(10)?,
+            source: number(16)?,
+        };
+        (remnant.name() == name).then_some(remnant)
+    }
+}

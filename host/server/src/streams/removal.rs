@@ -1,0 +1,262 @@
+//! Removes deleted and expired streams, in batches that share their syncs.
+//!
+//! A removal [begins](Streams::begin_removal) for each stream alone, and brings its files up to date. Then one entry in
+//! the journal voids the entries of the whole batch, the directories are renamed, and one sync makes that durable.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, oneshot};
+
+use super::{Stream, Streams, accounts::Usage, claims::Claim, home_of};
+use crate::{
+    ErrorKind, Outcome, Result, ServerError, blocking, lock,
+    served::{Cursor, Queue, Worker, submit},
+};
+
+/// Lists the streams that had expired when the server stopped, since a start counts as a use of all others.
+pub(crate) const FILE: &str = "expired.json";
+/// How many expired streams share their syncs. A stop waits for one batch.
+const BATCH_STREAMS: usize = 512;
+/// How many of them are closed in parallel.
+const CLOSED_AT_ONCE: usize = 8;
+
+/// The content of [`FILE`].
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Expired {
+    /// The id and the last life of each stream. One that another program has appended to since has a later life.
+    streams: HashSet<(u64, u64)>,
+}
+
+/// A request whose stream waits for the next batch.
+pub(crate) struct Deletion {
+    stream: Arc<Stream>,
+    answer: oneshot::Sender<Outcome<()>>,
+    claim: Claim,
+}
+
+impl Streams {
+    /// Deletes a stream durably. With `ends`, only if it ends at one of them. Blocking work takes one of `threads`.
+    pub(crate) async fn delete(
+        self: Arc<Self>,
+        name: String,
+        ends: Option<Vec<Cursor>>,
+        threads: &Arc<Semaphore>,
+    ) -> Outcome<()> {
+        if self.is_joined() {
+            let delete = move || self.delete_joined(&name, ends.as_deref());
+            return blocking::run(threads, delete).await;
+        }
+        let (claim, this) = (self.claims.claim(&[&name]).await?, Arc::clone(&self));
+        let begin = move || {
+            let Some(stream) = this.begin_deletion(&name, ends.as_deref())? else {
+                return Ok(None);
+            };
+            let (source, (answer, answered)) = (this.source_of(&stream), oneshot::channel());
+            let deletion = Deletion {
+                stream,
+                answer,
+                claim,
+            };
+            submit(&this, deletion, false);
+            Ok(Some((answered, source)))
+        };
+        let Some((answered, source)) = blocking::run(threads, begin).await? else {
+            return Ok(());
+        };
+        answered.await.unwrap_or(Err(ServerError::Bug))?;
+        if let Some(source) = source.filter(|it| it.is_leaving()) {
+            // Ignore errors: the background work removes the source, too.
+            let _ = blocking::run(threads, move || Ok(self.remove_due(vec![source]))).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the stream unless its deletion is complete.
+    fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
+        let found = self.named().get(name).cloned();
+        match (self.get(name), found) {
+            (Ok(stream), _) | (Err(ServerError::Busy), Some(stream)) => {
+                if ends.is_some() && !stream.is_leaving() {
+                    stream.log().begin_deletion_at(ends)?;
+                }
+                let has_begun = self.with_space(|| self.begin_removal(&stream))?;
+                Ok(has_begun.then_some(stream))
+            }
+            (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
+                let home = home_of(self.home(), name)?;
+                self.with_space(|| {
+                    self.void_entries(&[name])?;
+                    self.remains.add(&home, None, self.now_ms())?;
+                    Ok(self.remains.sync()?)
+                })?;
+                lock(&self.damaged).remove(&home.to_string());
+                Ok(None)
+            }
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Removes a stream whose name the caller has claimed.
+    pub(super) fn remove(&self, stream: &Arc<Stream>) -> Outcome<()> {
+        if self.begin_removal(stream)? {
+            (self.finish_removals(&[stream]).into_iter()).collect::<Result<()>>()?;
+            self.remove_due(Vec::from_iter(self.source_of(stream)));
+        }
+        Ok(())
+    }
+
+    /// Removes those of these streams that have expired, or whose deletion is unfinished, and then the deleted streams
+    /// that they were the last forks of. Waits for no other work on a stream, but leaves that stream for the next call.
+    pub(super) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
+        streams.retain(|it| self.is_due(it));
+        while !streams.is_empty() && !self.is_stopping() {
+            let batch = streams.split_off(streams.len().saturating_sub(BATCH_STREAMS));
+            let sources = batch.iter().filter_map(|it| self.source_of(it));
+            let sources: Vec<_> = sources.collect();
+            let removed = self.with_space(|| self.remove_batch(batch));
+            removed.unwrap_or_else(|error| self.note_failure(&error));
+            streams.extend(sources.into_iter().filter(|it| self.is_due(it)));
+        }
+    }
+
+    fn is_due(&self, stream: &Arc<Stream>) -> bool {
+        (stream.is_leaving() || stream.is_expired())
+            && !(stream.is_deleted() && self.has_forks(stream))
+            && !self.is_joined()
+    }
+
+    /// Returns the first error.
+    fn remove_batch(&self, batch: Vec<Arc<Stream>>) -> Outcome<()> {
+        let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
+        let begun = blocking::map(batch, CLOSED_AT_ONCE, |stream| {
+            let claim = self.claims.try_claim(&[&stream.config.name])?;
+            // A checkpoint stores a tail much more cheaply than a removal.
+            let is_ready = || stream.awake_log().is_none_or(|it| it.is_at_rest());
+            (!self.is_stopping() && self.is_named(&stream) && self.is_due(&stream) && is_ready())
+                .then(|| (self.begin_removal(&stream), stream, claim))
+        });
+        let begun: Vec<_> = begun.into_iter().flatten().collect();
+        let ready = begun.iter().filter(|it| matches!(it.0, Ok(true)));
+        let finished = self.finish_removals(&Vec::from_iter(ready.map(|it| &it.1)));
+        begun.into_iter().try_for_each(|it| it.0.map(drop))?;
+        Ok(finished.into_iter().collect::<Result<()>>()?)
+    }
+
+    /// Refuses further requests, stores the stream's tail and closes it. Returns `false` if the stream has forks: it is
+    /// then only marked as deleted.
+    fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
+        let log = stream.log();
+        stream.is_leaving.store(true, SeqCst);
+        log.begin_deletion();
+        log.store_own_tail()?;
+        if !self.has_forks(stream) {
+            // Ignore errors: the records are being deleted.
+            let _ = log.close();
+            return Ok(true);
+        }
+        if !stream.is_deleted() {
+            self.void_entries(&[&stream.config.name])?;
+            stream.file.update(|config| config.is_deleted = true)?;
+        }
+        log.mark_deleted();
+        log.close_if_unused();
+        self.release_if_pinned(stream);
+        Ok(false)
+    }
+
+    /// Takes streams whose removal has begun from their places, durably. Returns the result for each.
+    fn finish_removals(&self, streams: &[&Arc<Stream>]) -> Vec<Result<()>> {
+        if streams.is_empty() {
+            return Vec::new();
+        }
+        let names = Vec::from_iter(streams.iter().map(|it| &*it.config.name));
+        let (mut shared, now_ms) = (self.void_entries(&names), self.now_ms());
+        let mut results = Vec::new();
+        for Stream { file, .. } in streams.iter().map(|it| &***it) {
+            let add = || self.remains.add(&file.home, Some(&file.get()), now_ms);
+            let added = shared.clone().and_then(|()| add());
+            // Each further stream would wait for the same outage.
+            if (added.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unavailable) {
+                shared.clone_from(&added);
+            }
+            results.push(added);
+        }
+        if results.iter().any(Result::is_ok)
+            && let Err(error) = self.remains.sync()
+        {
+            results.fill(Err(error));
+        }
+        for (stream, _) in streams.iter().zip(&results).filter(|it| it.1.is_ok()) {
+            stream.log().mark_deleted();
+            self.named().remove(&stream.config.name);
+            stream.file.usage.iter().for_each(Usage::release);
+            self.settings.forks.remove(stream);
+        }
+        results
+    }
+
+    /// Makes sure that no replay of the journal gives records or a configuration to streams of these names.
+    pub(super) fn void_entries(&self, names: &[&str]) -> Result<()> {
+        (self.settings.journal.as_ref()).map_or(Ok(()), |it| it.void(names))
+    }
+
+    /// Writes [`FILE`] at a stop, which is much faster than removing the streams.
+    pub(super) fn store_expired(&self) -> Outcome<()> {
+        let mut streams = self.all();
+        streams.retain(|it| (it.is_leaving() || it.is_expired()) && !it.is_deleted());
+        if streams.is_empty() || self.is_joined() {
+            return Ok(self.forget_expired()?);
+        }
+        let streams = streams.iter().map(|it| it.id_and_life()).collect();
+        self.has_expired_file.store(true, SeqCst);
+        self.with_space(|| Ok(self.home().write_json(FILE, &Expired { streams })?))
+            .map(drop)
+    }
+
+    /// Marks the streams in [`FILE`] as expired.
+    pub(super) fn load_expired(&self) {
+        // If the file cannot be read, the streams' time to live begins again.
+        let Some(expired) = self.home().read_json::<Expired>(FILE).transpose() else {
+            return;
+        };
+        self.has_expired_file.store(true, SeqCst);
+        let (expired, named) = (expired.unwrap_or_default(), self.named());
+        let is_listed = |it: &&Arc<Stream>| expired.streams.contains(&it.id_and_life());
+        named.values().filter(is_listed).for_each(|it| it.expire());
+    }
+
+    /// Removes [`FILE`] once its streams are gone, so that an operator can put them back.
+    pub(super) fn forget_expired(&self) -> Result<()> {
+        if self.has_expired_file.load(SeqCst) {
+            self.home().backend.remove(FILE)?;
+            self.has_expired_file.store(false, SeqCst);
+        }
+        Ok(())
+    }
+}
+
+impl Worker for Streams {
+    type Job = Deletion;
+
+    fn queue(&self) -> &Queue<Deletion> {
+        &self.deletions
+    }
+
+    fn carry_out(&self, deletions: Vec<Deletion>) {
+        let (streams, mut results) = (deletions.iter().map(|it| &it.stream), Vec::new());
+        // Each request gets its own error.
+        let _ = self.with_space(|| {
+            results = self.finish_removals(&Vec::from_iter(streams));
+            Ok(results.iter().cloned().collect::<Result<()>>()?)
+        });
+        for (Deletion { answer, claim, .. }, result) in deletions.into_iter().zip(results) {
+            drop(claim);
+            // Ignore errors: the client has left.
+            let _ = answer.send(result.map_err(Into::into));
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Makes room on the disk: deletes the files of removed streams, and keeps spare space for removals.
+
+use std::{sync::atomic::Ordering::SeqCst, time::Duration};
+
+use super::Streams;
+use crate::{
+    ErrorKind, Outcome, Result, ServerError,
+    budget::BUDGET,
+    home::SPARE_INODES,
+    lock,
+    reserve::{Headroom, INODES_PER_STREAM, Space},
+};
+
+/// The least disk space that is set aside: enough for a new segment and for metadata with a few thousand producers.
+const SPARE_BYTES_MIN: u64 = 1 << 20;
+/// Removed streams give way while less than a quarter of the disk is free beyond the reserve, or than this if it is less.
+/// The journal's needs come on top.
+const MARGIN_MAX: Space = Space {
+    bytes: 1 << 30,
+    inodes: 100_000,
+};
+/// What a creation makes room for, if it finds the background work behind.
+const ROOM_TO_CREATE: Space = Space {
+    bytes: 1 << 20,
+    inodes: 16 * INODES_PER_STREAM,
+};
+
+impl Streams {
+    /// Sets how long the files of a deleted or expired stream are kept, unless the disk runs low. The default is a day.
+    #[must_use]
+    pub fn with_removed_kept(mut self, kept: Duration) -> Self {
+        self.removed_kept = kept;
+        self
+    }
+
+    /// Deletes the files of removed streams whose time is over, and further ones while the disk is low.
+    pub(super) fn delete_remains(&self) -> Result<()> {
+        let now_ms = self.now_ms();
+        (self.remains).sort_leftovers(&self.claims, now_ms, || !self.is_stopping());
+        if self.remains.is_in_doubt() {
+            self.remains.sync()?;
+        }
+        self.remains.delete_while(|removed_ms| {
+            let age = Duration::from_millis(now_ms.saturating_sub(removed_ms));
+            !self.is_stopping()
+                && (age >= self.removed_kept || is_low(self.settings.reserve.headroom()))
+        })
+    }
+
+    /// Fails unless the disk has room for a new stream, if necessary after the files of removed ones were deleted.
+    pub(super) fn make_room_to_create(&self) -> Outcome<()> {
+        let has = |wanted| self.settings.reserve.headroom().has(wanted);
+        // Ignore errors: the background work reports them.
+        let _ = self.remains.delete_while(|_| !has(ROOM_TO_CREATE));
+        let inodes = INODES_PER_STREAM;
+        match has(Space { bytes: 0, inodes }) {
+            true => Ok(()),
+            false => Err(ServerError::DiskFull),
+        }
+    }
+
+    /// Runs a removal. On a full disk, first frees the spare space so that metadata can be written.
+    pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
+        let lacks_space = !self.has_spare_space(1);
+        if lacks_space {
+            self.set_aside(0);
+        }
+        let removed = remove();
+        match &removed {
+            // Free the spare space, so that a retry can succeed. The cause may be a quota, which does not show in the
+            // disk's free space.
+            Err(error) if error.log_kind() == Some(ErrorKind::Io) => self.set_aside(0),
+            // Reserve the space again at once, before another writer takes it.
+            _ if lacks_space => {
+                // Ignore errors: the background work reports them.
+                let _ = self.remains.delete_while(|_| !self.has_spare_space(1));
+                self.set_aside(self.spare_bytes_wanted());
+            }
+            _ => {}
+        }
+        removed
+    }
+
+    fn set_aside(&self, bytes: u64) {
+        let spare_bytes = &mut *lock(&self.spare_bytes);
+        // After an error, record the spare space as 0, so that `tidy` tries to reserve it again.
+        *spare_bytes = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
+    }
+
+    /// Stores the trusted time for the next start, and reserves the spare space. Ignores errors, because the server
+    /// works without either.
+    pub(super) fn store_precautions(&self) {
+        let spare_bytes = &mut *lock(&self.spare_bytes);
+        self.has_precautions.store(true, SeqCst);
+        let _ = self.settings.clock.store(self.home());
+        let wanted = self.spare_bytes_wanted();
+        if *spare_bytes < wanted
+            && self.has_spare_space(3)
+            && self.home().backend.set_aside(wanted).is_ok()
+        {
+            *spare_bytes = wanted;
+        }
+    }
+
+    fn spare_bytes_wanted(&self) -> u64 {
+        (2 * self.settings.state_bytes_max.load(SeqCst))
+            .next_power_of_two()
+            .max(SPARE_BYTES_MIN)
+    }
+
+    /// Returns whether the disk has this many times the spare space free.
+    fn has_spare_space(&self, times: u64) -> bool {
+        self.home().backend.space().free.covers(Space {
+            bytes: times * self.spare_bytes_wanted(),
+            inodes: times * SPARE_INODES,
+        })
+    }
+}
+
+fn is_low(disk: Headroom) -> bool {
+    let bytes_max = MARGIN_MAX.bytes + 2 * BUDGET.journal_bytes_max;
+    !disk.has(Space {
+        bytes: (disk.total.bytes / 4).min(bytes_max),
+        inodes: (disk.total.inodes / 4).min(MARGIN_MAX.inodes),
+    })
+}
