@@ -45,6 +45,7 @@ mod serve_kills;
 mod serve_limits;
 mod serve_logging;
 mod serve_readers;
+mod serve_removal;
 mod serve_sockets;
 mod serve_state;
 mod serve_streams;

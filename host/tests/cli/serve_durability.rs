@@ -1,6 +1,6 @@
 //! An answer means durable, and an operation happens wholly or not at all.
 
-use std::{fs, process::Command, thread, time::Duration};
+use std::{fs, thread, time::Duration};
 
 use rustix::process::Signal;
 
@@ -133,25 +133,10 @@ fn a_redaction_reports_the_store_that_a_repair_has_set_aside(engine: &str) {
 }
 
 fn messages_can_be_removed_on_a_full_disk(engine: &str) {
-    /// Unmounts a directory when it is dropped.
-    struct Mounted(std::path::PathBuf);
-    impl Drop for Mounted {
-        fn drop(&mut self) {
-            let _ = Command::new("umount").arg("-l").arg(&self.0).status();
-        }
-    }
-    let root = tempfile::tempdir().unwrap();
-    let mounted = Command::new("mount")
-        .args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"])
-        .arg(root.path())
-        .output();
-    if !mounted.is_ok_and(|it| it.status.success()) {
-        return eprintln!(
-            "skipped: this test needs the right to mount; the simulator has a full disk too"
-        );
-    }
-    let _mounted = Mounted(root.path().to_owned());
-    let mut site = Site::of(engine, &["--segment-bytes-max", "1M"], root);
+    let flags = ["--segment-bytes-max", "1M"];
+    let Some((_mounted, mut site)) = Site::on_tmpfs(engine, "size=16m", &flags) else {
+        return;
+    };
     site.create("a", &[], "");
     let message = format!("\"{}\"", "x".repeat(30_000));
     for producer in 0..100 {

@@ -1,0 +1,320 @@
+//! Streams come and go without using up the disk, and the operator is told what stops them.
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::Command,
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::{program::on_both_engines, served::Site};
+
+on_both_engines!(
+    expired_streams_do_not_use_up_the_inodes,
+    a_stream_can_be_deleted_when_no_inode_is_free,
+    the_time_of_removed_files_survives_a_restart,
+    expired_streams_stay_expired_after_a_stop,
+    a_removed_stream_can_be_put_back,
+    a_full_disk_is_reported_when_it_begins_and_ends,
+    a_replaced_directory_stops_reads,
+    a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion,
+);
+
+/// Waits until `holds` returns `true`.
+#[track_caller]
+pub(crate) fn until(mut holds: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(60), "waited in vain");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Unmounts a directory when it is dropped.
+pub(crate) struct Mounted(PathBuf);
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
+
+impl Site {
+    /// Starts a server on a tmpfs with these options. Returns `None` without the right to mount one.
+    pub(crate) fn on_tmpfs(engine: &str, options: &str, flags: &[&str]) -> Option<(Mounted, Self)> {
+        let root = tempfile::tempdir().unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]);
+        if !(mount.arg(root.path()).output()).is_ok_and(|it| it.status.success()) {
+            eprintln!(
+                "skipped: this test needs the right to mount; the simulator has a full disk too"
+            );
+            return None;
+        }
+        Some((
+            Mounted(root.path().to_owned()),
+            Self::of(engine, flags, root),
+        ))
+    }
+
+    fn removed(&self) -> Vec<PathBuf> {
+        let entries = fs::read_dir(self.dir.join("streams")).unwrap().flatten();
+        let removed =
+            entries.filter(|it| it.file_name().to_string_lossy().starts_with(".removed-"));
+        removed.map(|it| it.path()).collect()
+    }
+
+    /// Returns the status of a health route, and the conditions that it shows.
+    fn health(&self, route: &str) -> (u16, Value) {
+        let answer = self.send(&format!("GET /{route}"), &[], "");
+        let body: Value = serde_json::from_str(answer.0.body()).unwrap();
+        (answer.status(), body["conditions"].clone())
+    }
+}
+
+fn expired_streams_do_not_use_up_the_inodes(engine: &str) {
+    let Some((_mounted, site)) = Site::on_tmpfs(engine, "size=512m,nr_inodes=400", &[]) else {
+        return;
+    };
+    site.create("oldest", &[], "1");
+    site.ok("DELETE /v1/stream/oldest", "");
+    let oldest = site.removed().remove(0);
+    for round in 0..3 {
+        for chat in 0..50 {
+            site.create(&format!("{round}-{chat}"), &[("stream-ttl", "1")], "1");
+        }
+        until(|| site.metric("streams") == 0);
+    }
+    assert!(!oldest.exists());
+    until(|| site.metric("disk_free_inodes") >= 100);
+    assert!(site.metric("removed_streams") > 10, "too many were deleted");
+
+    // Streams that stay stop at the reserve, where the others can still append.
+    let mut names = (0..).map(|it| format!("PUT /v1/stream/live{it}"));
+    until(|| {
+        let mut statuses = names.by_ref().map(|it| site.send(&it, &[], "1").status());
+        assert_eq!(statuses.find(|&it| it != 201), Some(507));
+        // The journal gives its inodes back.
+        site.metric("journal_bytes") == 0 && site.health("readyz") == (200, json!(["inodes_full"]))
+    });
+    assert_eq!(site.metric("removed_streams"), 0);
+    assert_eq!(site.append("live0", "2"), 204);
+}
+
+fn a_stream_can_be_deleted_when_no_inode_is_free(engine: &str) {
+    let Some((_mounted, site)) = Site::on_tmpfs(engine, "size=512m,nr_inodes=400", &[]) else {
+        return;
+    };
+    site.create("a", &[], "1");
+    site.fork("f", "a");
+    let _ = (0..).try_for_each(|it| fs::write(site.beside(&format!("filler{it}")), ""));
+    assert_eq!(site.append("a", "2"), 507);
+    assert_eq!(site.read("a"), "[1]");
+    // This one needs a new `stream.json`, because it has a fork.
+    site.ok("DELETE /v1/stream/a", "");
+    site.ok("DELETE /v1/stream/f", "");
+    until(|| site.removed().is_empty());
+}
+
+fn the_time_of_removed_files_survives_a_restart(engine: &str) {
+    let mut site = Site::new(engine, &["--keep-removed", "1h"]);
+    for name in ["old", "young", "unnamed"] {
+        site.create(name, &[], "1");
+    }
+    site.ok("DELETE /v1/stream/old", "");
+    let old = site.removed().remove(0);
+    site.ok("DELETE /v1/stream/young", "");
+    site.end(Signal::KILL);
+    let mut parts: Vec<_> = old
+        .file_name()
+        .unwrap()
+        .to_str()
+        .unwrap()
+        .split('-')
+        .collect();
+    let two_hours_ago = SystemTime::UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(7200);
+    let removed_ms = two_hours_ago.as_millis().to_string();
+    parts[2] = &removed_ms;
+    let aged = old.with_file_name(parts.join("-"));
+    fs::rename(&old, &aged).unwrap();
+    // Earlier versions put no time into the name.
+    let unnamed = site.file(".removed-0000000000000001", "");
+    fs::rename(site.file("unnamed", ""), &unnamed).unwrap();
+    site.start();
+    until(|| !aged.exists() && !unnamed.exists());
+    assert_eq!(site.removed().len(), 2);
+
+    let site = Site::new(engine, &["--keep-removed", "0s"]);
+    site.create("a", &[], "1");
+    site.ok("DELETE /v1/stream/a", "");
+    until(|| site.removed().is_empty());
+}
+
+fn expired_streams_stay_expired_after_a_stop(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("lasting", &[("stream-ttl", "1000")], "1");
+    let names = Vec::from_iter((0..20).map(|it| format!("chat{it}")));
+    for name in &names {
+        site.create(name, &[("stream-ttl", "2")], "1");
+    }
+    // The server's time goes on while it is stopped, but its background work does not.
+    site.served().0.signal(Signal::STOP);
+    thread::sleep(Duration::from_millis(2100));
+    site.served().0.signal(Signal::TERM);
+    assert_eq!(site.end(Signal::CONT), "");
+    site.start();
+    assert!(names.iter().all(|it| site.get(it).status() == 404));
+    assert_eq!(site.read("lasting"), "[1]");
+    until(|| site.removed().len() == names.len() && !site.dir.join("expired.json").exists());
+}
+
+fn a_removed_stream_can_be_put_back(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    let names = Vec::from_iter((0..16).map(|it| format!("s{it}")));
+    thread::scope(|scope| {
+        for name in &names {
+            let site = &site;
+            scope.spawn(move || {
+                site.create(name, &[], "1");
+                assert_eq!(site.append(name, "2"), 204);
+                site.ok(&format!("DELETE /v1/stream/{name}"), "");
+            });
+        }
+    });
+    site.kill_and_start();
+    assert_eq!(site.ok("GET /v1/streams", "")["streams"], json!([]));
+    site.end(Signal::TERM);
+    for removed in site.removed() {
+        let config: Value =
+            serde_json::from_slice(&fs::read(removed.join("stream.json")).unwrap()).unwrap();
+        fs::rename(removed, site.file(config["name"].as_str().unwrap(), "")).unwrap();
+    }
+    site.start();
+    assert!(names.iter().all(|it| site.read(it) == "[1,2]"));
+}
+
+fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
+    let Some((_mounted, mut site)) = Site::on_tmpfs(engine, "size=16m", &[]) else {
+        return;
+    };
+    let metric = r#"condition{name="disk_full"}"#;
+    site.create("s", &[], "1");
+    assert_eq!(
+        (site.health("healthz"), site.metric(metric)),
+        ((200, Value::Null), 0)
+    );
+    fs::write(site.beside("filler"), vec![0; 16 << 20]).unwrap_err();
+    assert_eq!(site.append("s", "2"), 507);
+    assert_eq!(site.health("healthz"), (200, json!(["disk_full"])));
+    assert_eq!(site.metric(metric), 1);
+    // A balancer keeps the server even after the log at `/` has failed.
+    let record = format!(r#"{{"record":"{}"}}"#, "eHh4".repeat(1 << 20));
+    assert!(site.send("POST /", &[], &record).status() >= 500);
+    assert_eq!(
+        [site.health("healthz").0, site.health("readyz").0],
+        [503, 200]
+    );
+    assert_eq!(site.read("s"), "[1]");
+    fs::remove_file(site.beside("filler")).unwrap();
+    until(|| site.metric(metric) == 0);
+    let logged = site.end(Signal::TERM);
+    for line in [
+        "disk_full begins: streams refuse appends",
+        "disk_full has ended",
+    ] {
+        assert_eq!(logged.matches(line).count(), 1, "{logged}");
+    }
+}
+
+fn a_replaced_directory_stops_reads(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("s", &[], "1");
+    let backup = site.beside("backup");
+    assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
+    site.append("s", "2");
+    fs::rename(&site.dir, site.beside("old")).unwrap();
+    fs::rename(&backup, &site.dir).unwrap();
+    until(|| site.get("s?offset=now").status() == 500);
+    for path in [
+        "stream/s",
+        "stream/other",
+        "streams",
+        "records/s?from=0",
+        "info/s",
+    ] {
+        let answer = site.send(&format!("GET /v1/{path}"), &[], "");
+        assert!(answer.0.body().contains("restart the server"), "{path}");
+    }
+    for route in ["healthz", "readyz"] {
+        let (status, conditions) = site.health(route);
+        assert_eq!(
+            (status, &conditions[0]),
+            (503, &json!("directory_replaced"))
+        );
+    }
+    assert!(site.end(Signal::TERM).contains("directory_replaced begins"));
+    site.start();
+    assert_eq!(site.read("s"), "[1]");
+}
+
+fn a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("slow", &[], "[1,2]");
+    // Opening the stream now waits until somebody writes to this pipe.
+    let config = site.file("slow", "stream.json");
+    let content = fs::read(&config).unwrap();
+    for request in ["PUT /v1/stream/fork", "DELETE /v1/records/slow?offset=0"] {
+        site.kill_and_start();
+        fs::remove_file(&config).unwrap();
+        assert!(
+            Command::new("mkfifo")
+                .arg(&config)
+                .status()
+                .unwrap()
+                .success()
+        );
+        thread::scope(|scope| {
+            let waiting = scope.spawn(|| site.send(request, &[("stream-forked-from", "slow")], ""));
+            // This returns when the server has opened the pipe.
+            let mut pipe = fs::File::options().write(true).open(&config).unwrap();
+            site.create("other", &[], "[1,2]");
+            site.fork("other-fork", "other");
+            site.ok("DELETE /v1/records/other?offset=0", "");
+            site.ok("DELETE /v1/stream/other-fork", "");
+            site.ok("DELETE /v1/stream/other", "");
+            assert!(!waiting.is_finished());
+            fs::write(site.beside("config"), &content).unwrap();
+            fs::rename(site.beside("config"), &config).unwrap();
+            std::io::Write::write_all(&mut pipe, &content).unwrap();
+            drop(pipe);
+            assert!(waiting.join().unwrap().0.status().is_success(), "{request}");
+        });
+    }
+}
+
+#[test]
+fn the_alerts_use_only_metrics_that_exist() {
+    let site = Site::new("native", &[]);
+    let metrics = site.send("GET /metrics", &[], "").0.into_body();
+    let alerts = include_str!("../../../packaging/alerts.yml");
+    let words = alerts.split(|it: char| !it.is_alphanumeric() && it != '_');
+    let names = Vec::from_iter(words.filter(|it| it.starts_with("proglog_")));
+    assert!(names.len() > 10);
+    for name in names {
+        let is_it = |line: &str| line.split([' ', '{']).next() == Some(name);
+        assert!(metrics.lines().any(is_it), "{name}");
+    }
+    for condition in metrics
+        .lines()
+        .filter_map(|it| it.strip_prefix("proglog_condition"))
+    {
+        assert!(
+            alerts.contains(condition.split(' ').next().unwrap()),
+            "{condition}"
+        );
+    }
+}
