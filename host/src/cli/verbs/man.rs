@@ -12,6 +12,7 @@ use clap_mangen::{
     Man as Page,
     roff::{Roff, bold, roman},
 };
+use proglog::FsBackend;
 use serde_json::json;
 
 use crate::cli::{
@@ -65,11 +66,14 @@ impl Man {
     }
 
     fn write_all(&self, whole: &Command, dir: &Path) -> Result<(), Failure> {
-        fs::create_dir_all(dir).map_err(|error| Failure::io("create directory", dir, &error))?;
+        FsBackend::create_directories(dir)
+            .map_err(|error| Failure::io("create directory", dir, &error))?;
         let mut names = Vec::new();
         for command in [whole].into_iter().chain(whole.get_subcommands()) {
             let name = Page::new(command.clone()).get_filename();
             let path = dir.join(&name);
+            // Ignore errors: the file may exist, and the write reports any other.
+            let _ = FsBackend::create_file(&path, 0o666);
             fs::write(&path, page(command)?)
                 .map_err(|error| Failure::io("write", &path, &error))?;
             names.push(name);
