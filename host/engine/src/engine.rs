@@ -60,7 +60,7 @@ pub trait Engine: Send + Sync {
     /// Iterates over the records from `from` to the end of the log, including records appended during the scan. Unlike
     /// [`proglog::Log::scan`], this scan fails if `from` is below the lowest offset, and ends after the first error.
     fn scan(&self, from: Offset) -> Records<'_> {
-        scan_batches(self, from)
+        scan_batches(from, |from, bytes_max| self.read_batch(from, bytes_max))
     }
     /// Subscribes to existing and future records, starting at `from`. On the wasm engine, appends do not wake the
     /// subscription: it polls for new records, like a [`proglog::Subscription`] on a log opened read-only.

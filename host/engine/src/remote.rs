@@ -33,7 +33,8 @@ pub use self::{
     streams::{ListedStream, RemoteStream, StreamList, StreamPage, StreamSettings},
 };
 use crate::{
-    Copies, Engine, Error, ErrorKind, Mode, Result, Subscription, gap_error, scan::next_frame,
+    Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription, gap_error,
+    scan::{next_frame, scan_batches},
     wire::write_posted,
 };
 
@@ -238,8 +239,20 @@ impl Engine for RemoteLog {
         Ok(Frames::new(self.connection.frames(&query, SILENCE_MAX)?.0))
     }
 
+    fn scan(&self, from: Offset) -> Records<'_> {
+        let (connection, durability) = (self.connection.to_one_stream(), self.durability);
+        let log = Self {
+            connection,
+            durability,
+        };
+        scan_batches(from, move |from, bytes_max| log.read_batch(from, bytes_max))
+    }
+
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
-        Box::new(RemoteSubscription::new(self.connection.clone(), from))
+        Box::new(RemoteSubscription::new(
+            self.connection.to_one_stream(),
+            from,
+        ))
     }
 
     fn truncate_before(&self, offset: Offset) -> Result<()> {

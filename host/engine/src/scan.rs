@@ -4,13 +4,16 @@ use std::iter;
 
 use proglog::{Frame, Frames, Offset, Record};
 
-use crate::{Engine, Error, ErrorKind, Records, Result};
+use crate::{Error, ErrorKind, Records, Result};
 
 /// How many bytes of records are requested at once.
 pub const READ_BYTES: usize = 1 << 20;
 
-/// Implements [`Engine::scan`] with [`Engine::read_batch`].
-pub(crate) fn scan_batches<E: Engine + ?Sized>(log: &E, from: Offset) -> Records<'_> {
+/// Implements [`Engine::scan`](crate::Engine::scan) with a function that reads a batch.
+pub(crate) fn scan_batches<'a>(
+    from: Offset,
+    read_batch: impl Fn(Offset, usize) -> Result<Frames> + 'a,
+) -> Records<'a> {
     let (mut next, mut frames) = (from, Frames::default());
     let read = move || loop {
         match next_frame(&mut frames, next)? {
@@ -20,7 +23,7 @@ pub(crate) fn scan_batches<E: Engine + ?Sized>(log: &E, from: Offset) -> Records
                 return Ok(Some(record));
             }
             None => {
-                frames = log.read_batch(next, READ_BYTES)?;
+                frames = read_batch(next, READ_BYTES)?;
                 if frames.is_empty() {
                     return Ok(None);
                 }

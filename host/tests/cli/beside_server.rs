@@ -68,30 +68,31 @@ fn verify_leaves_out_streams_that_go_meanwhile(engine: &str) {
 
 fn a_reader_says_that_its_stream_was_replaced(engine: &str) {
     let site = Site::new(engine, &[]);
-    let (stream, messages) = (site.file("s", ""), vec!["x".repeat(100); 8000]);
-    site.create("s", &[], "");
-    for _ in 0..2 {
-        assert_eq!(
-            site.append("s", &serde_json::json!(messages).to_string()),
-            204
-        );
-    }
-    let verbs: [(_, &[_]); 4] = [
-        ("tail", &["--from=0"]),
-        ("read", &["0", "-n99999"]),
-        ("dump", &[]),
-        ("export", &[]),
+    let fill = |letter: &str| {
+        site.create("s", &[], "");
+        let messages = serde_json::json!(vec![letter.repeat(100); 8000]).to_string();
+        for _ in 0..2 {
+            assert_eq!(site.append("s", &messages), 204);
+        }
+    };
+    fill("x");
+    let (directory, url) = (site.file("s", ""), site.url("s"));
+    let commands: [(_, &[&dyn AsRef<OsStr>]); 6] = [
+        ("tail", &[&directory, &"--from=0"]),
+        ("read", &[&directory, &"0", &"-n99999"]),
+        ("dump", &[&directory]),
+        ("export", &[&directory]),
+        ("tail", &[&url, &"--from=0"]),
+        ("export", &[&url]),
     ];
     // Each stops in the middle, when its output is full.
-    let readers = verbs.map(|(verb, args)| {
-        let mut command = proglog(engine, verb, &[&stream]);
-        command.args(args);
-        let mut reader = Running::start(command);
+    let readers = commands.map(|(verb, args)| {
+        let mut reader = Running::start(proglog(engine, verb, args));
         reader.line();
         reader
     });
     delete(&site, "s");
-    site.create("s", &[], "1");
+    fill("y");
     assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
     for (code, _, error) in readers.map(Running::end) {
         assert!(

@@ -3,6 +3,7 @@
 use std::{
     fmt,
     io::{self, BufReader, Read},
+    sync::{Arc, OnceLock},
     thread,
     time::Duration,
 };
@@ -41,6 +42,8 @@ pub(super) struct Connection {
     /// As in [`Address`].
     pub(super) server: String,
     pub(super) name: String,
+    /// If present, the id of the only stream whose frames are accepted.
+    stream_id: Option<Arc<OnceLock<HeaderValue>>>,
 }
 
 impl Connection {
@@ -57,7 +60,16 @@ impl Connection {
                 .map_err(|_| invalid("the token has a control character; give one line of text"))?,
             server: address.server,
             name: address.name,
+            stream_id: None,
         })
+    }
+
+    /// Returns a connection whose reads fail if the stream was deleted and created again since the first of them.
+    pub(super) fn to_one_stream(&self) -> Self {
+        Self {
+            stream_id: Some(Arc::default()),
+            ..self.clone()
+        }
     }
 
     pub(super) fn is_for_stream(&self) -> bool {
@@ -104,6 +116,12 @@ impl Connection {
         let content_type = answer.headers().get(header::CONTENT_TYPE);
         if next.is_none() && content_type.is_none_or(|it| it != "application/octet-stream") {
             return Err(self.foreign(answer.status()));
+        }
+        if let Some((first, id)) = self.stream_id.as_ref().zip(answer.headers().get("log-id"))
+            && first.get_or_init(|| id.clone()) != id
+        {
+            let message = "the stream was removed or replaced while it was read; read it again";
+            return Err(Error::new(ErrorKind::NotFound, message));
         }
         let body = answer.body_mut().with_config().limit(FRAMES_BYTES_MAX);
         let frames = body.read_to_vec().map_err(|it| self.unanswered(&it))?;

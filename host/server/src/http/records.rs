@@ -31,6 +31,8 @@ use crate::{
 
 /// The offset at which the next read begins.
 pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
+/// Tells a stream from earlier and later ones of its name.
+const LOG_ID: HeaderName = HeaderName::from_static("log-id");
 /// The longest time that a read waits for new records. It is shorter than the grace period at shutdown.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -86,7 +88,8 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
 
 async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
     let waits = !read.wait.is_zero();
-    let (log, _) = call.log()?;
+    let (log, stream) = call.log()?;
+    let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id)));
     if waits {
         tenant::follow(1)?;
     }
@@ -99,6 +102,7 @@ async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(NEXT_OFFSET, chunk.next.offset.0.into());
+    headers.extend(id);
     durable::add_skipped(&mut headers, &chunk);
     // Live readers share a body, and each would compress it again.
     if (!waits || !chunk.is_at_end())
