@@ -233,6 +233,10 @@ pub(super) fn confirmed_by_index<F: BackendFile>(
             past = middle;
         }
     }
+    // A wrong entry misleads that search. If the last entry is right, it confirms all records, as it does in `at_rest`.
+    if inside < index.entries() && ending(store, index, base)?.is_some() {
+        inside = index.entries();
+    }
     if index.is_lone(index.entries())? {
         inside = 0;
     }

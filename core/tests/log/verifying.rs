@@ -153,3 +153,42 @@ fn nothing_is_damaged_beside_a_writer_that_truncates() {
     });
     assert!(looked > 3 && segments > looked, "{looked}, {segments}");
 }
+
+/// Tries up to four right or wrong index entries, beside every beginning of a batch, with and without prepared space.
+#[test]
+fn reads_and_verification_agree_whatever_the_index_says_of_a_torn_batch() {
+    let log = Log::open_on(MemoryBackend::new(), Options::new()).unwrap();
+    log.append("alone").unwrap();
+    log.append_batch(["a", "batch", "of", "four"]).unwrap();
+    let frames = Vec::from_iter(log.scan(..).map(|it| it.unwrap().frame().to_vec()));
+    let choices = |n: u32| [frames[..n as usize].concat().len() as u64, 0, 1 << 20];
+    let indexes =
+        (1..=4).flat_map(|entries| (0..3_usize.pow(entries)).map(move |it| (entries, it)));
+    for (entries, choice) in indexes {
+        let positions =
+            Vec::from_iter((0..entries).map(|n| choices(n)[choice / 3_usize.pow(n) % 3]));
+        let entry = |(n, at): (u32, &u64)| [&n.to_be_bytes()[..], &at.to_be_bytes()].concat();
+        let index = Vec::from_iter((0..).zip(&positions).flat_map(entry));
+        for (kept, zeros) in (1..frames.len()).flat_map(|it| [(it, 0), (it, 24)]) {
+            let files = MemoryBackend::new();
+            files.insert(
+                "0.store",
+                [frames[..kept].concat(), vec![0; zeros]].concat(),
+            );
+            files.insert("0.index", index.clone());
+            let log = Log::open_read_only_on(files, Options::new()).unwrap();
+            let report = log.verify().unwrap();
+            let what = || format!("{kept} frames, {zeros} zeros, index {positions:?}: {report:?}");
+            for offset in (0..log.next_offset().0).map(Offset) {
+                let is_damaged = report.damage().any(|it| it.contains(offset));
+                assert_eq!(
+                    log.read(offset).is_err(),
+                    is_damaged,
+                    "{offset} of {}",
+                    what()
+                );
+            }
+            assert_eq!(log.next_offset(), report.segments[0].next, "{}", what());
+        }
+    }
+}
