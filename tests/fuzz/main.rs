@@ -1,7 +1,7 @@
 //! The fuzz targets. `make fuzz` runs them under libFuzzer; as a test, they run on their seeds.
 //!
 //! A target is a module with two functions: `seeds` makes inputs with the project's own code, and `check` panics if an
-//! input breaks a property. [`TARGETS`] lists them.
+//! input breaks a property. [`TARGETS`] lists them. The seeds are written only to the directory in `PROGLOG_SEEDS`.
 
 #![cfg_attr(fuzzing, no_main)]
 #![cfg_attr(not(any(test, fuzzing)), allow(dead_code))]
@@ -86,10 +86,12 @@ static CHOSEN: std::sync::LazyLock<&Target> = std::sync::LazyLock::new(|| {
 #[cfg(fuzzing)]
 libfuzzer_sys::fuzz_target!(
     init: {
-        let seeds = (CHOSEN.seeds)();
-        std::fs::create_dir_all("seeds").unwrap();
-        for (number, seed) in seeds.iter().enumerate() {
-            std::fs::write(format!("seeds/{number}"), seed).unwrap();
+        let make_seeds = CHOSEN.seeds;
+        if let Some(directory) = std::env::var_os("PROGLOG_SEEDS").map(std::path::PathBuf::from) {
+            std::fs::create_dir_all(&directory).unwrap();
+            for (number, seed) in make_seeds().iter().enumerate() {
+                std::fs::write(directory.join(number.to_string()), seed).unwrap();
+            }
         }
     },
     |input| CHOSEN.run(input)
