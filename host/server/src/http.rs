@@ -19,6 +19,7 @@ mod forwarded;
 #[cfg(feature = "grpc")]
 mod grpc;
 mod health;
+mod http1;
 mod http2;
 mod joined;
 mod observe;

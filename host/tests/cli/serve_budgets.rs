@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    io::{Read, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpStream,
     thread,
     time::Duration,
@@ -175,4 +175,105 @@ fn streams_of_many_segments_stay_within_the_descriptors(engine: &str) {
             });
         }
     });
+}
+
+/// Reads the head of an answer, and as much of its body as `Content-Length` announces. Returns the head.
+fn answer(client: &mut BufReader<TcpStream>) -> String {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        assert_ne!(client.read_line(&mut head).unwrap(), 0, "{head}");
+    }
+    let length = head
+        .lines()
+        .find_map(|it| it.strip_prefix("content-length: "));
+    let mut body = vec![0; length.map_or(0, |it| it.parse().unwrap())];
+    client.read_exact(&mut body).unwrap();
+    head
+}
+
+/// Returns a request to the stream `a` with a body, or else a `GET`.
+fn request(query: &str, headers: &str, body: &str) -> String {
+    let (method, bytes) = (if body.is_empty() { "GET" } else { "POST" }, body.len());
+    format!(
+        "{method} /v1/stream/a?{query} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n{headers}\
+         Content-Length: {bytes}\r\n\r\n{body}"
+    )
+}
+
+#[test]
+fn waiting_connections_keep_no_large_buffers() {
+    const CONNECTIONS: u64 = 200;
+    let large = "x".repeat(300_000);
+    let cookie = format!("Cookie: {large}\r\n");
+    // The stream refuses this body after receiving it.
+    let upload = request("", "", &large);
+    let live = |how, headers| request(&format!("offset=now&live={how}"), headers, "");
+    let cases = [
+        ("an upload", upload.clone(), 1),
+        (
+            "an upload and a part of a head",
+            upload.clone() + "GET /",
+            1,
+        ),
+        ("large headers", request("offset=now", &cookie, ""), 1),
+        (
+            "events after an upload",
+            upload.clone() + &live("sse", ""),
+            2,
+        ),
+        (
+            "a long poll after an upload",
+            upload + &live("long-poll", ""),
+            1,
+        ),
+        ("events with large headers", live("sse", &cookie), 1),
+        (
+            "a long poll with large headers",
+            live("long-poll", &cookie),
+            0,
+        ),
+    ];
+    for (what, sent, answers) in cases {
+        let site = Site::new("native", &MEMORY);
+        site.create("a", &[], "");
+        let before = memory_mib(&site, "RssAnon");
+        let open = |_| {
+            let mut client = BufReader::new(connect(&site, &sent));
+            (0..answers).for_each(|_| drop(answer(&mut client)));
+            // Lets the server keep up, so that the allocator can reuse what is freed.
+            site.get("a");
+            client
+        };
+        let _clients = Vec::from_iter((0..CONNECTIONS).map(open));
+        // Each connection would keep 300 KB or more.
+        let grown = memory_mib(&site, "RssAnon").saturating_sub(before);
+        assert!(grown < 40, "{what}: {grown} MiB");
+    }
+}
+
+#[test]
+fn a_connection_goes_on_after_its_buffers_are_freed() {
+    let site = Site::new("native", &[]);
+    site.create("a", &[], "");
+    let append = request("", "", &format!("\"{}\"", "x".repeat(100_000)));
+    let read = |headers| request("offset=-1", headers, "");
+    let mut client = BufReader::new(connect(&site, ""));
+    let mut exchange = |sent: &str, statuses: &[&str], pause_ms| {
+        client.get_mut().write_all(sent.as_bytes()).unwrap();
+        let heads = Vec::from_iter(statuses.iter().map(|_| answer(&mut client)));
+        assert_eq!(Vec::from_iter(heads.iter().map(|it| &it[9..12])), statuses);
+        thread::sleep(Duration::from_millis(pause_ms));
+    };
+    exchange(&append, &["204"], 100);
+    exchange(&read(""), &["200"], 1200);
+    let unmodified = read("If-None-Match: *\r\n");
+    let pipelined = [&*append, &unmodified, &read(""), &append, &append[..10]].concat();
+    exchange(&pipelined, &["204", "304", "200", "204"], 100);
+    let last = append[10..].to_owned() + &read("Connection: close\r\n");
+    exchange(&last, &["204", "200"], 0);
+    client
+        .get_ref()
+        .set_read_timeout(Some(Duration::from_secs(30)))
+        .unwrap();
+    assert_eq!(client.read(&mut [0]).unwrap(), 0);
 }

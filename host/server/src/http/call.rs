@@ -84,6 +84,22 @@ impl Call {
         }
     }
 
+    /// Frees the headers before a long wait, except those that shape the answer to a read.
+    pub(super) fn forget_headers(&mut self) {
+        let all = mem::take(&mut self.head.headers);
+        for name in [
+            header::ACCEPT_ENCODING,
+            header::IF_MATCH,
+            header::IF_NONE_MATCH,
+        ] {
+            (self.head.headers).extend(
+                all.get_all(&name)
+                    .iter()
+                    .map(|it| (name.clone(), it.clone())),
+            );
+        }
+    }
+
     pub(super) fn query(&self) -> Outcome<Query> {
         Query::parse(self.head.uri.query().unwrap_or_default())
     }

@@ -1,10 +1,12 @@
 //! The gRPC service of the book *Distributed Services with Go*, for the log at `/`, with health checks and reflection.
 
+mod framing;
 mod messages;
 #[cfg(test)]
 mod tests;
 
 use std::{
+    mem,
     sync::{Arc, LazyLock},
     time::Duration,
 };
@@ -28,6 +30,7 @@ use tonic_health::pb::{
 use tonic_prost::ProstCodec;
 use tower::{ServiceExt, service_fn};
 
+use self::framing::{Incoming, outgoing};
 use self::messages::{
     ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ProduceRequest,
     ProduceResponse, Record, Server as ServerMessage,
@@ -155,15 +158,17 @@ pub(super) async fn produce(call: Call) -> Outcome<HttpResponse> {
 }
 
 pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
-    let (client, request) = Client::of(call)?;
-    let mut grpc = grpc().max_decoding_message_size(client.server.options.body_bytes_max);
-    let produce = service_fn(move |request: Request<Streaming<ProduceRequest>>| {
-        let (client, mut requests) = (client.clone(), request.into_inner());
+    let (client, mut request) = Client::of(call)?;
+    let bytes_max = client.server.options.body_bytes_max;
+    let mut requests = Some(Incoming::new(mem::take(request.body_mut()), bytes_max));
+    let produce = service_fn(move |_: Request<Streaming<ProduceRequest>>| {
+        let (client, requests) = (client.clone(), requests.take());
         let (sender, appends) = mpsc::channel(ANSWERS_MAX);
         spawn(async move {
+            let Some(mut requests) = requests else { return };
             loop {
                 let next = while_valid(client.caller.as_deref(), async {
-                    Ok(requests.next().await)
+                    Ok(requests.next().await.transpose())
                 });
                 let Some(request) = next.await.unwrap_or_else(|ended| Some(Err(ended.into())))
                 else {
@@ -179,7 +184,7 @@ pub(super) async fn produce_stream(call: Call) -> Outcome<HttpResponse> {
         let answers = ReceiverStream::new(appends).then(async |begun| begun?.await);
         async { Ok(Response::new(answers)) }
     });
-    Ok(grpc.streaming(produce, request).await.into_response())
+    Ok(grpc().streaming(produce, request).await.into_response())
 }
 
 pub(super) async fn consume(call: Call) -> Outcome<HttpResponse> {
@@ -211,21 +216,28 @@ fn response(record: &proglog::Record) -> ConsumeResponse {
 }
 
 pub(super) async fn consume_stream(call: Call) -> Outcome<HttpResponse> {
-    let (client, request) = Client::of(call)?;
-    let consume = service_fn(move |request: Request<ConsumeRequest>| {
-        let (client, from) = (client.clone(), Offset(request.into_inner().offset));
-        // Buffer only one answer, because answers are copies that the memory budget does not count.
-        let (sender, answers) = mpsc::channel(1);
-        spawn(async move {
-            if let Err(error) = client.follow(from, &sender).await {
-                // Ignore errors: the client has left.
-                let _ = sender.send(Err(error.into())).await;
-            }
-        });
-        async { Ok(Response::new(ReceiverStream::new(answers))) }
+    let ((client, request), mut from) = (Client::of(call)?, None);
+    let consume = service_fn(|request: Request<ConsumeRequest>| {
+        from = Some(Offset(request.into_inner().offset));
+        async {
+            Ok(Response::new(tokio_stream::empty::<
+                Result<ConsumeResponse, _>,
+            >()))
+        }
     });
     let response = grpc().server_streaming(consume, request).await;
-    Ok(response.into_response())
+    let Some(from) = from else {
+        return Ok(response.into_response());
+    };
+    // Buffer only one answer, because answers are copies that the memory budget does not count.
+    let (sender, answers) = mpsc::channel(1);
+    spawn(async move {
+        if let Err(error) = client.follow(from, &sender).await {
+            // Ignore errors: the client has left.
+            let _ = sender.send(Err(error.into())).await;
+        }
+    });
+    Ok(response.map(|_| outgoing(answers)))
 }
 
 pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {

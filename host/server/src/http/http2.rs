@@ -1,4 +1,4 @@
-//! Keeps HTTP/2 connections within the server's limits.
+//! Serves HTTP/2, and keeps its connections within the server's limits.
 //!
 //! A client of HTTP/1.1 has one request on a connection, and stalls by not reading its socket. A client of HTTP/2 has many,
 //! and can stall each of them by flow control. So requests are counted here, and each has its own timeout for writing.
@@ -22,14 +22,23 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use hyper::body::{Frame, SizeHint};
-use hyper_util::{rt::TokioTimer, server::conn::auto::Http2Builder};
+use hyper::{
+    body::{Frame, Incoming, SizeHint},
+    server::conn::http2::Builder,
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
+    select,
     sync::{Notify, Semaphore, SemaphorePermit},
     time::{Instant, sleep},
 };
 
-use super::{App, serve::WRITE_WAIT};
+use super::{
+    App,
+    http1::Connection,
+    serve::{HEAD_WAIT, WRITE_WAIT},
+};
 use crate::{ServerError, budget::memory_bytes, tenant};
 
 /// The most requests on a connection at the same time. Chromium sends no more.
@@ -61,20 +70,40 @@ pub(super) fn places() -> usize {
     memory_bytes() >> 16
 }
 
-/// Sets the limits, and makes the connection send a ping after `silence`.
-pub(super) fn configure(mut builder: Http2Builder<'_, Executor>, silence: Duration) {
-    builder
-        .timer(TokioTimer::new())
-        .keep_alive_interval(silence)
-        .max_concurrent_streams(REQUESTS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(REQUEST_WINDOW_BYTES);
+/// Answers requests until the client leaves or stays idle. Once `stop` completes, lets the running ones finish.
+pub(super) async fn serve(connection: Connection, app: App, stop: impl Future<Output = ()>) {
+    let requests = Arc::<Requests>::default();
+    let service = service_fn(|request: Request<Incoming>| {
+        Box::pin(requests.answer(&app, request.map(Body::new)))
+    });
+    let mut serving = pin!(
+        Builder::new(Executor)
+            .timer(TokioTimer::new())
+            .keep_alive_interval(HEAD_WAIT)
+            .max_concurrent_streams(REQUESTS_MAX)
+            .max_header_list_size(HEAD_BYTES_MAX)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_stream_window_size(REQUEST_WINDOW_BYTES)
+            .serve_connection(TokioIo::new(connection), service)
+    );
+    // Errors do not matter: the requests were answered, or the client left.
+    select! {
+        biased;
+        _ = &mut serving => return,
+        () = stop => {}
+        () = requests.closing.notified() => {}
+        () = requests.idle(HEAD_WAIT) => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    select! {
+        _ = serving => {}
+        () = requests.idle(HEAD_WAIT) => {}
+    }
 }
 
 /// Runs each request as a task. Resets a request whose client takes nothing of its response for [`WRITE_WAIT`].
 #[derive(Clone)]
-pub(super) struct Executor;
+struct Executor;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, request: F) {
@@ -97,11 +126,11 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
 
 /// The HTTP/2 requests of one connection.
 #[derive(Default)]
-pub(super) struct Requests {
+struct Requests {
     begun: AtomicUsize,
     ended: AtomicUsize,
     /// Notified by an answer with `Connection: close`, a header that HTTP/2 does not have.
-    pub(super) closing: Notify,
+    closing: Notify,
 }
 
 /// A guard that counts a request until its response has been passed on.
@@ -118,7 +147,7 @@ impl Drop for Running {
 
 impl Requests {
     /// Answers a request, or refuses it with status 503 if the server has too many.
-    pub(super) fn answer(
+    fn answer(
         self: &Arc<Self>,
         app: &App,
         request: Request,
@@ -159,7 +188,7 @@ impl Requests {
     }
 
     /// Waits until no request has run for `period`. May take up to twice as long.
-    pub(super) async fn idle(&self, period: Duration) {
+    async fn idle(&self, period: Duration) {
         loop {
             let ended = self.ended.load(Relaxed);
             sleep(period).await;

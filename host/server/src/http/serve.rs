@@ -1,25 +1,9 @@
 //! Accepts connections, and ends them in an orderly way.
 
-use std::{
-    future::pending,
-    io,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{io, pin::Pin, sync::Arc, time::Duration};
 
-use axum::{Router, body::Body, extract::Request, http::Version};
-use futures_util::future::Either;
-use hyper::{body::Incoming, service::service_fn};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    server::conn::auto,
-};
+use axum::Router;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
     pin, select,
     sync::{Semaphore, watch},
@@ -29,7 +13,9 @@ use tokio::{
 use tokio_io_timeout::TimeoutStream;
 
 use super::{
-    App, http2,
+    App,
+    http1::{self, Connection, Io},
+    http2,
     socket::{Lender, Socket},
 };
 use crate::{
@@ -41,7 +27,9 @@ use crate::{
 
 /// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
 /// 60-second idle timeout of load balancers, so the load balancer closes first and never reuses a closed connection.
-const HEAD_WAIT: Duration = Duration::from_secs(75);
+pub(super) const HEAD_WAIT: Duration = Duration::from_secs(75);
+/// The first bytes of a client of HTTP/2.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a TLS handshake may take.
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
@@ -200,15 +188,23 @@ impl Security {
         Box::pin(async move {
             #[cfg(feature = "tls")]
             if let Some(tls) = self.0 {
-                let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
+                // Boxed, so that it takes no memory afterwards.
+                let accepting = Box::pin(async {
+                    let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
+                    timeout(HANDSHAKE_WAIT, accepting)
+                        .await
+                        .ok()?
+                        .ok()
+                        .map(Box::new)
+                });
                 // Ignore a failed handshake: the client has left, or has no acceptable certificate.
-                if let Ok(Ok(stream)) = timeout(HANDSHAKE_WAIT, accepting).await {
+                if let Some(stream) = accepting.await {
                     answer(stream, None, app, watcher).await;
                 }
                 return;
             }
             let lender = stream.get_ref().lender();
-            answer(stream, Some(lender), app, watcher).await;
+            answer(Box::new(stream), Some(lender), app, watcher).await;
         })
     }
 }
@@ -216,49 +212,31 @@ impl Security {
 /// Speaks HTTP/2 if the client begins with its preface, and otherwise HTTP/1. Once `watcher` changes, lets the running
 /// requests finish and closes the connection.
 async fn answer(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    io: Box<dyn Io>,
     lender: Option<Lender>,
     app: App,
     mut watcher: watch::Receiver<()>,
 ) {
-    let mut builder = auto::Builder::new(http2::Executor);
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_WAIT)
-        // Some clients close their sending side after the request, and still wait for the answer.
-        .half_close(true);
-    http2::configure(builder.http2(), HEAD_WAIT);
-    let (requests, is_http1) = (Arc::<http2::Requests>::default(), AtomicBool::new(false));
-    let service = service_fn(|request: Request<Incoming>| {
-        let request = request.map(Body::new);
-        if request.version() == Version::HTTP_2 {
-            return Either::Right(Box::pin(requests.answer(&app, request)));
+    let mut connection = Connection::new(io);
+    let stop = async { drop(watcher.changed().await) };
+    pin!(stop);
+    let is_http2 = async {
+        while !connection.unread.starts_with(PREFACE) {
+            if !PREFACE.starts_with(&connection.unread) || !connection.read_ahead().await {
+                return false;
+            }
         }
-        is_http1.store(true, Relaxed);
-        Either::Left(app.answer(request, lender.as_ref()))
-    });
-    let idle = || async {
-        requests.idle(HEAD_WAIT).await;
-        // From its first request on, HTTP/1 closes an idle connection by itself.
-        if is_http1.load(Relaxed) {
-            pending::<()>().await;
-        }
+        true
     };
-    let connection = builder.serve_connection(TokioIo::new(stream), service);
-    pin!(connection);
-    // Errors do not matter: the requests were answered, or the client left.
-    select! {
+    let is_http2 = select! {
         biased;
-        _ = &mut connection => return,
-        _ = watcher.changed() => {}
-        () = requests.closing.notified() => {}
-        () = idle() => {}
-    }
-    connection.as_mut().graceful_shutdown();
-    select! {
-        _ = connection => {}
-        () = idle() => {}
+        is_http2 = is_http2 => is_http2,
+        () = &mut stop => return,
+        () = sleep(HEAD_WAIT) => return,
+    };
+    match is_http2 {
+        true => Box::pin(http2::serve(connection, app, stop)).await,
+        false => http1::serve(connection, lender, app, stop).await,
     }
 }
 
@@ -332,7 +310,7 @@ mod tests {
             .route("/small", get(move || async move { charged(5000) }));
         let (client, server) = tokio::io::duplex(1 << 20);
         let (_stop, watcher) = tokio::sync::watch::channel(());
-        let server = tokio::spawn(super::answer(server, None, App::of(app), watcher));
+        let server = tokio::spawn(super::answer(Box::new(server), None, App::of(app), watcher));
         let mut builder = h2::client::Builder::new();
         let builder = builder.initial_window_size(2000);
         let (mut client, connection) = builder.handshake::<_, Bytes>(client).await.unwrap();

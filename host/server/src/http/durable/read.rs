@@ -41,7 +41,7 @@ pub(super) enum Joined {
     Lines,
 }
 
-pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
+pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     let stream = stream_of(&call)?;
     let names = ["offset", "since", "last", "reader", "live", "cursor"];
     let mut query = Query::parse_only(call.head.uri.query().unwrap_or_default(), &names)?;
@@ -85,6 +85,9 @@ pub(in crate::http) async fn read(call: Call) -> Outcome<Response> {
         true => Joined::Array,
         false => Joined::Bytes,
     };
+    if live.is_some() {
+        call.forget_headers();
+    }
     let log = stream.log();
     let found = log.read(read, &call.server.stopping, join);
     let (chunk, body) = while_valid(call.caller.as_deref(), found).await?;
