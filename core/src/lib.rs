@@ -92,6 +92,7 @@ mod record;
 mod recovery;
 mod report;
 mod segment;
+mod steps;
 mod storage;
 mod store;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]

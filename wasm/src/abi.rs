@@ -31,6 +31,8 @@
 //! | `redact(handle: i32, offset: i64) -> i32` | 1 if a copy of the log shares the file and still has the record, else 0; or a status |
 //! | `apply_gaps(handle: i32, ptr: i32, len: i32) -> i64` | the number of [removed records](proglog::Log::apply_gaps), or a status. A gap is three `u64` LE: its first offset, its last offset, and its cause as in `skip_to` |
 //! | `recovery_report(handle: i32) -> i64`, `verify`, `segments` | packed: JSON; or a status |
+//! | `begin(handle: i32, work: i32, a: i64, b: i64, c: i64) -> i32` | 0 or a status. Begins long [`Work`], which `step` carries out, so that the host can make other calls in between. A browser's build refuses it |
+//! | `step(handle: i32, work: i32) -> i64` | packed: no bytes while steps are left, and then the JSON of the work's result; or a status, which also ends the work |
 //! | `last_error() -> i64` | packed: the message of the last call that failed, in UTF-8 |
 //! | `last_conflict() -> i64` | packed: the two numbers of the last [`Conflict`], each `u64` LE, or zeros before the first |
 //!
@@ -167,6 +169,34 @@ impl Status {
             Self::Gap => "Gap",
             Self::StorageFull => "StorageFull",
         }
+    }
+}
+
+/// Long work that runs in steps. A log runs each kind once at a time, and no compaction beside a redaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(i32)]
+pub enum Work {
+    /// Like `compact`, with the same numbers and result.
+    Compact = 0,
+    /// Like `redact` of the offset `a`. The result is `true` or `false`.
+    Redact = 1,
+    /// Like `verify`.
+    Verify = 2,
+    /// The search for producers, which the first append of a producer otherwise does. The result is `null`.
+    FindProducers = 3,
+}
+
+impl Work {
+    /// Returns the work with this number.
+    #[must_use]
+    pub fn decode(number: i32) -> Option<Self> {
+        let all = [
+            Self::Compact,
+            Self::Redact,
+            Self::Verify,
+            Self::FindProducers,
+        ];
+        all.into_iter().find(|&work| work as i32 == number)
     }
 }
 

@@ -277,6 +277,16 @@ extern "C" fn proglog_segments(handle: i32) -> i64 {
 }
 
 #[unsafe(no_mangle)]
+extern "C" fn proglog_begin(handle: i32, work: i32, a: i64, b: i64, c: i64) -> i32 {
+    status(|session| session.begin(handle, work, [a, b, c]))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn proglog_step(handle: i32, work: i32) -> i64 {
+    packed(|session| session.step(handle, work))
+}
+
+#[unsafe(no_mangle)]
 extern "C" fn proglog_last_error() -> i64 {
     with_session(|session| pack(session.last_error().as_bytes()).ok())
         .flatten()

@@ -1,9 +1,10 @@
 //! The layer between the module's exports and the log: handles, buffers, results and errors.
 
+mod steps;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, rc::Rc, time::Duration};
 
 use proglog::{
     AppendOptions, Backend, Clock, Compaction, Drafts, Durability, Error, Frames, Gap, GapCause,
@@ -11,6 +12,7 @@ use proglog::{
 };
 use serde::Serialize;
 
+use self::steps::Begun;
 use crate::{
     Buffers, Storage,
     abi::{self, Conflict, Expected, Flags, Promise, Span, Status},
@@ -42,7 +44,9 @@ struct OpenLog<S: Storage> {
     name: String,
     read_only: bool,
     durability: Durability,
-    log: Log<S::Backend>,
+    /// Shared with `begun`.
+    log: Rc<Log<S::Backend>>,
+    begun: Vec<Begun>,
 }
 
 /// The last result. Its bytes are valid until the next call.
@@ -173,7 +177,8 @@ impl<S: Storage> Session<S> {
             name,
             read_only,
             durability,
-            log,
+            log: Rc::new(log),
+            begun: Vec::new(),
         });
         self.next_handle = next_handle;
         Ok(handle)
@@ -385,14 +390,8 @@ impl<S: Storage> Session<S> {
         tombstones_kept_ms: i64,
         now_ms: i64,
     ) -> Result<&[u8], Box<Failure>> {
-        let log = log(&self.logs, handle)?;
-        let kept_ms = unsigned("tombstones_kept_ms", tombstones_kept_ms)?;
-        let mut compaction = Compaction::new().tombstones_kept(Duration::from_millis(kept_ms));
-        if let Some(bytes) = set("memory_bytes_max", memory_bytes_max)? {
-            compaction = compaction.memory_bytes_max(bytes.min(abi::COMPACT_MEMORY_BYTES_MAX));
-        }
-        compaction.now_ms = set("now_ms", now_ms)?;
-        let compacted = log.compact(&compaction)?;
+        let log = open_log(&self.logs, handle)?.to_rewrite()?;
+        let compacted = log.compact(&compaction(memory_bytes_max, tombstones_kept_ms, now_ms)?)?;
         self.hold_json(&compacted)
     }
 
@@ -446,7 +445,7 @@ impl<S: Storage> Session<S> {
     ///
     /// An argument is invalid, or the log returns an error.
     pub fn redact(&self, handle: i32, offset: i64) -> Result<i32, Box<Failure>> {
-        let log = log(&self.logs, handle)?;
+        let log = open_log(&self.logs, handle)?.to_rewrite()?;
         Ok(log.redact(offset_arg(offset)?)?.into())
     }
 
@@ -456,7 +455,7 @@ impl<S: Storage> Session<S> {
     ///
     /// An argument is invalid, or the log returns an error.
     pub fn apply_gaps(&self, handle: i32, gaps: Input<'_>) -> Result<i64, Box<Failure>> {
-        let log = log(&self.logs, handle)?;
+        let log = open_log(&self.logs, handle)?.to_rewrite()?;
         let (numbers, odd) = bytes_of(gaps, &self.buffers)?.as_chunks();
         let gap = |numbers: &[[u8; 8]]| {
             let [first, last, cause] = <[_; 3]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
@@ -490,7 +489,7 @@ impl<S: Storage> Session<S> {
         Ok(log(&self.logs, handle)?.refresh()?)
     }
 
-    /// Closes a log. Its handle is invalid afterwards, even if this returns an error.
+    /// Closes a log, and gives up its unfinished work. Its handle is invalid afterwards, even if this returns an error.
     ///
     /// # Errors
     ///
@@ -498,7 +497,9 @@ impl<S: Storage> Session<S> {
     pub fn close(&mut self, handle: i32) -> Result<(), Box<Failure>> {
         let place = self.logs.iter().position(|open| open.handle == handle);
         let place = place.ok_or_else(|| not_open(handle))?;
-        Ok(self.logs.swap_remove(place).log.close()?)
+        let OpenLog { log, begun, .. } = self.logs.swap_remove(place);
+        drop(begun);
+        Ok(Rc::into_inner(log).map_or(Ok(()), Log::close)?)
     }
 
     /// Calls [`Log::lowest_offset`].
@@ -591,10 +592,7 @@ impl<S: Storage> Session<S> {
     }
 
     fn hold_json(&mut self, value: &impl Serialize) -> Result<&[u8], Box<Failure>> {
-        // Writing JSON to memory cannot fail, because all keys of maps are text.
-        let json = serde_json::to_vec(value)
-            .map_err(|_| Failure::new(Status::Io, "the answer cannot be written as JSON"))?;
-        Ok(self.hold(Held::Bytes(json)))
+        Ok(self.hold(Held::Bytes(json(value)?)))
     }
 
     fn hold(&mut self, result: Held) -> &[u8] {
@@ -637,7 +635,7 @@ fn bytes_of<'a>(input: Input<'a>, buffers: &'a Buffers) -> Result<&'a [u8], Box<
 }
 
 fn log<S: Storage>(logs: &[OpenLog<S>], handle: i32) -> Result<&Log<S::Backend>, Box<Failure>> {
-    open_log(logs, handle).map(|open| &open.log)
+    open_log(logs, handle).map(|open| &*open.log)
 }
 
 fn open_log<S: Storage>(logs: &[OpenLog<S>], handle: i32) -> Result<&OpenLog<S>, Box<Failure>> {
@@ -680,6 +678,26 @@ fn offset_arg(offset: i64) -> Result<Offset, Box<Failure>> {
 
 fn unsigned(name: &str, number: i64) -> Result<u64, Box<Failure>> {
     u64::try_from(number).map_err(|_| invalid(format_args!("{name} is {number}; give 0 or more")))
+}
+
+fn compaction(
+    memory_bytes_max: i64,
+    tombstones_kept_ms: i64,
+    now_ms: i64,
+) -> Result<Compaction, Box<Failure>> {
+    let kept_ms = unsigned("tombstones_kept_ms", tombstones_kept_ms)?;
+    let mut compaction = Compaction::new().tombstones_kept(Duration::from_millis(kept_ms));
+    if let Some(bytes) = set("memory_bytes_max", memory_bytes_max)? {
+        compaction = compaction.memory_bytes_max(bytes.min(abi::COMPACT_MEMORY_BYTES_MAX));
+    }
+    compaction.now_ms = set("now_ms", now_ms)?;
+    Ok(compaction)
+}
+
+fn json(value: &impl Serialize) -> Result<Vec<u8>, Box<Failure>> {
+    // Writing JSON to memory cannot fail, because all keys of maps are text.
+    serde_json::to_vec(value)
+        .map_err(|_| Failure::new(Status::Io, "the answer cannot be written as JSON"))
 }
 
 fn retention(bytes_max: i64, age_max_ms: i64) -> Result<Retention, Box<Failure>> {

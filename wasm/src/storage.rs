@@ -10,7 +10,7 @@ use proglog::{Backend, Error, MemoryBackend, Result};
 /// Finds the files of a log by the name passed to `open`.
 pub trait Storage {
     /// Holds the files of a log.
-    type Backend: Backend;
+    type Backend: Backend + 'static;
 
     /// Returns the files of the log with this name. Unless `read_only`, creates them if they are missing.
     ///

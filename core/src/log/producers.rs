@@ -14,10 +14,11 @@ use std::{
 
 pub use self::sequencer::{LastBatches, Sequencer};
 use self::window::{WINDOW, first_in};
-use super::{Shared, append::Writer};
+use super::{Log, Shared, append::Writer};
 use crate::{
     AppendOptions, Backend, Durability, Error, Offset, Producer, ProducerLast, Record,
     error::BoxedError,
+    steps::{finish, pause},
 };
 
 /// The number of producers that are remembered: those that appended last.
@@ -256,6 +257,29 @@ pub(super) enum Admitted<'a, B: Backend> {
     Before(Range<Offset>),
 }
 
+impl<B: Backend> Log<B> {
+    /// Searches the log for its producers, which the first append of a producer would otherwise do. For a wasm module:
+    /// each poll is a step.
+    #[doc(hidden)]
+    pub async fn find_producers_in_steps(&self) -> Result<(), Error> {
+        let shared = &self.shared;
+        shared.check_writable()?;
+        let removals_if_unknown = || {
+            let mut writer = shared.writer()?;
+            Ok::<_, BoxedError>(writer.producers().is_none().then(|| writer.removals()))
+        };
+        if let Some(removals) = removals_if_unknown()? {
+            let found = shared.find_producers().await?;
+            let mut writer = shared.writer()?;
+            // An append between two steps may have found them first, and changed them since.
+            if writer.producers().is_none() {
+                writer.producers_are(found, removals);
+            }
+        }
+        Ok(())
+    }
+}
+
 impl<B: Backend> Shared<B> {
     /// Checks whether records may be appended. Records of a producer must not have been appended before, unless they
     /// are copied from another log, and the first record must get the expected offset.
@@ -311,7 +335,7 @@ impl<B: Backend> Shared<B> {
     ) -> Result<Option<ProducerLast>, BoxedError> {
         let id = Id::checked(id)?;
         if self.read_only {
-            return Ok(self.find_producers()?.last(id));
+            return Ok(finish(self.find_producers())?.last(id));
         }
         let mut writer = self.writer_with_producers()?;
         let last = writer.producers().and_then(|producers| producers.last(id));
@@ -323,11 +347,11 @@ impl<B: Backend> Shared<B> {
 
     /// Returns the offsets of each producer's last batch, lowest first. Searches the log if the producers are not known
     /// yet.
-    pub(super) fn last_batches(&self) -> Result<Vec<Range<Offset>>, BoxedError> {
+    pub(super) async fn last_batches(&self) -> Result<Vec<Range<Offset>>, BoxedError> {
         let known = self.writer()?.producers().map(|found| found.last_batches());
         match known {
             Some(last) => Ok(last),
-            None => Ok(self.find_producers()?.last_batches()),
+            None => Ok(self.find_producers().await?.last_batches()),
         }
     }
 
@@ -351,18 +375,19 @@ impl<B: Backend> Shared<B> {
             }
             let removals = writer.removals();
             drop(writer);
-            let found = self.find_producers()?;
+            let found = finish(self.find_producers())?;
             self.writer()?.producers_are(found, removals);
         }
     }
 
     /// Finds the last producers by reading the end of the log. Damaged records are skipped.
-    fn find_producers(&self) -> Result<Producers, BoxedError> {
+    async fn find_producers(&self) -> Result<Producers, BoxedError> {
         let next = self.segments.load().next_offset();
         let mut found = Finding::default();
         let mut at = self.window_start(next, WINDOW)?;
         let mut read_bytes = READ_BYTES;
         while at < next {
+            pause().await;
             if self.segments.load().bases().binary_search(&at).is_ok() {
                 // A batch never continues in the next segment, but can seem to if its last records were truncated.
                 found.end_batch();
@@ -548,7 +573,7 @@ mod tests {
                 files.insert(name, bytes);
             }
             let log = Log::open_on(files, options).unwrap();
-            let batches = log.shared.last_batches().unwrap();
+            let batches = finish(log.shared.last_batches()).unwrap();
             let is_in_order = batches.is_sorted_by(|a, b| a.start < a.end && a.end <= b.start);
             assert!(is_in_order, "{batches:?}");
             found += batches.len();

@@ -1,6 +1,6 @@
 //! Rewrites a sealed segment without some of its records.
 
-use std::io;
+use std::{io, mem};
 
 use bytes::Bytes;
 
@@ -18,6 +18,7 @@ use crate::{
     index::{ENTRY_BYTES, encode_entry, hole_in},
     recovery::leads,
     report::Damage,
+    steps::{Step, pause},
     storage::{Access, Backend, BackendFile, unreadable::read_around},
 };
 
@@ -26,6 +27,9 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// The disk begins to write a new file in parts of this size, while later ones are still copied.
 const BEGUN_BYTES: u64 = 1 << 20;
+
+/// WASI cannot begin such writes. There a new store is synced in parts of this size, so that no step waits for all of it.
+const SYNCED_BYTES: u64 = 8 << 20;
 
 /// Returns why a rewrite removes the record at an offset, or `None` if it stays. With a generic type, each caller would
 /// add a copy of the rewrite to the browser's module.
@@ -56,7 +60,7 @@ impl Rewritten {
     ///
     /// `damage` lists the damaged parts that a scan found. They are left out, and a gap replaces their offsets. Any
     /// other damage is an error.
-    pub(crate) fn write<B: Backend>(
+    pub(crate) async fn write<B: Backend>(
         backend: &B,
         segment: &SegmentFiles<B::File>,
         damage: &[Damage],
@@ -64,7 +68,7 @@ impl Rewritten {
     ) -> Result<Self, BoxedError> {
         let base = segment.base();
         let (store, index) = copies(base);
-        let written = (|| {
+        let written = async {
             let mut copy = Copy {
                 source: Source::new(segment),
                 out: SequentialWriter::new(backend, &store)?,
@@ -75,7 +79,7 @@ impl Rewritten {
                 entries: 0,
                 removed: Removed::default(),
             };
-            copy.copy(damage, goes)?;
+            copy.copy(damage, goes).await?;
             copy.out.finish()?;
             // Sync the store before the index: the index may only have entries of records that are on stable storage.
             copy.index.finish()?;
@@ -83,8 +87,8 @@ impl Rewritten {
             // the index may be the new one.
             sync_directory(backend)?;
             Ok(copy.removed)
-        })();
-        match written {
+        };
+        match written.await {
             Ok(removed) => Ok(Self { base, removed }),
             Err(e) => {
                 // Files that could not be removed are removed when the log is opened.
@@ -214,12 +218,24 @@ struct Copy<'a, F, G: BackendFile> {
 }
 
 impl<F: BackendFile, G: BackendFile> Copy<'_, F, G> {
-    fn copy(&mut self, damage: &[Damage], goes: &mut RecordFilter<'_>) -> Result<(), BoxedError> {
+    async fn copy(
+        &mut self,
+        damage: &[Damage],
+        goes: &mut RecordFilter<'_>,
+    ) -> Result<(), BoxedError> {
         let end = self.source.segment.store_bytes();
         self.removed.store_bytes_before = end;
         let mut damage = damage.iter().peekable();
+        let (mut step, mut counted, mut synced) = (Step::default(), 0, 0);
         while self.source.position < end {
             let position = self.source.position;
+            if step.is_full_after(position - mem::replace(&mut counted, position)) {
+                if cfg!(target_os = "wasi") && self.out.end() - synced >= SYNCED_BYTES {
+                    self.out.finish()?;
+                    synced = self.out.end();
+                }
+                pause().await;
+            }
             if let Some(stretch) = damage.next_if(|stretch| stretch.position == position) {
                 self.give_up(stretch)?;
                 continue;
@@ -448,7 +464,7 @@ impl<G: BackendFile> SequentialWriter<G> {
     }
 
     fn flush(&mut self) -> Result<(), BoxedError> {
-        let mut waiting = std::mem::take(&mut self.waiting);
+        let mut waiting = mem::take(&mut self.waiting);
         self.write(&waiting)?;
         waiting.clear();
         self.waiting = waiting;

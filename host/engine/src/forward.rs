@@ -15,7 +15,6 @@ macro_rules! forward {
             fn first_since(timestamp_ms: u64) -> proglog::Offset;
             fn retained_from(retention: &proglog::Retention, now_ms: Option<u64>) -> proglog::Offset;
             fn locate(offset: proglog::Offset) -> proglog::Location;
-            fn verify() -> proglog::Report;
             fn refresh() -> ();
         }}
     };
@@ -30,14 +29,21 @@ macro_rules! forward {
     };
     (changes to $via:path) => {
         $crate::forward! { to $via {
-            fn producer_last(id: &[u8]) -> Option<proglog::ProducerLast>;
             fn truncate_before(offset: proglog::Offset) -> ();
             fn truncate_after(offset: proglog::Offset) -> ();
             fn reset() -> ();
-            fn compact(compaction: &proglog::Compaction) -> proglog::Compacted;
-            fn redact(offset: proglog::Offset) -> bool;
             fn enforce_retention() -> ();
             fn enforce_retention_with(retention: &proglog::Retention, now_ms: Option<u64>) -> ();
+        }}
+    };
+    (long work to $read:path, $change:path) => {
+        $crate::forward! { to $read {
+            fn verify() -> proglog::Report;
+        }}
+        $crate::forward! { to $change {
+            fn producer_last(id: &[u8]) -> Option<proglog::ProducerLast>;
+            fn compact(compaction: &proglog::Compaction) -> proglog::Compacted;
+            fn redact(offset: proglog::Offset) -> bool;
         }}
     };
     (lifecycle) => {

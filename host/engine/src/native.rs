@@ -89,6 +89,7 @@ where
     forward!(reads to Self::query);
     forward!(summaries to Self::query);
     forward!(changes to Self::change);
+    forward!(long work to Self::query, Self::change);
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
         self.change(|log| log.append_frames(frames))

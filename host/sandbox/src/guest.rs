@@ -3,22 +3,26 @@
 //! The module is not trusted: everything it returns is checked before use.
 
 mod calls;
+mod steps;
 
 use std::{
     path::PathBuf,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use proglog::{
-    AgeClock, AppendOptions, Compacted, Compaction, Drafts, Durability, Frames, GapCause,
-    LeftAloneReason, Location, NewRecord, Offset, Options, ProducerLast, Record, Report, Retention,
-    SegmentSummary,
+    AgeClock, AppendOptions, Drafts, Durability, Frames, GapCause, Location, NewRecord, Offset,
+    Options, ProducerLast, Record, Report, Retention, SegmentSummary,
 };
 use proglog_wasm::abi::{self, Expected, Flags, Promise, Span};
 use wasmtime::{Memory, Store, StoreLimitsBuilder, Trap, UpdateDeadline};
 
 use self::calls::Exports;
+pub(super) use self::steps::Begun;
+#[cfg(test)]
+pub(super) use self::steps::compaction_scans;
 use super::{
     Limits,
     directory::GuestDir,
@@ -39,9 +43,6 @@ const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
 /// directory.
 const SCAN_BYTES_PER_SECOND_MIN: u64 = 10 << 20;
-
-/// The guest's memory limit is divided by this value to get the memory available for compaction keys.
-const COMPACT_MEMORY_PART: u64 = 4;
 
 /// The reason why a call failed.
 #[derive(Debug)]
@@ -98,6 +99,10 @@ pub(super) struct Guest {
     opened_at: Instant,
     /// Created when retention by age first needs it.
     age_clock: Option<AgeClock>,
+    /// Cloned by each unfinished work, which a later guest cannot continue.
+    identity: Arc<()>,
+    /// Whether the guest has searched the log for its producers since the last truncation.
+    pub(super) knows_producers: bool,
 }
 
 impl Guest {
@@ -160,6 +165,8 @@ impl Guest {
             buffered_end: None,
             opened_at: Instant::now(),
             age_clock: None,
+            identity: Arc::default(),
+            knows_producers: false,
         };
         let version = guest.call(|exports| &exports.abi_version, ())?;
         if version != abi::VERSION {
@@ -379,14 +386,14 @@ impl Guest {
     }
 
     pub(super) fn truncate_after(&mut self, offset: Offset) -> Result<()> {
-        self.buffered_end = None;
+        (self.buffered_end, self.knows_producers) = (None, false);
         // Clamp, after checking that the log has no records above `i64::MAX`.
         let at = i64::try_from(offset.0).or_else(|_| self.next_offset().map(|_| i64::MAX))?;
         self.done(|exports| &exports.truncate_after, (self.handle, at))
     }
 
     pub(super) fn reset(&mut self) -> Result<()> {
-        self.buffered_end = None;
+        (self.buffered_end, self.knows_producers) = (None, false);
         self.done(|exports| &exports.reset, self.handle)
     }
 
@@ -404,32 +411,6 @@ impl Guest {
         Ok(())
     }
 
-    pub(super) fn compact(&mut self, compaction: &Compaction) -> Result<Compacted> {
-        // Pass at least 1, because the guest reads 0 as "use the default".
-        let memory_bytes_max = compaction
-            .memory_bytes_max
-            .min(self.limits.memory_bytes_max / COMPACT_MEMORY_PART)
-            .max(1);
-        // Round up, so that tombstones are kept for at least the given time.
-        let kept_ms = compaction.tombstones_kept.as_nanos().div_ceil(1_000_000);
-        let params = (
-            self.handle,
-            i64::try_from(memory_bytes_max).unwrap_or(i64::MAX),
-            i64::try_from(kept_ms).unwrap_or(i64::MAX),
-            self.time_arg(compaction.now_ms),
-        );
-        let bytes = self.store.data().directory.bytes();
-        let scans = compaction_scans(bytes, memory_bytes_max);
-        let result = self.scans(scans, |exports| &exports.compact, params)?;
-        let mut compacted: Compacted = self.json(result)?;
-        for left_alone in &mut compacted.left_alone {
-            if let LeftAloneReason::Failed(message) = &mut left_alone.reason {
-                *message = self.with_real_path(message);
-            }
-        }
-        Ok(compacted)
-    }
-
     pub(super) fn enforce_retention_with(
         &mut self,
         retention: &Retention,
@@ -438,14 +419,6 @@ impl Guest {
         let params = self.retention_args(retention, now_ms);
         let result = self.scan(|exports| &exports.enforce_retention, params)?;
         self.nothing(result)
-    }
-
-    /// Erases a record. Returns whether a hard-linked copy of its file still contains the record.
-    pub(super) fn redact(&mut self, offset: Offset) -> Result<bool> {
-        let at = self.offset_arg(offset)?;
-        // Allow extra time: this rewrites a segment.
-        let result = self.scan(|exports| &exports.redact, (self.handle, at))?;
-        Ok(self.checked(result.into())? > 0)
     }
 
     pub(super) fn first_since(&mut self, timestamp_ms: u64) -> Result<Offset> {
@@ -561,11 +534,6 @@ impl Guest {
         self.json(result)
     }
 
-    pub(super) fn verify(&mut self) -> Result<Report> {
-        let result = self.scan(|exports| &exports.verify, self.handle)?;
-        self.json(result)
-    }
-
     pub(super) fn segments(&mut self) -> Result<Vec<SegmentSummary>> {
         let result = self.call(|exports| &exports.segments, self.handle)?;
         self.json(result)
@@ -575,15 +543,4 @@ impl Guest {
     pub(super) fn overwrite_memory(&mut self, byte: u8) {
         self.memory.data_mut(&mut self.store).fill(byte);
     }
-}
-
-/// Returns the maximum number of passes that a compaction makes over a log of `bytes` bytes. Each pass handles enough
-/// keys to fill at least half of `memory_bytes_max`. In memory, a key takes at most four times the combined size of its
-/// record and index entry.
-pub(super) fn compaction_scans(bytes: u64, memory_bytes_max: u64) -> u64 {
-    /// Memory that the smallest key needs, in bytes. One key always fits.
-    const KEY_BYTES_MIN: u64 = 128;
-    let parts = bytes.saturating_mul(8) / memory_bytes_max.max(KEY_BYTES_MIN);
-    // Add one pass for the final, partial set of keys, and two passes to read and write the surviving records.
-    parts + 3
 }

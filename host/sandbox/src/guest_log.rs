@@ -20,6 +20,7 @@ use super::{
     Limits, RESTARTS,
     directory::GuestDir,
     guest::{Fault, Guest},
+    long_work::Turns,
     module::GuestModule,
     store_reader::StoreReader,
     timer::SyncTimer,
@@ -45,10 +46,11 @@ pub(super) struct GuestLog {
 pub(super) struct Runner {
     /// `None` if the last guest broke and a replacement could not be started.
     pub(super) guest: Mutex<Option<Box<Guest>>>,
+    pub(super) turns: Turns,
     pub(super) directory: GuestDir,
     opener: GuestOpener,
     options: Options,
-    /// The growth of the guest's memory, as of its last call.
+    /// The growth of the guest's memory, as of its last call that was not made during long work.
     pub(super) memory_bytes: AtomicU64,
     /// The error that poisoned the guest's log.
     pub(super) poison: OnceLock<Error>,
@@ -73,6 +75,7 @@ impl Opener for GuestOpener {
         }
         let runner = Arc::new(Runner {
             guest: Mutex::default(),
+            turns: Turns::default(),
             directory: GuestDir::open(&self.directory, mode)?,
             opener: self.clone(),
             options: options.clone(),
@@ -142,6 +145,9 @@ impl OpenLog for GuestLog {
     });
 
     fn append(&self, records: &[NewRecord<'_>], how: AppendOptions) -> Result<Range<Offset>> {
+        if records.first().is_some_and(|it| it.producer.is_some()) {
+            self.runner.find_producers()?;
+        }
         let first = self.extend(|guest| guest.append_batch(records, how))?;
         if !records.is_empty() {
             self.sync_later(how.durability.unwrap_or(self.runner.options.durability));
@@ -182,8 +188,8 @@ impl OpenLog for GuestLog {
 
 impl Runner {
     /// Calls the guest, and replaces it if it breaks.
-    fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        let mut slot = lock(&self.guest);
+    pub(super) fn call<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+        let mut slot = self.turns.lock(&self.guest);
         // Empty the slot during the call, so that a panic discards the guest.
         let mut guest = self.take_or_start(&mut slot)?;
         let result = match call(&mut guest) {
@@ -198,13 +204,16 @@ impl Runner {
                 return Err(Error::new(ErrorKind::Trapped, message));
             }
         };
-        self.memory_bytes.store(guest.grown_bytes(), Relaxed);
+        // A server would close other logs in vain to make up for the memory of long work.
+        if !guest.has_work() {
+            self.memory_bytes.store(guest.grown_bytes(), Relaxed);
+        }
         *slot = Some(guest);
         result
     }
 
     /// Runs a call that may poison the log. If the log becomes poisoned, stores the error in `poison`.
-    fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
+    pub(super) fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         self.call(|guest| {
             let result = call(guest);
             if let Err(Fault::Refused(error)) = &result

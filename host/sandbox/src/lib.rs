@@ -5,6 +5,7 @@ mod files;
 mod guest;
 mod guest_log;
 mod guest_stderr;
+mod long_work;
 #[allow(
     unsafe_code,
     reason = "wasmtime cannot know that machine code is its compiler's"
@@ -39,7 +40,7 @@ use proglog_engine::{
 
 use self::{
     guest::{Fault, Guest},
-    guest_log::{GuestLog, GuestOpener},
+    guest_log::{GuestLog, GuestOpener, Runner},
     module::GuestModule,
     scan::WasmScan,
     subscription::WasmSubscription,
@@ -52,7 +53,8 @@ pub static RESTARTS: AtomicU64 = AtomicU64::new(0);
 /// A log that runs in a sandbox: a wasm module that can access the log's directory and nothing else. It has no clock,
 /// no environment and no network, and its memory and time are limited.
 ///
-/// It is `Send` and `Sync`; calls run one at a time. A module that traps, returns invalid data or exceeds its time is
+/// It is `Send` and `Sync`. Calls run one at a time, but a writable log compacts, redacts, verifies and searches for
+/// producers in steps, and lets other calls in between. A module that traps, returns invalid data or exceeds its time is
 /// discarded, and the log is opened again in a new one. The interrupted call fails with [`ErrorKind::Trapped`]. Opening
 /// or reopening a log takes milliseconds.
 ///
@@ -161,6 +163,14 @@ impl WasmLog {
     fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         self.inner.change(|log| log.change(call))
     }
+
+    fn work<T>(&self, work: impl FnOnce(&Runner) -> Result<T>) -> Result<T> {
+        work(&self.inner.log()?.runner)
+    }
+
+    fn changing_work<T>(&self, work: impl FnOnce(&Runner) -> Result<T>) -> Result<T> {
+        self.inner.change(|log| work(&log.runner))
+    }
 }
 
 impl Engine for WasmLog {
@@ -168,6 +178,7 @@ impl Engine for WasmLog {
     forward!(reads to Self::call);
     forward!(summaries to Self::call);
     forward!(changes to Self::change);
+    forward!(long work to Self::work, Self::changing_work);
 
     fn append_frames(&self, frames: Frames) -> Result<()> {
         self.inner

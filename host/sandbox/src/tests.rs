@@ -29,6 +29,7 @@ macro_rules! guest {
 }
 
 mod damage;
+mod long_work;
 mod maintenance;
 mod outages;
 mod skipping;

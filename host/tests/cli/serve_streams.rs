@@ -4,6 +4,7 @@
 use std::{
     fs,
     process::{Command, Stdio},
+    thread,
 };
 
 use rustix::process::Signal;
@@ -12,7 +13,7 @@ use ureq::http::Method;
 
 use crate::{
     program::on_both_engines,
-    served::{JSON, Served},
+    served::{JSON, Served, Site},
 };
 
 on_both_engines!(
@@ -20,6 +21,7 @@ on_both_engines!(
     directories_of_others_are_left_alone,
     a_file_in_the_place_of_the_streams_keeps_no_server_from_starting,
     a_page_that_a_user_appended_runs_no_script,
+    requests_are_answered_during_a_compaction,
 );
 
 fn what_was_acknowledged_survives_a_killed_server(engine: &str) {
@@ -154,5 +156,34 @@ fn more_streams_are_used_than_the_process_can_have_open() {
             served.ask(Method::GET, &name.to_string(), &[], "").0.body(),
             "[1]"
         );
+    }
+}
+
+fn requests_are_answered_during_a_compaction(engine: &str) {
+    let site = Site::new(engine, &["--segment-bytes-max", "8K"]);
+    site.create("a", &[], "");
+    let record = r#"{"key":"aw==","value":"MQ=="}"#;
+    for (name, directory) in [("/a", site.file("a", "")), ("", site.dir.clone())] {
+        let append = |count| {
+            let path = format!("POST /v1/records{name}?durability=written");
+            site.ok(&path, &vec![record; count].join("\n"))
+        };
+        let (first, last) = (directory.join("0.store"), directory.join("24500.store"));
+        (0..51).for_each(|_| drop(append(500)));
+        let is_compacted = |store| fs::metadata(store).unwrap().len() < 1000;
+        let is_answered = thread::scope(|scope| {
+            let compaction = scope.spawn(|| site.ok(&format!("POST /v1/compact{name}"), ""));
+            while !is_compacted(&first) && !compaction.is_finished() {
+                thread::yield_now();
+            }
+            append(1);
+            let read = format!("GET /v1/records{name}?from=25500");
+            let lines = [("accept", "application/x-ndjson")];
+            assert_eq!(site.send(&read, &lines, "").status(), 200);
+            site.ok("GET /healthz", "");
+            site.ok("GET /metrics", "");
+            !is_compacted(&last)
+        });
+        assert!(is_answered && is_compacted(&last), "{name}");
     }
 }

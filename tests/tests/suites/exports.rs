@@ -15,6 +15,7 @@ const FUNCTIONS: &str = "
     append_frames(i32, i32, i32) -> i32
     append_verbatim(i32, i32, i32, i32) -> i32
     apply_gaps(i32, i32, i32) -> i64
+    begin(i32, i32, i64, i64, i64) -> i32
     close(i32) -> i32
     compact(i32, i64, i64, i64) -> i64
     dealloc(i32, i32) -> i32
@@ -37,6 +38,7 @@ const FUNCTIONS: &str = "
     retained_from(i32, i64, i64, i64) -> i64
     segments(i32) -> i64
     skip_to(i32, i64, i32) -> i32
+    step(i32, i32) -> i64
     sync(i32) -> i32
     truncate_after(i32, i64) -> i32
     truncate_before(i32, i64) -> i32

@@ -601,3 +601,35 @@ fn options_are_checked_before_a_directory_is_made() {
         assert!(!path.exists());
     }
 }
+
+#[test]
+fn work_in_steps_excludes_a_second_rewrite_and_ends_with_its_log() {
+    let (compact, redact) = (abi::Work::Compact as i32, abi::Work::Redact as i32);
+    let (mut session, handle) = memory();
+    for _ in 0..3 {
+        session
+            .append(handle, Input::Bytes(b"x"), 0, 0, -1)
+            .unwrap();
+    }
+    let refused = Status::InvalidArgument;
+    assert_eq!(status(session.step(handle, redact)), refused);
+    assert_eq!(status(session.begin(handle, 4, [0; 3])), refused);
+    session.begin(handle, redact, [1, 0, 0]).unwrap();
+    assert_eq!(session.step(handle, redact).unwrap(), b"");
+    assert_eq!(status(session.begin(handle, redact, [0; 3])), refused);
+    assert_eq!(status(session.begin(handle, compact, [0; 3])), refused);
+    assert_eq!(status(session.compact(handle, 0, 0, 0)), refused);
+    assert_eq!(status(session.redact(handle, 0)), refused);
+    assert_eq!(
+        status(session.apply_gaps(handle, Input::Bytes(b""))),
+        refused
+    );
+    assert_eq!(session.append(handle, Input::Bytes(b"y"), 0, 0, -1), Ok(3));
+    assert_eq!(session.step(handle, redact).unwrap(), b"false");
+    assert_eq!(status(session.read(handle, 1)), Status::Gap);
+    session.begin(handle, redact, [1, 0, 0]).unwrap();
+    assert_eq!(status(session.step(handle, redact)), Status::Gap);
+    session.begin(handle, redact, [2, 0, 0]).unwrap();
+    assert_eq!(session.step(handle, redact).unwrap(), b"");
+    session.close(handle).unwrap();
+}

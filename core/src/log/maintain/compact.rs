@@ -13,7 +13,11 @@ use serde::{Deserialize, Serialize};
 #[cfg(doc)]
 use crate::NewRecord;
 use crate::log::{Log, segment_list::SegmentEntry};
-use crate::{Backend, Error, GapCause, Offset, Record, Result, error::BoxedError};
+use crate::{
+    Backend, Error, GapCause, Offset, Record, Result,
+    error::BoxedError,
+    steps::{Step, finish, pause},
+};
 
 /// Settings for [`Log::compact`].
 ///
@@ -179,6 +183,13 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
+        finish(self.compact_in_steps(compaction))
+    }
+
+    /// [`Log::compact`] for a wasm module: each poll is a step. Between steps, the thread must not compact or redact.
+    #[doc(hidden)]
+    #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
+    pub async fn compact_in_steps(&self, compaction: &Compaction) -> Result<Compacted> {
         let shared = &self.shared;
         shared.check_writable()?;
         // Only one thread at a time rewrites segments.
@@ -188,7 +199,7 @@ impl<B: Backend> Log<B> {
             .unwrap_or_else(PoisonError::into_inner);
         // Find each producer's last records before the sync, so that the sync makes them durable. Only then may the
         // producer's earlier records be removed.
-        let kept = Kept(shared.last_batches()?);
+        let kept = Kept(shared.last_batches().await?);
         let end = self.next_offset();
         // A later record must be durable before the records that it makes obsolete are removed.
         shared.sync()?;
@@ -199,12 +210,13 @@ impl<B: Backend> Log<B> {
             entry.next.is_some() && !shared.commit.is_unsealed(entry.base)
         });
         let mut marks = Marks::of(sealed);
-        self.mark_obsolete(compaction, end, &kept, &mut marks)?;
-        Ok(self.rewrite_marked(marks)?)
+        self.mark_obsolete(compaction, end, &kept, &mut marks)
+            .await?;
+        Ok(self.rewrite_marked(marks).await?)
     }
 
     /// Marks the records to remove. Reads the log once for each part of the keys that fits into memory.
-    fn mark_obsolete(
+    async fn mark_obsolete(
         &self,
         compaction: &Compaction,
         end: Offset,
@@ -215,11 +227,12 @@ impl<B: Backend> Log<B> {
             .now_ms
             .or_else(|| self.shared.options.clock.now_ms());
         let hasher = RandomState::new();
-        let mut parts = vec![Part::default()];
+        let (mut parts, mut step) = (vec![Part::default()], Step::default());
         while let Some(part) = parts.pop() {
             let mut keys = Keys::new(part, compaction.memory_bytes_max, &hasher, kept);
             let mut records = self.scan(..end);
             while let Some(record) = records.next_borrowed() {
+                let bytes = record.as_ref().map_or(0, |it| it.frame().len());
                 match record {
                     Ok(record) => {
                         let obsolete = keys.take(&record, &mut parts);
@@ -234,18 +247,24 @@ impl<B: Backend> Log<B> {
                     }
                     Err(e) => return Err(e.into()),
                 }
+                if step.is_full_after(bytes as u64) {
+                    pause().await;
+                }
             }
             for latest in keys.latest.into_values() {
                 let goes = latest.is_tombstone_to_go(compaction.tombstones_kept, now_ms);
                 if goes && !kept.has(latest.offset) {
                     marks.tombstone(latest.offset);
                 }
+                if step.is_full_after(0) {
+                    pause().await;
+                }
             }
         }
         Ok(())
     }
 
-    fn rewrite_marked(&self, marks: Marks<B>) -> Result<Compacted, BoxedError> {
+    async fn rewrite_marked(&self, marks: Marks<B>) -> Result<Compacted, BoxedError> {
         let mut compacted = Compacted::default();
         let segments = marks.segments.iter();
         let bases: Vec<Offset> = segments.map(|segment| segment.entry.base).collect();
@@ -266,7 +285,7 @@ impl<B: Backend> Log<B> {
             } else if !has_any {
                 continue;
             } else {
-                match self.shared.rewrite(&segment.entry, &[], &mut goes) {
+                match self.shared.rewrite(&segment.entry, &[], &mut goes).await {
                     Ok(Some(removed)) => {
                         compacted.records_removed += removed.records;
                         compacted.bytes_removed += removed.record_bytes;

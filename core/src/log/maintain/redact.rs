@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use crate::log::{Log, segment_list::SegmentEntry};
 use crate::{
     Access, Backend, BackendFile, Error, Gap, GapCause, Offset, Result, error::BoxedError,
-    segment::store_name,
+    segment::store_name, steps::finish,
 };
 
 impl<B: Backend> Log<B> {
@@ -37,6 +37,13 @@ impl<B: Backend> Log<B> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn redact(&self, offset: Offset) -> Result<bool> {
+        finish(self.redact_in_steps(offset))
+    }
+
+    /// [`Log::redact`] for a wasm module: each poll is a step. Between steps, the thread must not compact or redact.
+    #[doc(hidden)]
+    #[expect(clippy::await_holding_lock, reason = "only rewrites need that lock")]
+    pub async fn redact_in_steps(&self, offset: Offset) -> Result<bool> {
         let shared = &self.shared;
         shared.check_writable()?;
         // Only one thread at a time rewrites segments.
@@ -53,9 +60,8 @@ impl<B: Backend> Log<B> {
             .and_then(|store| store.is_shared())
             .map_err(|e| Error::io("open", name, e))?;
         // If another thread has truncated the record in the meantime, it is gone as well.
-        shared.rewrite(&entry, &[], &mut |other| {
-            (other == offset).then_some(GapCause::Redacted)
-        })?;
+        let mut goes = |other| (other == offset).then_some(GapCause::Redacted);
+        shared.rewrite(&entry, &[], &mut goes).await?;
         Ok(is_shared)
     }
 
@@ -106,7 +112,8 @@ impl<B: Backend> Log<B> {
                         let gap = gap_from(other).filter(|gap| gap.first <= other && other < end);
                         gap.map(|gap| gap.cause)
                     });
-                    removed += (shared.rewrite(&entry, &[], &mut goes)?).map_or(0, |it| it.records);
+                    let rewritten = finish(shared.rewrite(&entry, &[], &mut goes))?;
+                    removed += rewritten.map_or(0, |it| it.records);
                     entry.next.unwrap_or(end)
                 }
             };

@@ -16,6 +16,7 @@ use crate::{
     error::BoxedError,
     recovery::GAP_ENTRIES_MAX,
     segment::{Place, Rewritten, Segment, damaged_name, make_of_gap, set_aside, sync_directory},
+    steps::finish,
 };
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 use crate::{FileAccess, FsBackend};
@@ -401,7 +402,12 @@ impl<'a, B: Backend> Repairing<'a, B> {
                 stretch.last = stretch.last.min(Offset(next.0 - 1));
             }
             let segment = opened.segment.reader();
-            let written = Rewritten::write(self.backend, segment, &damage, &mut |_| None)?;
+            let written = finish(Rewritten::write(
+                self.backend,
+                segment,
+                &damage,
+                &mut |_| None,
+            ))?;
             written.put_index_in_place(self.backend)?;
             written.put_store_in_place(self.backend)?;
         } else if !matches!(found.index, IndexState::Sound) {

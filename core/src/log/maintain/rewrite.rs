@@ -7,6 +7,7 @@ use crate::{
     Backend, Damage, Error,
     error::BoxedError,
     segment::{RecordFilter, Removed, Rewritten},
+    steps::pause,
 };
 
 impl<B: Backend> Shared<B> {
@@ -16,21 +17,23 @@ impl<B: Backend> Shared<B> {
     ///
     /// Appends and reads continue while the new files are written. Syncs wait only while the new files replace the old
     /// ones. The caller holds the `compacting` lock, so that no other thread rewrites segments.
-    pub(in crate::log) fn rewrite(
+    pub(in crate::log) async fn rewrite(
         &self,
         entry: &Arc<SegmentEntry<B>>,
         damage: &[Damage],
         goes: &mut RecordFilter<'_>,
     ) -> Result<Option<Removed>, BoxedError> {
-        let written = self
-            .open_segment(entry, false)
-            .and_then(|segment| Rewritten::write(&self.backend, &segment, damage, goes));
+        let written = match self.open_segment(entry, false) {
+            Ok(segment) => Rewritten::write(&self.backend, &segment, damage, goes).await,
+            Err(e) => Err(e),
+        };
         let written = match written {
             // A truncation may have removed the segment's files.
             Err(_) if !self.segments.load().has(entry) => return Ok(None),
             written => written?,
         };
         let removed = written.removed;
+        pause().await;
         // Only the leader may truncate, seal or verify segments. So no one else may lead while the files are replaced.
         let _leading = self.lead();
         let may = self

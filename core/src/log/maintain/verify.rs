@@ -11,6 +11,7 @@ use crate::{
     Backend, Offset, Report, Result, SegmentReport,
     error::BoxedError,
     segment::{Place, Segment},
+    steps::{finish, pause},
 };
 
 impl<B: Backend> Log<B> {
@@ -24,7 +25,13 @@ impl<B: Backend> Log<B> {
     ///
     /// [`Error::Io`](crate::Error::Io) when a file cannot be read. Damage is in the report.
     pub fn verify(&self) -> Result<Report> {
-        Ok(self.shared.verify(&mut OneByOne, &mut |_| {})?)
+        finish(self.verify_in_steps())
+    }
+
+    /// [`Log::verify`] for a wasm module: each poll is a step, which checks one segment unless the log is read-only.
+    #[doc(hidden)]
+    pub async fn verify_in_steps(&self) -> Result<Report> {
+        Ok(self.shared.verify(&mut OneByOne, &mut |_| {}).await?)
     }
 }
 
@@ -65,12 +72,11 @@ where
         mut seen: impl FnMut(&SegmentReport),
     ) -> Result<Report> {
         match threads_max.get() {
-            1 => Ok(self.shared.verify(&mut OneByOne, &mut seen)?),
+            1 => Ok(finish(self.shared.verify(&mut OneByOne, &mut seen))?),
             threads_max => {
                 let log = self;
-                Ok(self
-                    .shared
-                    .verify(&mut AtOnce { log, threads_max }, &mut seen)?)
+                let mut eyes = AtOnce { log, threads_max };
+                Ok(finish(self.shared.verify(&mut eyes, &mut seen))?)
             }
         }
     }
@@ -210,7 +216,7 @@ impl<B: Backend> Log<B> {
 }
 
 impl<B: Backend> Shared<B> {
-    fn verify(
+    async fn verify(
         &self,
         eyes: &mut dyn SegmentChecker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
@@ -218,7 +224,7 @@ impl<B: Backend> Shared<B> {
         if self.read_only {
             self.verify_beside_writer(eyes, seen)
         } else {
-            self.verify_ours(eyes, seen)
+            self.verify_ours(eyes, seen).await
         }
     }
 
@@ -227,7 +233,7 @@ impl<B: Backend> Shared<B> {
     }
 
     /// Checks every segment of a log that was opened for writing.
-    fn verify_ours(
+    async fn verify_ours(
         &self,
         eyes: &mut dyn SegmentChecker<B>,
         seen: &mut dyn FnMut(&SegmentReport),
@@ -244,9 +250,11 @@ impl<B: Backend> Shared<B> {
         for some in sealed.chunks(eyes.at_once()) {
             // Only the leader may seal segments, which shortens their files. So no one else may lead while they are
             // checked.
-            let _leading = self.lead();
+            let leading = self.lead();
             let some: Vec<Looked> = some.iter().map(|entry| to_look_at(entry)).collect();
             eyes.look(self, &some, &mut |_, found| take(found))?;
+            drop(leading);
+            pause().await;
         }
         let _leading = self.lead();
         // Stop appends and write the buffered records to the file. Otherwise the segment could end within a record or a

@@ -20,6 +20,7 @@ where
     forward!(reads to fallible);
     forward!(summaries to infallible);
     forward!(changes to fallible);
+    forward!(long work to fallible, fallible);
     forward!(to fallible {
         fn append_frames(frames: Frames) -> ();
         fn skip_to_because(next: Offset, cause: GapCause) -> ();

@@ -114,7 +114,7 @@ impl Guest {
     }
 
     /// Replaces [`GUEST_PATH`] in a message with the directory's path on the host.
-    pub(super) fn with_real_path(&self, message: &str) -> String {
+    pub(crate) fn with_real_path(&self, message: &str) -> String {
         message.replace(GUEST_PATH, &self.directory.display().to_string())
     }
 
@@ -242,10 +242,10 @@ exports! {
     truncate_after: (i32, i64) => i32,
     reset: i32 => i32,
     skip_to: (i32, i64, i32) => i32,
-    compact: (i32, i64, i64, i64) => i64,
+    begin: (i32, i32, i64, i64, i64) => i32,
+    step: (i32, i32) => i64,
     enforce_retention: (i32, i64, i64, i64) => i32,
     retained_from: (i32, i64, i64, i64) => i64,
-    redact: (i32, i64) => i32,
     first_since: (i32, i64) => i64,
     sync: i32 => i32,
     refresh: i32 => i32,
@@ -255,7 +255,6 @@ exports! {
     durable_offset: i32 => i64,
     locate: (i32, i64) => i64,
     recovery_report: i32 => i64,
-    verify: i32 => i64,
     segments: i32 => i64,
     last_error: () => i64,
     last_conflict: () => i64,

@@ -21,11 +21,14 @@
   (data (i32.const 192) "\a0\00\00\00\13\00\00\00")
   ;; 208: the name of a file.
   (data (i32.const 208) "hoarded")
+  ;; 240: the result of a search for producers.
+  (data (i32.const 240) "null")
 
   ;; What last_error gives.
   (global $message (mut i64) (i64.const 0x13_00000000))
   ;; How often the guest was opened is in no one's memory: each is a new instance.
   (global $calls (mut i64) (i64.const 0))
+  (global $tombstones_kept_ms (mut i64) (i64.const 0))
 
   (func $packed (param $ptr i64) (param $len i64) (result i64)
     (i64.or (i64.shl (local.get $len) (i64.const 32)) (local.get $ptr)))
@@ -96,12 +99,17 @@
   (func (export "truncate_after") (param i32 i64) (result i32) (i32.const -2147483648))
   (func (export "skip_to") (param i32 i64 i32) (result i32) (i32.const 5))
   (func (export "reset") (param i32) (result i32) (i32.const 0))
-  ;; Where tombstones are not kept it does not return; else it gives JSON of something else.
-  (func (export "compact") (param i32 i64) (param $tombstones_kept_ms i64) (param i64) (result i64)
-    (if (i64.eqz (local.get $tombstones_kept_ms)) (then (call $for_ever)))
+  (func (export "begin") (param i32 i32 i64) (param $tombstones_kept_ms i64) (param i64) (result i32)
+    (global.set $tombstones_kept_ms (local.get $tombstones_kept_ms))
+    (i32.const 0))
+  ;; It finds its producers. A verification has steps without end. Where tombstones are not kept, a step does not return;
+  ;; else it gives JSON of something else.
+  (func (export "step") (param i32) (param $work i32) (result i64)
+    (if (i32.eq (local.get $work) (i32.const 3)) (then (return (call $packed (i64.const 240) (i64.const 4)))))
+    (if (i32.eq (local.get $work) (i32.const 2)) (then (return (i64.const 0))))
+    (if (i64.eqz (global.get $tombstones_kept_ms)) (then (call $for_ever)))
     (call $packed (i64.const 128) (i64.const 14)))
   (func (export "enforce_retention") (param i32 i64 i64 i64) (result i32) (i32.const 5))
-  (func (export "redact") (param i32 i64) (result i32) (i32.const 0))
   (func (export "append_verbatim") (param i32 i32 i32 i32) (result i32) (i32.const 0))
   (func (export "append_frames") (param i32 i32 i32) (result i32) (i32.const 0))
   (func (export "first_since") (param i32 i64) (result i64) (i64.const 0))
@@ -127,6 +135,5 @@
     (local.get $opened))
   (func (export "locate") (param i32 i64) (result i64) (call $packed (i64.const 64) (i64.const 15)))
   (func (export "recovery_report") (param i32) (result i64) (call $packed (i64.const 128) (i64.const 14)))
-  (func (export "verify") (param i32) (result i64) (call $for_ever) (i64.const 0))
   (func (export "segments") (param i32) (result i64) (call $packed (i64.const 0) (i64.const 0)))
   (func (export "last_error") (result i64) (global.get $message)))

@@ -1,0 +1,47 @@
+//! Lets long work run in steps, so that a wasm module, which has one thread, can take other calls in between.
+//!
+//! Such work is an `async` function, and each poll of its future is a step. It waits for nothing, so it needs neither a
+//! runtime nor a waker. Between two steps it holds no lock that a read or an append needs.
+
+use std::{
+    future::poll_fn,
+    mem,
+    pin::pin,
+    task::{Context, Poll, Waker},
+};
+
+/// How many bytes of records a step reads or copies.
+const STEP_BYTES: u64 = 256 << 10;
+/// A record counts as this many bytes more than it has, because small records take time too.
+const RECORD_BYTES: u64 = 128;
+
+/// Runs all steps of some work.
+pub(crate) fn finish<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        if let Poll::Ready(result) = work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return result;
+        }
+    }
+}
+
+/// Ends a step.
+pub(crate) fn pause() -> impl Future<Output = ()> {
+    let mut has_paused = false;
+    poll_fn(move |_| match mem::replace(&mut has_paused, true) {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+}
+
+/// The bytes that the running step has handled.
+#[derive(Default)]
+pub(crate) struct Step(u64);
+
+impl Step {
+    /// Counts a record. Returns whether the step should end, and then begins to count the next one.
+    pub(crate) fn is_full_after(&mut self, record_bytes: u64) -> bool {
+        self.0 += record_bytes + RECORD_BYTES;
+        self.0 >= STEP_BYTES && mem::take(&mut self.0) > 0
+    }
+}

@@ -1,0 +1,118 @@
+//! Runs a guest's long work in steps, and lets waiting calls in between.
+
+use std::{
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::{Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report};
+use proglog_engine::lock;
+use serde::de::DeserializeOwned;
+
+use super::{
+    guest::{Begun, Fault, Guest},
+    guest_log::Runner,
+};
+use crate::{Mode, Result};
+
+/// How long work goes on before it lets waiting calls in, so that it advances in a busy log too.
+const SLICE: Duration = Duration::from_millis(1);
+/// How often work checks whether those calls have begun.
+const POLL_EVERY: Duration = Duration::from_micros(100);
+
+/// Decides whose turn it is to call the guest. Take the mutexes before [`Runner::guest`].
+#[derive(Default)]
+pub(super) struct Turns {
+    /// Held during a compaction or a redaction.
+    rewriting: Mutex<()>,
+    verifying: Mutex<()>,
+    finding_producers: Mutex<()>,
+    /// How many calls have had to wait for the guest, and how many of them have got it.
+    arrived: AtomicU64,
+    admitted: AtomicU64,
+}
+
+impl Turns {
+    /// Locks the guest. A mutex is not fair, so a call that has to wait is counted.
+    pub(super) fn lock<'a, T>(&self, guest: &'a Mutex<T>) -> MutexGuard<'a, T> {
+        guest.try_lock().unwrap_or_else(|poisoned_or_busy| {
+            drop(poisoned_or_busy);
+            self.arrived.fetch_add(1, SeqCst);
+            let guest = lock(guest);
+            self.admitted.fetch_add(1, SeqCst);
+            guest
+        })
+    }
+
+    /// Waits until as many calls have got the guest as are waiting now. Returns whether there were any.
+    fn give_way(&self) -> bool {
+        let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);
+        while self.admitted.load(SeqCst) < arrived {
+            thread::sleep(POLL_EVERY);
+            has_waited = true;
+        }
+        has_waited
+    }
+}
+
+impl Runner {
+    pub(super) fn compact(&self, compaction: &Compaction) -> Result<Compacted> {
+        let _alone = lock(&self.turns.rewriting);
+        let mut compacted: Compacted = self.run(|guest| guest.begin_compaction(compaction))?;
+        for left_alone in &mut compacted.left_alone {
+            if let LeftAloneReason::Failed(message) = &mut left_alone.reason {
+                *message = self.call(|guest| Ok(guest.with_real_path(message)))?;
+            }
+        }
+        Ok(compacted)
+    }
+
+    /// Erases a record. Returns whether a hard-linked copy of its file still contains the record.
+    pub(super) fn redact(&self, offset: Offset) -> Result<bool> {
+        let _alone = lock(&self.turns.rewriting);
+        self.run(|guest| guest.begin_redaction(offset))
+    }
+
+    pub(super) fn verify(&self) -> Result<Report> {
+        let _alone = lock(&self.turns.verifying);
+        self.run(Guest::begin_verification)
+    }
+
+    pub(super) fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
+        self.find_producers()?;
+        self.change(|guest| guest.producer_last(id))
+    }
+
+    /// Has the guest search the log for its producers, unless it knows them. A read-only log does not keep them.
+    pub(super) fn find_producers(&self) -> Result<()> {
+        if self.directory.mode() == Mode::Read || self.call(|guest| Ok(guest.knows_producers))? {
+            return Ok(());
+        }
+        let _alone = lock(&self.turns.finding_producers);
+        self.run(Guest::begin_finding_producers)
+    }
+
+    fn run<T: DeserializeOwned>(
+        &self,
+        begin: impl FnOnce(&mut Guest) -> Result<Begun, Fault>,
+    ) -> Result<T> {
+        let (mut begun, mut slice) = (self.call(begin)?, Instant::now());
+        loop {
+            let step = |guest: &mut Guest| guest.step(&mut begun);
+            let result = match self.directory.mode() {
+                Mode::Read => self.call(step)?,
+                Mode::Write => self.change(step)?,
+            };
+            if let Some(result) = result {
+                return Ok(result);
+            }
+            if slice.elapsed() >= SLICE && self.turns.give_way() {
+                slice = Instant::now();
+            }
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Long work lets other calls in between its steps.
+
+use std::thread;
+
+use super::*;
+
+const RECORDS: u64 = 60_000;
+
+/// Opens a log in which each key has two records.
+fn table(directory: &Path, segment_bytes_max: u64) -> WasmLog {
+    let options = Options::new()
+        .segment_bytes_max(segment_bytes_max)
+        .durability(Durability::Written);
+    let log = Log::open(directory, options.clone()).unwrap();
+    let keys = Vec::from_iter((0..RECORDS).map(|n| (n % (RECORDS / 2)).to_string()));
+    for keys in keys.chunks(1000) {
+        log.append_batch(keys.iter().map(|key| NewRecord::new(&[7; 100]).key(key)))
+            .unwrap();
+    }
+    log.close().unwrap();
+    WasmLog::open(directory, Mode::Write, options).unwrap()
+}
+
+/// Runs `work`, and calls `between` once while the guest has begun it. Returns `None` if that moment was missed.
+fn interrupted<T: Send>(
+    log: &WasmLog,
+    work: impl FnOnce() -> T + Send,
+    between: impl FnOnce(&mut Guest) -> Result<(), Fault>,
+) -> Option<T> {
+    thread::scope(|scope| {
+        let (work, mut between) = (scope.spawn(work), Some(between));
+        let before = log.bytes_read();
+        while between.is_some() && !work.is_finished() {
+            let _ = log.call(|guest| {
+                let has_begun = guest.has_work() && log.bytes_read() > before;
+                between
+                    .take_if(|_| has_begun)
+                    .map_or(Ok(()), |it| it(guest))
+            });
+        }
+        Some(work.join().unwrap()).filter(|_| between.is_none())
+    })
+}
+
+#[test]
+fn appends_and_reads_go_on_during_long_work() {
+    type Work = fn(&WasmLog);
+    let works: [(u64, Work); 5] = [
+        (1 << 20, |log| {
+            assert!(log.compact(&Compaction::new()).unwrap().records_removed >= RECORDS / 2);
+        }),
+        (1 << 30, |log| assert_eq!(log.redact(Offset(5)), Ok(false))),
+        (1 << 18, |log| assert!(log.verify().unwrap().is_sound())),
+        (1 << 30, |log| assert_eq!(log.producer_last(b"p"), Ok(None))),
+        (1 << 30, |log| {
+            log.append_batch(&[NewRecord::new("x").producer("p", 1)])
+                .unwrap();
+        }),
+    ];
+    for (number, (segment_bytes_max, work)) in works.into_iter().enumerate() {
+        // A busy machine may run no other thread until the work has ended.
+        let was_interrupted = (0..10).any(|_| {
+            let directory = directory();
+            let log = table(directory.path(), segment_bytes_max);
+            let between = |guest: &mut Guest| {
+                let offset =
+                    guest.append_batch(&[NewRecord::new("between")], Durability::Synced.into());
+                assert_eq!(offset.unwrap(), Offset(RECORDS));
+                assert_eq!(guest.read(Offset(RECORDS - 1)).unwrap().value(), [7; 100]);
+                Ok(())
+            };
+            interrupted(&log, || work(&log), between).is_some_and(|()| {
+                assert_eq!(log.read(Offset(RECORDS)).unwrap().value(), b"between");
+                assert!(log.verify().unwrap().is_sound());
+                true
+            })
+        });
+        assert!(was_interrupted, "work {number}");
+    }
+}
+
+#[test]
+fn a_compaction_whose_guest_is_discarded_fails_and_can_be_repeated() {
+    let was_interrupted = (0..10).any(|_| {
+        let directory = directory();
+        let log = table(directory.path(), 1 << 20);
+        let compact = || log.compact(&Compaction::new());
+        let trap = |_: &mut Guest| Err(Fault::Broken("it trapped".to_owned()));
+        interrupted(&log, compact, trap).is_some_and(|compacted| {
+            assert_eq!(compacted.unwrap_err().kind(), ErrorKind::Trapped);
+            compact().unwrap();
+            assert_eq!(log.verify().unwrap().records(), RECORDS / 2);
+            true
+        })
+    });
+    assert!(was_interrupted);
+}
