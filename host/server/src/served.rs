@@ -84,6 +84,8 @@ pub(crate) struct ServedLog {
     pub(crate) readers: Readers,
     rounds: Rounds,
     calls: Arc<Semaphore>,
+    /// The threads of the calls that wait for `maintenance`, which must not take those of the readers.
+    maintenance_calls: Arc<Semaphore>,
     /// Whether a task polls a shared engine for new records.
     is_polled: AtomicBool,
     /// The offset of the damaged record that was last reported.
@@ -219,6 +221,7 @@ impl ServedLog {
             readers: Readers::new(home),
             rounds: Rounds::default(),
             calls: Arc::new(Semaphore::new(calls_max)),
+            maintenance_calls: Arc::new(Semaphore::new(STREAM_CALLS_MAX)),
             is_polled: AtomicBool::new(false),
             reported_damage: AtomicU64::new(u64::MAX),
             created: resting.used,
@@ -234,6 +237,16 @@ impl ServedLog {
     ) -> Outcome<T> {
         let log = Arc::clone(self);
         blocking::run(&self.calls, move || log.finish_call(work(&log))).await
+    }
+
+    /// Like [`ServedLog::call`], for work that [pauses maintenance](ServedLog::pause_maintenance), and so may have to wait
+    /// for a whole compaction.
+    pub(crate) async fn call_alone<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        let log = Arc::clone(self);
+        blocking::run(&self.maintenance_calls, move || log.finish_call(work(&log))).await
     }
 
     fn finish_call<T>(&self, done: Outcome<T>) -> Outcome<T> {

@@ -64,7 +64,9 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         }
         Ok(response)
     };
-    let mut response = log.call(move |log| until_won(|| exchange(log))).await?;
+    let mut response = log
+        .call_alone(move |log| until_won(|| exchange(log)))
+        .await?;
     response.is_json = is_json;
     json(&response)
 }

@@ -86,12 +86,13 @@ fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> 
     })
 }
 
-async fn answer(call: Call, read: Read, format: Records) -> Outcome<Response> {
+async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response> {
     let waits = !read.wait.is_zero();
     let (log, stream) = call.log()?;
     let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id)));
     if waits {
         tenant::follow(1)?;
+        call.forget_headers();
     }
     let read = log.read(read, &call.server.stopping, format);
     let (chunk, mut body) = while_valid(call.caller.as_deref(), read).await?;
@@ -198,7 +199,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         .await?;
     if let Some(next) = skip_to {
         let skip = move |engine: &dyn Engine| engine.skip_to_because(next, cause);
-        log.call(move |log| until_won(|| log.mutate(Change::Skip, skip)))
+        log.call_alone(move |log| until_won(|| log.mutate(Change::Skip, skip)))
             .await?;
     }
     let offsets = if records.is_empty() {
@@ -338,7 +339,7 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
             })
         })
     };
-    json(&log.call(remove).await?)
+    json(&log.call_alone(remove).await?)
 }
 
 pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
@@ -349,7 +350,7 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
             ServerError::invalid(format!("the body has invalid compaction settings: {error}"))
         })?,
     };
-    let compacted = log.call(move |log| match stream {
+    let compacted = log.call_alone(move |log| match stream {
         Some(stream) => stream.compact(compaction),
         None => log.mutate(Change::Compact, |engine| engine.compact(&compaction)),
     });
@@ -440,7 +441,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     };
     let ((effects, redacted, summary), _memory) = call.parse(body, true, parse).await?;
     let (log, _) = call.log()?;
-    log.call(move |_| {
+    log.call_alone(move |_| {
         stream.adopt_effects(&effects, &redacted)?;
         summary.map_or(Ok(()), |(offset, bytes)| {
             stream.adopt_summary(offset, &bytes)

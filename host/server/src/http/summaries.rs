@@ -79,7 +79,7 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
         Some(gaps) => (bounds, gaps),
         None => {
             let stream = Arc::clone(&stream);
-            log.call(move |_| stream.gaps()).await?
+            log.call_alone(move |_| stream.gaps()).await?
         }
     };
     let mut gaps = gaps.within(from.max(bounds.lowest)..bounds.next);
@@ -180,7 +180,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     call.review(&stream, body.0.len()).await?;
     let (log, memory) = (stream.log(), append_memory(body.0.len(), 1).await?);
     let (in_use, streams) = (log.in_use(), Arc::clone(call.server.streams()?));
-    let stored = log.call(move |_| {
+    let stored = log.call_alone(move |_| {
         let _held = (memory, in_use);
         streams.with_space(|| stream.store_summary(&request, body.as_ref()))
     });
@@ -193,9 +193,67 @@ pub(super) async fn withdraw(call: Call) -> Outcome<Response> {
     call.query()?.end()?;
     let log = stream.log();
     let _in_use = log.in_use();
-    log.call(move |log| {
+    log.call_alone(move |log| {
         streams.with_space(|| stream.withdraw_summary(log, &log.pause_maintenance()))
     })
     .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::{body::Body, extract::Request};
+    use futures_util::future::join_all;
+    use proglog::Options;
+    use tokio::time::timeout;
+    use tower::ServiceExt;
+
+    use super::*;
+    use crate::{
+        EngineKind, Mode, StreamLimits, Streams,
+        http::{Guards, HttpOptions, app_with_streams},
+    };
+
+    #[tokio::test(flavor = "multi_thread")]
+    #[expect(clippy::await_holding_lock, reason = "as a compaction does")]
+    async fn requests_that_wait_for_a_compaction_leave_threads_for_reads() {
+        let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
+        let engine = crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap();
+        let streams = Arc::new(Streams::open(
+            directory.path(),
+            kind,
+            Options::new(),
+            StreamLimits::default(),
+        ));
+        let options = HttpOptions::for_records(100);
+        let app = app_with_streams(
+            Arc::new(engine),
+            options,
+            Arc::clone(&streams),
+            Guards::default(),
+        );
+        let send = async |method: &str, path: &str| {
+            let request = Request::builder().method(method).uri(path);
+            let body = if method == "PUT" { "hello" } else { "" };
+            let answer = app.clone().oneshot(request.body(Body::from(body)).unwrap());
+            answer.await.unwrap().status()
+        };
+        assert_eq!(send("PUT", "/v1/stream/a").await, 201);
+        let log = streams.get("a").unwrap().log();
+        for (method, path) in [("DELETE", "/v1/summary/a"), ("POST", "/v1/compact/a")] {
+            let alone = log.pause_maintenance();
+            let mut waiting = join_all((0..20).map(|_| send(method, path)));
+            assert!(
+                timeout(Duration::from_millis(50), &mut waiting)
+                    .await
+                    .is_err()
+            );
+            assert_eq!(send("GET", "/v1/stream/a").await, 200);
+            assert_eq!(log.call(|_| Ok(())).await.ok(), Some(()));
+            drop(alone);
+            assert!(waiting.await.iter().all(StatusCode::is_success));
+        }
+    }
 }

@@ -20,10 +20,13 @@ impl ServedLog {
     /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
     /// `false` if the tail is already durable there.
     pub(in crate::served) fn write_tail(&self, sync: SyncPaths<'_>) -> Outcome<bool> {
-        let writer = &mut *lock(&self.writer);
-        if self.view.borrow().tail.is_empty() {
+        // Look before waiting too: long work under the writer's lock, such as a cut, has stored the tail first.
+        let has_tail = || !self.view.borrow().tail.is_empty();
+        let writer = has_tail().then(|| lock(&self.writer));
+        let Some(mut writer) = writer.filter(|_| has_tail()) else {
             return Ok(false);
-        }
+        };
+        let writer = &mut *writer;
         let written = self.try_to_write(writer, sync);
         if let Err(ServerError::Log(error)) = &written {
             writer.fail(error);
@@ -225,5 +228,33 @@ impl ServedLog {
             .member
             .as_ref()
             .map_or(Ok(()), |it| it.journal.void(&[it.name()]))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc::channel, thread, time::Duration};
+
+    use proglog::{Log, Options};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_checkpoint_does_not_wait_for_a_busy_log_without_a_tail() {
+        let directory = tempfile::tempdir().unwrap();
+        let engine: Box<dyn Engine> =
+            Box::new(Log::open(directory.path(), Options::new()).unwrap());
+        let (log, (written, has_written)) = (
+            ServedLog::shared(std::sync::Arc::new(engine), None),
+            channel(),
+        );
+        thread::scope(|scope| {
+            let _cutting = lock(&log.writer);
+            scope.spawn(|| written.send(log.write_tail(&|_| Ok(())).ok()));
+            assert_eq!(
+                has_written.recv_timeout(Duration::from_secs(10)),
+                Ok(Some(false))
+            );
+        });
     }
 }
