@@ -11,7 +11,7 @@ GUEST := --package proglog --package proglog-wasm
 # All crates, without the wasm modules.
 DEV := --workspace --config .cargo/dev.toml
 
-.PHONY: help run dist dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-server bench-nats bench-checksum bench-tail \
+.PHONY: help run dist dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-checksum bench-tail \
 	fuzz instructions instructions-update openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
@@ -145,6 +145,10 @@ bench-files: setup-rust ## compare `append --follow` with rsyslog's imfile, on L
 	@.ci/setup rsyslog
 	@cargo build --release --package proglog-host
 	@tests/bench-files.py "$$(.ci/target)/release/proglog" $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(PORT),--port $(PORT))
+
+bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `cp -a` and `sync` (ROUNDS=)
+	@cargo build --release --package proglog-host
+	@tests/bench-snapshot.py "$$(.ci/target)/release/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
 
 bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'

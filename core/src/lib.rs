@@ -127,6 +127,8 @@ pub use report::{
     Damage, Gaps, IndexState, Location, Report, SegmentReport, SegmentSummary, TornTail,
 };
 pub use segment::{Drafts, Extension, LogEnd, Segment};
+#[cfg(not(target_family = "wasm"))]
+pub use storage::fs::CopyOwner;
 #[cfg(not(all(target_arch = "wasm32", target_os = "unknown")))]
 pub use storage::fs::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner};
 pub use storage::{

@@ -31,8 +31,8 @@ pub use proglog_sandbox::{Limits, WasmLog};
 pub use proglog_server::positions;
 #[doc(inline)]
 pub use proglog_server::{
-    EngineKind, Home, IdentityProvider, Mirror, Mirrored, ProviderKeys, Quota, Quotas, Rights,
-    StreamLimits, Streams, Token, Tokens, http, journal, limit_memory, metadata, open,
-    open_telling, snapshot_streams,
+    CopiedStreams, DirectoryCopy, EngineKind, Home, IdentityProvider, Mirror, Mirrored,
+    ProviderKeys, Quota, Quotas, Rights, StreamLimits, Streams, Token, Tokens, http, journal,
+    limit_memory, metadata, open, open_telling, snapshot, snapshot_streams,
 };
 pub use proglog_wasm::abi::Conflict;

@@ -16,6 +16,8 @@ mod owner;
 mod sync;
 #[cfg(target_os = "linux")]
 mod uncached;
+#[cfg(not(target_family = "wasm"))]
+mod unfinished;
 
 #[cfg(not(windows))]
 use std::sync::OnceLock;
@@ -32,6 +34,8 @@ pub use lock::DirectoryLock;
 pub(crate) use owner::LogOwner;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) use platform::sync_all;
+#[cfg(not(target_family = "wasm"))]
+pub use unfinished::CopyOwner;
 
 #[cfg(unix)]
 use self::owner::Owner;
@@ -63,6 +67,8 @@ pub struct FsBackend {
     directory: PathBuf,
     access: FileAccess,
     prepare_bytes: u64,
+    /// Whether syncs do nothing, because the files are synced later, with all others of a copy.
+    defers_syncs: bool,
     /// Held until the log is closed or the backend is dropped.
     lock: Mutex<Option<DirectoryLock>>,
     /// The open directory. It can be synced even if the process cannot open more files.
@@ -97,10 +103,13 @@ impl FsBackend {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`] if another writer has the directory open, [`Error::Io`] if it cannot be created or locked.
+    /// [`Error::Locked`] if another writer has the directory open, [`Error::Io`] if it cannot be created or locked, or is
+    /// an unfinished copy.
     pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
         make_directory(directory).map_err(|e| Error::io("create directory", show(directory), e))?;
+        #[cfg(not(target_family = "wasm"))]
+        unfinished::check_finished(directory)?;
         let lock = DirectoryLock::acquire(directory)?;
         let opened = Self::new(directory, PREPARE_BYTES, Some(lock));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
@@ -110,11 +119,21 @@ impl FsBackend {
     ///
     /// # Errors
     ///
-    /// [`Error::Io`] if the directory does not exist.
+    /// [`Error::Io`] if the directory does not exist, or is an unfinished copy.
     pub fn open_read_only(directory: impl AsRef<Path>) -> Result<Self> {
         let directory = directory.as_ref();
+        #[cfg(not(target_family = "wasm"))]
+        unfinished::check_finished(directory)?;
         let opened = fs::read_dir(directory).and_then(|_| Self::new(directory, 0, None));
         Ok(opened.map_err(|e| Error::io("open directory", show(directory), e))?)
+    }
+
+    /// Opens a directory for reading, also if it is an unfinished copy. Its files are not mapped, which is faster for
+    /// small ones, and lets a failing disk cause an error instead of a signal.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn inspect(directory: &Path) -> Result<Self, crate::error::BoxedError> {
+        let opened = Self::new(directory, 0, None).map(|it| it.file_access(FileAccess::Calls));
+        opened.map_err(|e| Error::io("open directory", show(directory), e))
     }
 
     fn new(directory: &Path, prepare_bytes: u64, lock: Option<DirectoryLock>) -> io::Result<Self> {
@@ -122,6 +141,7 @@ impl FsBackend {
             directory: directory.to_owned(),
             access: FileAccess::default(),
             prepare_bytes,
+            defers_syncs: false,
             #[cfg(unix)]
             opened: File::open(directory)?,
             #[cfg(unix)]
@@ -137,6 +157,19 @@ impl FsBackend {
     #[cfg(not(target_family = "wasm"))]
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Syncs the names in any directory.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn sync_names(directory: &Path) -> io::Result<()> {
+        sync_directory(directory)
+    }
+
+    /// Leaves all syncs to the caller.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn defer_syncs(mut self) -> Self {
+        self.defers_syncs = true;
+        self
     }
 
     /// Creates a directory and its missing parents, durably.
@@ -198,6 +231,7 @@ impl FsBackend {
         let _ = name;
         FsFile {
             file,
+            defers_syncs: self.defers_syncs,
             #[cfg(not(windows))]
             path: self.directory.join(name),
             #[cfg(not(windows))]
@@ -367,7 +401,9 @@ impl Backend for FsBackend {
     /// syncs them.
     fn sync_directory(&self) -> io::Result<()> {
         #[cfg(unix)]
-        sync::directory(&self.opened)?;
+        if !self.defers_syncs {
+            sync::directory(&self.opened)?;
+        }
         Ok(())
     }
 
@@ -404,6 +440,7 @@ const CUT_SUFFIX: &str = ".cut";
 #[derive(Debug)]
 pub struct FsFile {
     file: File,
+    defers_syncs: bool,
     /// The path by which the file was opened.
     #[cfg(not(windows))]
     path: PathBuf,
@@ -465,6 +502,9 @@ impl BackendFile for FsFile {
     }
 
     fn sync(&self) -> io::Result<()> {
+        if self.defers_syncs {
+            return Ok(());
+        }
         // This also syncs what was written through a map, because that is in the page cache too.
         platform::sync_data(&self.file)
     }
@@ -478,6 +518,7 @@ impl BackendFile for FsFile {
     fn reopen(&self) -> io::Result<Option<Self>> {
         let again = Self {
             file: OpenOptions::new().read(true).write(true).open(&self.path)?,
+            defers_syncs: self.defers_syncs,
             path: self.path.clone(),
             identity: OnceLock::new(),
             access: self.access,

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Durability, Error, Log, Offset, Options};
+use proglog::{Durability, Error, Log, Offset, Options, Unfinished};
 use tempfile::tempdir;
 
 const SNAPSHOTS: usize = 50;
@@ -201,7 +201,7 @@ fn a_place_is_told_by_its_name() {
     symlink(&empty, root.path().join("link")).unwrap();
     symlink("nowhere", root.path().join("dangling")).unwrap();
     for link in ["link", "link/", "link/.", "dangling"] {
-        let refused = proglog::Unfinished::begin(&source, root.path().join(link)).unwrap_err();
+        let refused = Unfinished::begin(&source, root.path().join(link)).unwrap_err();
         assert!(matches!(refused, Error::InvalidArgument(_)), "{refused}");
         assert!(refused.to_string().contains("symbolic link"), "{refused}");
     }
@@ -211,7 +211,7 @@ fn a_place_is_told_by_its_name() {
         assert_eq!(held(&place), [(0, "a".to_owned())]);
     }
     let missing = root.path().join("no-log");
-    let failed = proglog::Unfinished::begin(&missing, root.path().join("other")).unwrap_err();
+    let failed = Unfinished::begin(&missing, root.path().join("other")).unwrap_err();
     assert!(failed.to_string().contains("no-log"), "{failed}");
 }
 
@@ -241,6 +241,41 @@ fn it_goes_only_where_nothing_is() {
     );
     assert!(!root.path().join("copy").exists());
     assert_eq!(held(&source), [(0, "a".to_owned())]);
+}
+
+#[test]
+fn an_unfinished_copy_is_refused_and_then_replaced() {
+    let root = tempdir().unwrap();
+    let (source, copy) = (root.path().join("log"), root.path().join("copy"));
+    let log = Log::open(&source, options()).unwrap();
+    append(&log, &["a"]);
+    fs::create_dir(&copy).unwrap();
+    drop(Unfinished::begin(&source, &copy).unwrap());
+    assert_eq!(fs::read_dir(&copy).unwrap().count(), 0);
+
+    let (unfinished, stream) = (
+        Unfinished::begin(&source, &copy).unwrap(),
+        copy.join("streams/s"),
+    );
+    fs::create_dir_all(&stream).unwrap();
+    for directory in [&copy, &stream] {
+        Unfinished::copy_log(&source, directory).unwrap();
+    }
+    Unfinished::copy_log(&copy, &source).unwrap_err();
+    log.snapshot(&copy).unwrap_err();
+    unfinished.keep();
+    for directory in [&copy, &stream] {
+        for opened in [
+            Log::open(directory, options()),
+            Log::open_read_only(directory, options()),
+        ] {
+            let refused = opened.map(drop).unwrap_err().to_string();
+            assert!(refused.contains("unfinished copy"), "{refused}");
+        }
+    }
+    append(&log, &["b"]);
+    assert_eq!(log.snapshot(&copy).unwrap(), Offset(0)..Offset(2));
+    assert!(held(&copy) == held(&source) && !stream.exists());
 }
 
 /// One step of the writer process: the number of records that it appended, and the lowest and the next offset of the

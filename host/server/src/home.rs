@@ -4,6 +4,7 @@ mod directory;
 pub(crate) mod disk;
 mod joined;
 mod json;
+mod mark;
 mod open;
 
 use std::{fmt, sync::Arc};
@@ -13,7 +14,7 @@ pub(crate) use proglog_engine::home::{CONFIG_FILE, HomeBackend};
 
 pub use self::open::{EngineKind, open, open_telling};
 pub(crate) use self::{
-    directory::{REMOVED, SPARE_INODES},
+    directory::{REMOVED, SPARE_INODES, UNFINISHED},
     joined::{Racing, until_won},
     json::{corrected, sealed},
 };

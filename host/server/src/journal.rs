@@ -108,6 +108,9 @@ pub struct Checkpointed {
 /// server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
     options.validate()?;
+    if server.is_dir() {
+        Home::directory(kind, server).check_finished()?;
+    }
     if !has_index(server) && !server.join(STREAMS).is_dir() {
         let message = format!(
             "{} is not a server's directory; give the --dir of `proglog serve`",
@@ -298,6 +301,21 @@ pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
     });
     homes.append(&mut doubtful);
     Ok(homes)
+}
+
+/// Returns whether a checkpoint is still creating the files of a stream.
+pub(crate) fn is_being_created(directory: &Path) -> bool {
+    let is_journaled = || {
+        let backlog = Backlog::of_stream(directory).ok().flatten();
+        backlog.is_some_and(|it| {
+            it.journal
+                .names()
+                .iter()
+                .flatten()
+                .any(|name| it.includes(name))
+        })
+    };
+    !has_index(directory) && is_journaled()
 }
 
 /// Returns whether a directory has an index, which is the last file that a new stream gets.

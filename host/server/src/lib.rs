@@ -33,7 +33,9 @@ pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
 #[doc(hidden)]
 pub use served::first_of_last;
-pub use streams::{StreamLimits, Streams, snapshot_streams};
+pub use streams::{
+    CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
+};
 
 /// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.
 fn random() -> u64 {

@@ -223,8 +223,10 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
         .canonicalize()
         .unwrap_or_else(|_| directory.to_owned());
     let encoded = path.file_name().unwrap_or_default().to_string_lossy();
+    // The copy of a single stream may have any name.
+    let is_alone = !(path.parent()).is_some_and(|it| it.ends_with(proglog_engine::home::STREAMS));
     let name = member::<String>(damaged, "name")
-        .filter(|it| directory_name(it).is_some_and(|it| it == encoded));
+        .filter(|it| directory_name(it).is_some_and(|it| is_alone || it == encoded));
     let name = name.unwrap_or_else(|| {
         percent_decode_str(&encoded)
             .decode_utf8_lossy()

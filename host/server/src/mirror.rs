@@ -1,9 +1,13 @@
 //! Maintains an exact copy of a log, including a server's streams and readers, in another home (storage location).
 
+mod batch;
 mod changes;
+mod mark;
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
+    mem,
     ops::ControlFlow,
     time::{Duration, Instant},
 };
@@ -11,14 +15,19 @@ use std::{
 use proglog::{Frames, GapCause, Offset, Options};
 use serde::Serialize;
 
-use self::changes::{Changes, Due};
+use self::{
+    changes::{Changes, Due},
+    mark::Mark,
+};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     copy::{copy_portion, joined, read_portion},
     home::CONFIG_FILE,
     journal::{Backlog, created_streams},
-    served::Summary,
-    streams::{Config, FILES, for_full_batches, home_of, summary},
+    served::{READERS_FILE, Summary},
+    streams::{
+        Config, FILES, clock, for_full_batches, home_of, snapshot::readers_moved_back, summary,
+    },
 };
 
 /// The pause between two rounds of copying, while a mirror waits for a server's checkpoint.
@@ -26,6 +35,10 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Copies a log to another home, byte for byte, with the streams and readers that a server keeps beside it. A mirror
 /// resumes from the end of the copy and stores no other progress, so it can be stopped or killed at any time.
+///
+/// A new copy is unfinished until the mirror has caught up once: servers and commands refuse it. From then on it stays
+/// usable, because each log only grows, and a new stream appears with all its records. Only while a summary replaces
+/// records that the copy lacks is it unfinished again.
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -54,6 +67,10 @@ pub struct Mirror {
     progress: Mirrored,
     /// Set while [`Mirror::follow`] gets announcements from the original.
     changes: Option<Changes>,
+    /// Whether the copy is marked as unfinished. `None` before the first call, and after an error.
+    is_marked: Option<bool>,
+    /// Whether a call has caught up.
+    has_caught_up: bool,
 }
 
 /// The progress of a [`Mirror`].
@@ -75,11 +92,15 @@ type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 struct Pair {
     /// The display name of `from`, by which its changes are announced.
     name: String,
+    /// Whether the log is one of a server's streams, and not the top-level log.
+    is_stream: bool,
     from: Home,
     to: Home,
     source: Box<dyn Engine>,
     /// `None` until the copy exists.
     target: Option<Box<dyn Engine>>,
+    /// Set while `target` is open for reading only.
+    options_to_write: Option<Options>,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
@@ -98,6 +119,8 @@ impl Mirror {
             removed: BTreeMap::new(),
             progress: Mirrored::default(),
             changes: None,
+            is_marked: None,
+            has_caught_up: false,
         }
     }
 
@@ -119,15 +142,42 @@ impl Mirror {
     /// appending. An original in a directory is checked first, so a damaged or oversized record fails the call before
     /// anything is copied. Returns [`ErrorKind::Unavailable`] if records stay in a server's journal.
     pub fn catch_up(&mut self, go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>) -> Result<()> {
+        self.with_mark(|this, mark| this.copy_acknowledged(mark, go_on))
+            .map(drop)
+    }
+
+    /// Runs a round of copying, and removes the copy's mark if the round is complete.
+    fn with_mark(
+        &mut self,
+        round: impl FnOnce(&mut Self, &mut Mark) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        let mut mark = match self.is_marked.take() {
+            Some(is_set) => Mark::known(&self.to, is_set),
+            None => (self.from.check_finished()).and_then(|()| Mark::read(&self.to))?,
+        };
+        let flow = round(self, &mut mark)?;
+        if flow.is_continue() {
+            mark.remove()?;
+            self.has_caught_up = true;
+        }
+        self.is_marked = Some(mark.is_set());
+        Ok(flow)
+    }
+
+    fn copy_acknowledged(
+        &mut self,
+        mark: &mut Mark,
+        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    ) -> Result<ControlFlow<()>> {
         let Some(backlog) = self.backlog()? else {
-            return self.copy_all(go_on).map(drop);
+            return self.copy_all(mark, go_on);
         };
         let (mut copied, mut due) = (Ok(ControlFlow::Continue(())), Instant::now());
         let mut is_stopped = false;
         let waited = backlog.wait_for_checkpoint(|| {
             // After an error, only wait: the checkpoint may be rewriting a log's end. The last round reports the error.
             if copied.is_ok() && Instant::now() >= due {
-                copied = self.copy_all(go_on);
+                copied = self.copy_all(mark, go_on);
                 due = Instant::now() + PAUSE;
             }
             is_stopped = copied == Ok(ControlFlow::Break(())) || go_on(self.progress).is_break();
@@ -136,10 +186,10 @@ impl Mirror {
         let unavailable = |error: Error| Error::new(ErrorKind::Unavailable, error.to_string());
         waited.map_err(unavailable)?;
         if is_stopped {
-            return Ok(());
+            return Ok(ControlFlow::Break(()));
         }
         let written = backlog.check_none_carried().map_err(unavailable);
-        written.and(self.copy_all(go_on).map(drop))
+        written.and(self.copy_all(mark, go_on))
     }
 
     /// Like [`Mirror::catch_up`], for calls in a loop. Of an original on NATS it examines only the logs that have announced
@@ -156,10 +206,11 @@ impl Mirror {
             self.progress.records,
             changes.begin(self.pairs.values().map(|it| &it.from)),
         );
-        let copied = match due.filter(|due| self.has_same_streams(due)) {
-            Some(due) => self.copy(Some(&due), go_on),
-            None => self.copy_all(go_on),
-        };
+        let due = due.filter(|due| self.has_same_streams(due));
+        let copied = self.with_mark(|this, mark| match due {
+            Some(due) => this.copy(Some(&due), mark, go_on),
+            None => this.copy_all(mark, go_on),
+        });
         if copied == Ok(ControlFlow::Continue(())) {
             changes.end(self.progress.records > records);
         }
@@ -190,17 +241,28 @@ impl Mirror {
     /// Copies the records that the originals' files have now.
     fn copy_all(
         &mut self,
+        mark: &mut Mark,
         go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
-        self.find_logs()?;
+        self.find_logs(mark)?;
         self.progress.logs = self.pairs.len() as u64;
-        self.copy(None, go_on)
+        if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
+            mark.set()?;
+            if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
+                // Leave no mark on a name where the cluster has refused to create a log.
+                own.target = Some(own.open_copy(&own.to, &self.options).inspect_err(|error| {
+                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
+                })?);
+            }
+        }
+        self.copy(None, mark, go_on)
     }
 
     /// Copies the logs that are due, or else all that are open.
     fn copy(
         &mut self,
         due: Option<&Due>,
+        mark: &mut Mark,
         go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
         let (mut polled, mut lag) = (Vec::new(), 0_u64);
@@ -217,9 +279,28 @@ impl Mirror {
             }
         }
         self.progress.lag = lag;
+        let new = polled.iter_mut().filter(|it| it.1.target.is_none());
+        let mut new: Vec<_> = new
+            .filter_map(|(stream, pair, files)| Some((id_of(stream)?, &mut **pair, files)))
+            .collect();
+        if batch::create_small(&self.to, &mut new, &self.options, &mut self.progress, go_on)?
+            .is_break()
+        {
+            return Ok(ControlFlow::Break(()));
+        }
         for (stream, pair, files) in polled {
             let id = id_of(stream);
-            let copied = pair.catch_up(id, &self.options, files, &mut self.progress, go_on);
+            let progress = &mut self.progress;
+            let fill = |pair: &mut Pair, mark: Option<&mut Mark>| {
+                pair.catch_up(files, mark, progress, go_on)
+            };
+            let copied = match (id, &pair.target) {
+                (_, Some(_)) => fill(pair, Some(mark)),
+                (Some(id), None) if !mark.is_set() => {
+                    pair.create_whole(id, &self.options, |it| fill(it, None))
+                }
+                (_, None) => (pair.create(id, &self.options)).and_then(|()| fill(pair, Some(mark))),
+            };
             if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
                 return Ok(ControlFlow::Break(()));
             }
@@ -241,7 +322,7 @@ impl Mirror {
     }
 
     /// Opens the logs that are new, and closes those that were removed.
-    fn find_logs(&mut self) -> Result<()> {
+    fn find_logs(&mut self, mark: &mut Mark) -> Result<()> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
         for (config, from) in Config::all(created_streams(&self.from)?)? {
             let to = home_of(&self.to, &config.name)?;
@@ -258,7 +339,7 @@ impl Mirror {
                 to.backend.discard(old)?;
             }
             let id = id_of(&stream);
-            let opened = Pair::open(from.clone(), to, id, &self.options);
+            let opened = Pair::open(from.clone(), to, id, &self.options, mark);
             let opened = unless_removed(opened, &from, id)?;
             self.pairs.extend(opened.map(|pair| (stream, pair)));
         }
@@ -282,14 +363,22 @@ fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<
 }
 
 impl Pair {
-    fn open(from: Home, to: Home, id: Option<u64>, options: &Options) -> Result<Self> {
+    fn open(
+        from: Home,
+        to: Home,
+        id: Option<u64>,
+        options: &Options,
+        mark: &mut Mark,
+    ) -> Result<Self> {
         let source = from.open(Mode::Read, Options::new())?;
         let mut pair = Self {
             name: from.to_string(),
+            is_stream: id.is_some(),
             from,
             to,
             source,
             target: None,
+            options_to_write: None,
             files: BTreeMap::new(),
             summary: None,
         };
@@ -300,16 +389,19 @@ impl Pair {
                 }
                 copy => copy.is_some(),
             },
-            (None, Some(directory)) => directory.exists(),
-            (None, None) => match pair.to.open(Mode::Read, Options::new()) {
+            (None, Some(directory)) if !directory.exists() => false,
+            (None, directory) => match pair.to.open(Mode::Read, Options::new()) {
                 Err(error) if error.kind() == ErrorKind::NotFound => false,
+                Err(error) if error.kind() == ErrorKind::InvalidArgument && directory.is_some() => {
+                    false
+                }
                 opened => opened.map(|_| true)?,
             },
         };
         if exists {
             pair.target = Some(pair.open_copy(&pair.to, options)?);
             pair.summary = summary::describe(&pair.to)?;
-            pair.pass_summarized()?;
+            pair.pass_summarized(Some(mark))?;
             pair.check_is_copy()?;
         }
         // Check a local original before copying. The check only costs reading the records twice.
@@ -320,6 +412,12 @@ impl Pair {
             return Err(Error::new(error.kind(), message));
         }
         Ok(pair)
+    }
+
+    /// Returns whether the copy has nothing of this log. The top-level log may exist, and be empty.
+    fn is_new(&self) -> bool {
+        let is_empty = |log: &dyn Engine| log.next_offset() == log.lowest_offset();
+        (self.target.as_deref()).is_none_or(|it| !self.is_stream && is_empty(it))
     }
 
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
@@ -339,20 +437,23 @@ impl Pair {
         Ok((files, self.source.next_offset()?.since(self.next()?)))
     }
 
-    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`.
+    /// Copies the records that existed at the last [`Pair::poll`], and then writes the metadata `files`. `mark` is `None`
+    /// while the copy does not show this log.
     fn catch_up(
         &mut self,
-        id: Option<u64>,
-        options: &Options,
         files: ChangedFiles,
+        mark: Option<&mut Mark>,
         progress: &mut Mirrored,
         go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
-        if self.target.is_none() {
-            self.create(id, options)?;
-        }
         let end = self.source.next_offset()?;
-        self.pass_summarized()?;
+        if let Some(options) = &self.options_to_write
+            && self.next()? < end
+        {
+            self.target = Some(self.open_copy(&self.to, options)?);
+            self.options_to_write = None;
+        }
+        self.pass_summarized(mark)?;
         self.check_is_copy()?;
         while let Some(target) = &self.target
             && let before = target.next_offset()?
@@ -374,19 +475,26 @@ impl Pair {
                 self.summary = summary::describe(&self.to)?;
                 continue;
             }
-            self.to.backend.write(file, &content)?;
+            (self.to.backend).write(file, &self.for_copy(file, &content, end))?;
             self.files.insert(file, content);
         }
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Returns what a metadata file must contain in a copy whose next offset is `end`.
+    fn for_copy<'a>(&self, file: &str, content: &'a [u8], end: Offset) -> Cow<'a, [u8]> {
+        let moved = (file == READERS_FILE).then(|| readers_moved_back(&self.from, content, end));
+        moved.flatten().map_or(Cow::Borrowed(content), Cow::Owned)
+    }
+
     /// Empties the copy, and moves its end on, if a summary has replaced records that it lacks.
-    fn pass_summarized(&mut self) -> Result<()> {
+    fn pass_summarized(&mut self, mark: Option<&mut Mark>) -> Result<()> {
         let lowest = self.source.lowest_offset()?;
         if let Some(target) = &self.target
             && target.next_offset()? < lowest
             && summary::describe(&self.from)?.is_some()
         {
+            mark.map_or(Ok(()), Mark::set)?;
             self.to.backend.remove(summary::FILE)?;
             self.summary = None;
             target.skip_to_because(lowest, GapCause::Skipped)?;
@@ -416,6 +524,45 @@ impl Pair {
         Ok(())
     }
 
+    /// Creates the copy of a stream, which appears only when `fill` has copied its records and then its `stream.json`.
+    fn create_whole(
+        &mut self,
+        id: u64,
+        options: &Options,
+        fill: impl FnOnce(&mut Self) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        self.config_of(id)?;
+        let unfinished = Home::of(self.to.backend.begin(id)?);
+        let place = mem::replace(&mut self.to, unfinished);
+        let filled = self.resume(options).and_then(|()| fill(self));
+        let closed = self.target.take().map_or(Ok(()), |it| it.close());
+        self.to = place;
+        let (files, summary) = (mem::take(&mut self.files), self.summary.take());
+        let flow = filled.and_then(|flow| closed.map(|()| flow))?;
+        if flow.is_continue() {
+            self.to.backend.finish(id)?;
+            self.target = Some(self.open_copy(&self.to, options)?);
+            (self.files, self.summary) = (files, summary);
+        }
+        Ok(flow)
+    }
+
+    /// Opens a stream's copy that has not appeared yet. Begins again if the original has changed too much.
+    fn resume(&mut self, options: &Options) -> Result<()> {
+        self.target = Some(self.open_copy(&self.to, options)?);
+        let has_summary = summary::describe(&self.to)?.is_some();
+        if has_summary
+            || self
+                .check_is_copy()
+                .is_err_and(|it| it.kind() == ErrorKind::Conflict)
+        {
+            self.target = None;
+            self.to.backend.delete()?;
+            self.target = Some(self.open_copy(&self.to, options)?);
+        }
+        Ok(())
+    }
+
     /// Returns the original's configuration. Fails unless it is still the stream with this id.
     fn config_of(&self, id: u64) -> Result<Config> {
         Config::read(&self.from)?
@@ -439,16 +586,18 @@ impl Pair {
 
     fn changed_files(&self) -> Result<ChangedFiles> {
         let mut changed = Vec::new();
-        for file in FILES.into_iter().chain([CONFIG_FILE]) {
-            let content = self.from.backend.read(file)?;
-            let content = content.filter(|it| self.files.get(file) != Some(it));
-            changed.extend(content.map(|content| (file, content)));
-        }
         if summary::describe(&self.from)? != self.summary {
             changed.push((
                 summary::FILE,
                 self.from.backend.read(summary::FILE)?.unwrap_or_default(),
             ));
+        }
+        // On NATS, a stream appears with its `stream.json`, so that is last.
+        let clock = Some(clock::FILE).filter(|_| !self.is_stream);
+        for file in FILES.into_iter().chain(clock).chain([CONFIG_FILE]) {
+            let content = self.from.backend.read(file)?;
+            let content = content.filter(|it| self.files.get(file) != Some(it));
+            changed.extend(content.map(|content| (file, content)));
         }
         Ok(changed)
     }

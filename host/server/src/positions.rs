@@ -142,22 +142,6 @@ pub fn exchange(
     Ok(response)
 }
 
-/// Reads the checkpoint of the log in `from`, calls `copy_records`, and then writes the checkpoint to `to`. In this
-/// order the checkpoint is never ahead of the copied records.
-///
-/// # Errors
-///
-/// The error of `copy_records`, and [`ErrorKind::Io`].
-pub fn copy_with<E: From<Error>>(
-    from: &Home,
-    to: &Home,
-    copy_records: impl FnOnce() -> Result<(), E>,
-) -> Result<(), E> {
-    let content = from.backend.read(FILE)?;
-    copy_records()?;
-    Ok(content.map_or(Ok(()), |it| to.backend.write(FILE, &it))?)
-}
-
 /// Does the work of [`exchange`] for the durable records below `end`. Returns the checkpoint if it must be stored.
 /// `stored_id` returns the id that a producer of this follower has in records.
 pub(crate) fn update(

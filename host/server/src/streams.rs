@@ -54,7 +54,10 @@ use self::{
     claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
     removal::Deletion, settings::Settings, stream::Origin,
 };
-pub use self::{settings::StreamLimits, snapshot::snapshot_streams};
+pub use self::{
+    settings::StreamLimits,
+    snapshot::{CopiedStreams, DirectoryCopy, snapshot, snapshot_streams},
+};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
     reserve::Reserve,
@@ -137,6 +140,7 @@ impl Streams {
         limits: StreamLimits,
         journal: JournalLimits,
     ) -> Result<Self> {
+        server.check_finished()?;
         server.backend.take_over()?;
         if let catalog @ Some(_) = Catalog::join(&server)? {
             let mut streams = Self::unloaded(server, options, limits, journal);

@@ -11,16 +11,17 @@ use std::{
     process::ExitCode,
 };
 
-use proglog::{Backend, Durability, FileAccess, FsBackend, Log, Offset, Options, Report};
+use proglog::{Backend, Durability, FileAccess, FsBackend, Offset, Options, Report};
 use proglog_host::{
-    Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog, journal::wait_for_stream,
+    CopiedStreams, DirectoryCopy, Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog,
+    journal::wait_for_stream,
 };
 
 use crate::cli::{
     failure::{Done, Failure},
     open::engine::EngineArgs,
     options::url_in,
-    output::{findings::verify_advice, note},
+    output::{findings::verify_advice, note, progress::Progress},
     text::count,
 };
 
@@ -368,19 +369,17 @@ fn note_recovery(directory: &Path, report: &Report) {
     }
 }
 
-/// Writes a point-in-time copy of a log to a missing or empty directory.
-pub(crate) fn snapshot(source: &Path, destination: &Path) -> Result<(), Failure> {
-    let log = files_to_read(source).and_then(|files| Log::open_read_only_on(files, Options::new()));
-    let copied = log.and_then(|log| log.snapshot(destination));
-    copied.map(drop).map_err(not_copied)
+/// Begins a copy of a log's directory. If the destination is refused, the failure has the kind `exists`.
+pub(crate) fn begin_copy(source: &Path, destination: &Path) -> Result<DirectoryCopy, Failure> {
+    DirectoryCopy::begin(source, destination).map_err(|error| match error.kind() {
+        ErrorKind::InvalidArgument => Failure::new("exists", error.to_string()),
+        _ => error.into(),
+    })
 }
 
-/// Converts an error from copying a log. If the destination was refused, the failure has the kind `exists`.
-pub(crate) fn not_copied(error: proglog::Error) -> Failure {
-    match proglog_host::Error::from(error) {
-        error if error.kind() == ErrorKind::InvalidArgument => {
-            Failure::new("exists", error.to_string())
-        }
-        error => error.into(),
-    }
+/// Copies a server's streams, with a progress bar.
+pub(crate) fn copy_streams(copy: &mut DirectoryCopy) -> Result<CopiedStreams, Failure> {
+    Ok(Progress::of_items("streams", |done| {
+        copy.copy_streams(done)
+    })?)
 }

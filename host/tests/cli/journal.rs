@@ -444,6 +444,8 @@ fn assert_only_one_stream_is_carried(Frozen { site, old, new }: &Frozen) {
             "{code:?}: {error}"
         );
     }
+    assert_eq!(site.run("verify", &[&copy]).0, 4);
+    fs::remove_file(copy.join("proglog.unfinished")).unwrap();
     assert_eq!(stored(&copy, new), ["fresh", "later"]);
     assert!(!copy.join("streams").join(old).exists());
     assert_eq!(site.run("tail", &[&site.file(new, "")]).0, 0);

@@ -15,6 +15,7 @@ mod append_following;
 mod beside_server;
 mod client;
 mod compact;
+mod copies;
 mod crowd;
 mod dump;
 mod exchange;

@@ -15,6 +15,7 @@ use crate::{
 };
 
 on_both_engines!(
+    a_copy_of_a_server_is_whose_the_original_is,
     new_files_are_whose_the_log_is,
     a_new_log_is_whose_its_directory_is,
     all_that_root_makes_in_a_servers_directory_is_its_owners
@@ -66,6 +67,31 @@ fn new_files_are_whose_the_log_is(engine: &str) {
     printed(log.verb("snapshot", &[&copy]), b"");
     assert_owned(&copy, files);
     assert_eq!(owner(&copy), directory);
+}
+
+fn a_copy_of_a_server_is_whose_the_original_is(engine: &str) {
+    fn below(path: &Path) -> Vec<std::path::PathBuf> {
+        let entries = fs::read_dir(path).into_iter().flatten().flatten();
+        let paths = entries.flat_map(|it| below(&it.path()));
+        paths.chain([path.to_owned()]).collect()
+    }
+    let mut site = Site::new(engine, &[]);
+    site.create("a", &[], "[1]");
+    site.ok("PUT /v1/readers/r/a", r#"{"offset":1}"#);
+    site.ok("PUT /v1/readers/r", r#"{"offset":0}"#);
+    site.end(Signal::TERM);
+    for path in below(&site.dir) {
+        give(&path, if path.is_dir() { 0o710 } else { 0o604 });
+    }
+    for (verb, flag) in [("snapshot", "--"), ("repair", "--to"), ("upgrade", "--")] {
+        let copy = site.beside(verb);
+        assert_eq!(site.run(verb, &[&site.dir, &flag, &copy]).0, 0);
+        assert!(copy.join("streams/a/readers.json").exists());
+        for path in below(&copy) {
+            let original = site.dir.join(path.strip_prefix(&copy).unwrap());
+            assert_eq!(owner(&path), owner(&original), "{}", path.display());
+        }
+    }
 }
 
 fn a_new_log_is_whose_its_directory_is(engine: &str) {

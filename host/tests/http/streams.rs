@@ -598,7 +598,7 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
     }
     std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
     let copied = proglog_host::snapshot_streams(logs.directory.path(), copy.directory.path());
-    assert!(copied.unwrap_err().to_string().contains("lacks 1 of"));
+    assert!(copied.unwrap_err().to_string().contains("bad is invalid"));
     copy.restart();
     assert_eq!(copy.ask("GET", &long, &[], "").1, "kept");
 }

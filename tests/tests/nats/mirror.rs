@@ -4,7 +4,7 @@ use std::{fs, io::Read, path::Path, process::Command, thread, time::Duration};
 
 use fastrand::Rng;
 use proglog::{
-    Compaction, Durability, Header, Log, MemoryBackend, NewRecord, Next, Offset, Options,
+    Compaction, CopyOwner, Durability, Header, Log, MemoryBackend, NewRecord, Next, Offset, Options,
 };
 use proglog_host::{EngineKind, Home, Mode};
 use proglog_tests::{
@@ -33,7 +33,9 @@ fn succeeds(mut command: Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// Also looks into an unfinished copy.
 fn next_offset(home: &Home) -> Offset {
+    let _admitted = CopyOwner::new(home.to_string());
     let log = home.open(Mode::Read, Options::new());
     log.and_then(|log| log.next_offset()).unwrap_or(Offset(0))
 }
@@ -80,17 +82,30 @@ fn many_records_come_back_the_same_though_the_mirror_is_killed() {
     let (nodes, root) = (Nodes::start(1, SYNCED), tempdir().unwrap());
     let [original, copy] = ["original", "copy"].map(|name| root.path().join(name));
     write_varied(&original);
+    let end = next_offset(&Home::directory(EngineKind::Native, &original));
     let back = Home::directory(EngineKind::Native, &copy);
     for (directory, direction, target) in [
         (&original, "--to", nodes.home("big")),
         (&copy, "--from", back),
     ] {
-        for _ in 0..4 {
+        for kill in 0..4 {
             let before = next_offset(&target).max(Offset(7));
             let mut running = Running::start(&mut mirror(&nodes, directory, direction, "big"));
             wait_until("more is copied", || {
                 next_offset(&target) > before || running.ended().is_some()
             });
+            drop(running);
+            if kill == 0 && next_offset(&target) < end {
+                let copy = match direction {
+                    "--to" => "big --engine nats".to_owned(),
+                    _ => copy.display().to_string(),
+                };
+                for verb in ["info", "serve --listen 127.0.0.1:0 --dir"] {
+                    let output = nodes.proglog(&format!("{verb} {copy}")).output().unwrap();
+                    let error = String::from_utf8_lossy(&output.stderr);
+                    assert!(error.contains("is an unfinished copy"), "{output:?}");
+                }
+            }
         }
         print!(
             "{direction}, after four kills: {}",

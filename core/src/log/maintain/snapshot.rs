@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use super::unfinished::{Unfinished, failed, parent_of, sync_directory};
+use super::unfinished::{Unfinished, failed, parent_of};
 use crate::log::{
     Log, SegmentFiles,
     follow::{Patience, may_pass},
@@ -20,11 +20,11 @@ use crate::log::{
     segment_list::SegmentEntry,
 };
 use crate::{
-    Access, Backend, Error, FsBackend, FsFile, GapCause, Offset, Options, Result,
+    Access, Backend, CopyOwner, Error, FileAccess, FsBackend, FsFile, GapCause, LogEnd, Offset,
+    Options, Result,
     error::BoxedError,
     index::{ENTRY_BYTES, Index, LONE_ENTRY_BYTES_MAX, encode_entry},
     segment::{Segment, index_name, store_base, store_name},
-    storage::fs::sync_all,
     zeros,
 };
 
@@ -41,8 +41,9 @@ impl Log<FsBackend> {
     /// copy shares the stores of sealed segments with the log. It then takes little more space and time than the last
     /// segment. Later changes to one of the logs do not affect the other, but damage to a shared store damages both.
     ///
-    /// The directory must be missing or empty. It appears only when the copy is complete. After a crash, the unfinished
-    /// copy is left in a directory beside it that has the same name with `.unfinished` added.
+    /// The directory must be missing or empty. Until the copy is complete it is [`Unfinished`], so no program opens it,
+    /// also after a crash. Only the log is copied: for the directory of a server or a stream, use
+    /// `proglog_host::snapshot`.
     ///
     /// # Errors
     ///
@@ -70,38 +71,68 @@ impl Log<FsBackend> {
         }
         let source = self.shared.backend.directory();
         let copy = Unfinished::begin(source, directory)?;
-        let mut patience = Patience::default();
-        let next = loop {
-            match copy_log(source, copy.path()) {
-                Ok(Some(next)) => break next,
-                Err(e) if !may_pass(&e) || !patience.wait() => return Err(e.into()),
-                Ok(None) if !patience.wait() => {
-                    let changed =
-                        "the log was truncated during every attempt to copy it; try again";
-                    let changed = io::Error::new(io::ErrorKind::NotFound, changed);
-                    return Err(Error::io("copy", self.shared.backend.name(), changed).into());
-                }
-                _ => copy.clear()?,
-            }
-        };
-        // Opening the copy recovers it, like a log whose writer was killed.
-        let log = Self::open(copy.path(), Options::new())?;
-        // The copy may lack the log's last records. Skip their offsets, so that the copy never gives them to other
-        // records.
-        if log.next_offset() < next {
-            log.shared.skip_to(next, GapCause::Lost)?;
-        }
-        let offsets = log.lowest_offset()..log.next_offset();
-        log.close()?;
+        let offsets = Unfinished::copy_log(source, copy.path())?;
+        Unfinished::complete_log(source, copy.path(), true)?;
         copy.finish()?;
         Ok(offsets)
     }
 }
 
-/// Copies the log as it is at one moment, durably, and returns its next offset. Returns `None` if the log was truncated
+impl Unfinished {
+    /// Copies the log in `source` like [`Log::snapshot`], to an unfinished copy or to a directory in its `streams`. Replaces
+    /// a log that is there. Syncs nothing, so that many logs can share one sync: see [`Unfinished::complete_log`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidArgument`] when `source` has no log, or `directory` is elsewhere; [`Error::Io`].
+    pub fn copy_log(source: &Path, directory: &Path) -> Result<Range<Offset>> {
+        let marks = [directory, &directory.join("../..")].map(|it| it.join(CopyOwner::MARK));
+        if !marks.iter().any(|it| it.exists()) {
+            let message = format!("{} is not in an unfinished copy", directory.display());
+            return Err(Error::InvalidArgument(message));
+        }
+        let mut patience = Patience::default();
+        let offsets = loop {
+            remove_stores(directory)?;
+            match copy_files(source, directory) {
+                Ok(Some(offsets)) => break offsets,
+                Err(e) if !may_pass(&e) || !source.is_dir() || !patience.wait() => {
+                    return Err(e.into());
+                }
+                Ok(None) if !patience.wait() => {
+                    let changed =
+                        "the log was truncated during every attempt to copy it; try again";
+                    let changed = io::Error::new(io::ErrorKind::NotFound, changed);
+                    return Err(failed("copy", source, changed).into());
+                }
+                _ => {}
+            }
+        };
+        let end = LogEnd::find(&FsBackend::inspect(directory)?, 0)?;
+        // The lowest segments may have been removed while they were copied.
+        let has_start = || directory.join(store_name(offsets.start)).exists();
+        if end.is_some_and(|(end, _)| end.next_offset() == offsets.end) && has_start() {
+            return Ok(offsets);
+        }
+        // Opening the copy recovers it, like a log whose writer was killed.
+        let files = FsBackend::open(directory)?.file_access(FileAccess::Calls);
+        let log = Log::open_on(files.prepare(0).defer_syncs(), Options::new())?;
+        // The copy may lack the log's last records. Skip their offsets, so that the copy never gives them to other
+        // records.
+        if log.next_offset() < offsets.end {
+            log.shared.skip_to(offsets.end, GapCause::Lost)?;
+        }
+        let offsets = log.lowest_offset()..log.next_offset();
+        log.close()?;
+        Ok(offsets)
+    }
+}
+
+/// Copies the log as it is at one moment, and returns its offsets. Returns `None` if the log was truncated
 /// in the meantime, because the copied files may not belong together.
-fn copy_log(source: &Path, directory: &Path) -> Result<Option<Offset>, BoxedError> {
-    let log = Log::open_read_only(source, Options::new())?;
+fn copy_files(source: &Path, directory: &Path) -> Result<Option<Range<Offset>>, BoxedError> {
+    let files = FsBackend::open_read_only(source)?.file_access(FileAccess::Calls);
+    let log = Log::open_read_only_on(files, Options::new())?;
     let list = log.shared.segments.load_full();
     let Some(active) = list.active().reading().clone() else {
         return Ok(None);
@@ -119,7 +150,6 @@ fn copy_log(source: &Path, directory: &Path) -> Result<Option<Offset>, BoxedErro
             copied => copied?,
         }
     }
-    sync_directory(directory)?;
     // If the last segment was not removed, the lower ones are still those that were listed. Otherwise other segments
     // may have got their names.
     if active.is_removed()? {
@@ -128,13 +158,13 @@ fn copy_log(source: &Path, directory: &Path) -> Result<Option<Offset>, BoxedErro
     if let [.., before, _] = list.entries() {
         keep_sealed(directory, before.base, active.base())?;
     }
-    Ok(Some(next))
+    Ok(Some(list.lowest()..next))
 }
 
 /// Extends the index of segment `base` to the last segment, if the end of segment `base` is missing and no index shows
 /// that it was sealed. Otherwise opening the copy would take it for unsealed, and drop the last segment.
 fn keep_sealed(directory: &Path, base: Offset, last: Offset) -> Result<(), BoxedError> {
-    let backend = FsBackend::open_read_only(directory)?;
+    let backend = FsBackend::inspect(directory)?;
     let bases: Vec<Offset> = Listed::now(&backend)?.bases().to_vec();
     let options = Options::new();
     if bases.contains(&base)
@@ -176,11 +206,7 @@ fn link(from: &Path, to: &Path) -> Result<bool, BoxedError> {
         return Ok(false);
     }
     match fs::hard_link(from, to) {
-        Ok(()) => {
-            let synced = File::open(to).and_then(|file| sync_all(&file));
-            synced.map_err(|e| failed("sync", to, e))?;
-            Ok(true)
-        }
+        Ok(()) => Ok(true),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Err(failed("link", from, e)),
         Err(_) => Ok(false),
     }
@@ -231,11 +257,7 @@ fn copy_entries(
     let is_lone = in_place == 1 && entries[..ENTRY] == [0; ENTRY] && bytes > LONE_ENTRY_BYTES_MAX;
     entries.truncate(if is_lone { 0 } else { in_place * ENTRY });
     confirm_records(&mut entries, active, next);
-    let written = File::create(to).and_then(|mut file| {
-        file.write_all(&entries)?;
-        sync_all(&file)
-    });
-    written.map_err(|e| failed("write", to, e))
+    fs::write(to, entries).map_err(|e| failed("write", to, e))
 }
 
 /// Sets the entries of all records that the log has found in its store. A damaged index may confirm a record beside the
@@ -254,7 +276,7 @@ fn confirm_records(entries: &mut Vec<u8>, active: &SegmentFiles<FsFile>, next: O
 
 /// Returns how many bytes of an index hold entries, counting at most `entries_max` entries.
 fn index_bytes(path: &Path, entries_max: u64) -> Result<u64, BoxedError> {
-    let backend = FsBackend::open_read_only(parent_of(path))?;
+    let backend = FsBackend::inspect(parent_of(path))?;
     let name = path
         .file_name()
         .map_or_else(String::new, |name| name.to_string_lossy().into_owned());
@@ -264,18 +286,15 @@ fn index_bytes(path: &Path, entries_max: u64) -> Result<u64, BoxedError> {
     Ok(index.entries().min(entries_max).saturating_mul(ENTRY_BYTES))
 }
 
-/// Copies at most the first `bytes_max` bytes of a file, durably. Returns how many bytes were copied.
+/// Copies at most the first `bytes_max` bytes of a file. Returns how many bytes were copied.
 fn copy_file(from: &Path, to: &Path, bytes_max: u64) -> Result<u64, BoxedError> {
     let source = File::open(from).map_err(|e| failed("open", from, e))?;
-    let copied = File::create(to).and_then(|mut file| {
-        let copied = io::copy(&mut source.take(bytes_max), &mut file)?;
-        sync_all(&file)?;
-        Ok(copied)
-    });
+    let copied =
+        File::create(to).and_then(|mut file| io::copy(&mut source.take(bytes_max), &mut file));
     copied.map_err(|e| failed("copy", from, e))
 }
 
-/// Copies a file durably. Blocks of zeros take no disk space in the copy.
+/// Copies a file. Blocks of zeros take no disk space in the copy.
 fn copy_with_holes(from: &Path, to: &Path) -> Result<(), BoxedError> {
     let source = File::open(from).map_err(|e| failed("open", from, e))?;
     let copied = File::create(to).and_then(|mut file| {
@@ -288,15 +307,14 @@ fn copy_with_holes(from: &Path, to: &Path) -> Result<(), BoxedError> {
                 file.write_all(&block[..bytes])?;
             }
         }
-        file.set_len(end)?;
-        sync_all(&file)
+        file.set_len(end)
     });
     copied.map_err(|e| failed("copy", from, e))
 }
 
 /// Removes the segments that were copied so far.
 fn remove_stores(directory: &Path) -> Result<(), BoxedError> {
-    let backend = FsBackend::open_read_only(directory)?;
+    let backend = FsBackend::inspect(directory)?;
     let names = backend.list();
     for name in names.map_err(|e| failed("list", directory, e))? {
         let base = store_base(&name).or_else(|| crate::segment::index_base(&name));

@@ -1,17 +1,24 @@
-//! A directory that gets its final name only when its content is complete.
+//! A directory that no program opens until the copy in it is complete.
 
 use std::{
-    fs, io,
+    fs::{self, DirEntry, File},
+    io,
     path::{Path, PathBuf},
 };
 
 #[cfg(unix)]
 use crate::storage::fs::LogOwner;
-use crate::{Backend, Error, FsBackend, Result, error::BoxedError};
+use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs::sync_all};
 
-/// A directory for an unfinished copy of a log. It lies beside the destination and has the same name with `.unfinished`
-/// added. [`Unfinished::finish`] renames it to the destination. If it is dropped before that, it is removed with all
-/// its files.
+/// The directory that a new file system has. It does not count as content.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// A directory for an unfinished copy of a log. It has the file [`CopyOwner::MARK`], so other processes refuse to open
+/// it, also after a crash. [`Unfinished::finish`] removes the mark. If this value is dropped before that, the copy is
+/// removed.
+///
+/// An existing destination, which may be a mount point, gets the copy directly. Otherwise the directory lies beside the
+/// destination, has the same name with `.unfinished` added, and is renamed at the end.
 ///
 /// On Unix, other users cannot look into the unfinished directory. When it is finished, it gets the owner, group and
 /// mode of the log's directory, and its files get those of the log's files, as far as the process may set them.
@@ -39,72 +46,61 @@ use crate::{Backend, Error, FsBackend, Result, error::BoxedError};
 pub struct Unfinished {
     directory: PathBuf,
     destination: PathBuf,
-    #[cfg(unix)]
-    owner: LogOwner,
-    is_finished: bool,
+    /// The permissions that the destination had, if it existed.
+    found: Option<fs::Permissions>,
+    owner: Model,
+    /// The mark, locked for as long as the copy is in progress.
+    mark: Option<File>,
+    admission: Option<CopyOwner>,
+    is_kept: bool,
 }
 
 impl Unfinished {
     /// Creates the directory for a copy of the log in the directory `source`. The destination must be missing or an
-    /// empty directory. Missing parent directories are created.
+    /// empty directory. Missing parent directories are created. An interrupted copy to the same destination is removed.
     ///
     /// # Errors
     ///
     /// [`Error::InvalidArgument`] when the destination is a file, a symbolic link or a directory that is not empty,
-    /// when it lies within the log's own directory, or when its `.unfinished` directory exists already; [`Error::Io`].
+    /// when it lies within the log's own directory, or when another copy to it is in progress; [`Error::Io`].
     pub fn begin(source: impl AsRef<Path>, destination: impl AsRef<Path>) -> Result<Self> {
-        let (source, destination) = (source.as_ref(), destination.as_ref());
-        let refuse = |what: &str| {
-            let name = destination.display();
-            Err(Error::InvalidArgument(format!("{name} {what}")))
-        };
-        match fs::read_dir(destination).map(|mut entries| entries.next().is_none()) {
-            Ok(true) => {}
-            Ok(false) => return refuse("is not empty; give a new or empty directory"),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
-                return refuse("is a file; give a new or empty directory");
+        let source = source.as_ref();
+        let (place, found) = check_destination(source, destination.as_ref())?;
+        let owner = Model::of(source)?;
+        let mut directory = place.clone();
+        if found.is_none() {
+            directory.as_mut_os_string().push(".unfinished");
+            FsBackend::make_directory(parent_of(&place))?;
+            match make_private(&directory) {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
+                    return Err(failed("create directory", &directory, e).into());
+                }
+                Err(_) if !is_marked(&directory) => return Err(in_progress(&directory)),
+                _ => {}
             }
-            Err(e) => return Err(failed("open directory", destination, e).into()),
         }
-        let Some(name) = destination.file_name() else {
-            return refuse("does not name a new directory; give its name");
-        };
-        // Drop a suffix such as `/.`, because no directory can be renamed to a path that ends in one.
-        let place = destination.with_file_name(name);
-        if place.is_symlink() {
-            // A directory cannot be renamed to a symbolic link, wherever the link leads.
-            return refuse("is a symbolic link; give the directory itself");
-        }
-        let mut name = name.to_owned();
-        name.push(".unfinished");
-        let (directory, parent) = (place.with_file_name(name), parent_of(&place));
-        // Check this before creating directories, which could otherwise be created within the log.
-        let existing = parent.ancestors().find(|found| found.is_dir());
-        let existing = existing.unwrap_or(Path::new("."));
-        let real = |path| fs::canonicalize(path).map_err(|e| failed("open directory", path, e));
-        if real(existing)?.starts_with(real(source)?) {
-            return refuse("is inside the log's directory; give one outside it");
-        }
-        FsBackend::make_directory(parent)?;
-        #[cfg(unix)]
-        let owner = LogOwner::of(source).map_err(|e| failed("open directory", source, e))?;
-        match make_private(&directory) {
-            Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
-                return Err(Error::InvalidArgument(format!(
-                    "{} exists: another copy is in progress, or one was interrupted; if none is in progress, remove it",
-                    directory.display()
-                )));
-            }
-            made => made.map_err(|e| failed("create directory", &directory, e))?,
-        }
-        Ok(Self {
+        let mark = lock_mark(&directory).inspect_err(|_| {
+            // This fails unless the directory is empty, which is intended.
+            let _ = found.is_none().then(|| fs::remove_dir(&directory));
+        })?;
+        let mut copy = Self {
             directory,
             destination: place,
-            #[cfg(unix)]
+            found,
             owner,
-            is_finished: false,
-        })
+            mark: Some(mark),
+            admission: None,
+            is_kept: false,
+        };
+        #[cfg(unix)]
+        {
+            let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+            // Ignore errors: the directory may be another user's.
+            let _ = fs::set_permissions(&copy.directory, private);
+        }
+        copy.admit()?;
+        copy.clear()?;
+        Ok(copy)
     }
 
     /// Returns the path of the unfinished directory.
@@ -113,41 +109,225 @@ impl Unfinished {
         &self.directory
     }
 
-    /// Renames the directory to the destination, durably. The caller must sync the files in it first.
+    /// Gives the directory of one log in an unfinished copy, and its files, the owners and modes that they have in
+    /// `source`. With `syncs`, also syncs them. The directory that has the mark stays private until it is finished.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`].
+    pub fn complete_log(source: &Path, directory: &Path, syncs: bool) -> Result<()> {
+        Ok(Model::of(source)?.apply(directory, syncs)?)
+    }
+
+    /// Renames the directory to the destination. Other processes still refuse it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Io`], for example when something else was created at the destination in the meantime.
+    pub fn move_to_destination(&mut self) -> Result<()> {
+        if self.directory != self.destination {
+            // This replaces an empty directory, but fails if the directory has files.
+            let renamed = fs::rename(&self.directory, &self.destination);
+            renamed.map_err(|e| failed("create directory", &self.destination, e))?;
+            self.directory.clone_from(&self.destination);
+            self.admit()?;
+            sync_directory(parent_of(&self.destination))?;
+        }
+        Ok(())
+    }
+
+    /// Leaves the copy where it is, with its mark.
+    pub fn keep(mut self) {
+        self.is_kept = true;
+    }
+
+    /// Removes the mark and renames the directory to the destination, durably. The caller must sync the files in it
+    /// first.
     ///
     /// # Errors
     ///
     /// [`Error::Io`], for example when something else was created at the destination in the meantime.
     pub fn finish(mut self) -> Result<()> {
-        #[cfg(unix)]
-        let given = self.owner.take(&self.directory);
-        #[cfg(unix)]
-        given.map_err(|e| failed("open", &self.directory, e))?;
-        // This replaces an empty directory, but fails if the directory has files.
-        let renamed = fs::rename(&self.directory, &self.destination);
-        renamed.map_err(|e| failed("create directory", &self.destination, e))?;
-        self.is_finished = true;
-        Ok(sync_directory(parent_of(&self.destination))?)
+        self.owner.apply(&self.directory, false)?;
+        self.owner.apply_to_directory(&self.directory)?;
+        let mark = self.directory.join(CopyOwner::MARK);
+        fs::remove_file(&mark).map_err(|e| failed("remove", &mark, e))?;
+        // Windows cannot rename a directory with an open file.
+        self.mark = None;
+        let synced = sync_directory(&self.directory).map_err(Error::from);
+        let finished = synced.and_then(|()| self.move_to_destination());
+        // After an error, remove the copy only if it has its mark again. Without one it must stay whole.
+        self.is_kept = finished.is_ok()
+            || File::create(self.directory.join(CopyOwner::MARK)).is_err()
+            || sync_directory(&self.directory).is_err();
+        finished
     }
 
-    /// Removes all files in the directory.
-    pub(in crate::log) fn clear(&self) -> Result<(), BoxedError> {
-        let removed = (|| {
-            for entry in fs::read_dir(&self.directory)? {
-                fs::remove_file(entry?.path())?;
-            }
-            Ok(())
-        })();
-        removed.map_err(|e| failed("empty", &self.directory, e))
+    fn admit(&mut self) -> Result<(), BoxedError> {
+        let admission = CopyOwner::new(&self.directory);
+        self.admission = Some(admission.map_err(|e| failed("open directory", &self.directory, e))?);
+        Ok(())
+    }
+
+    /// Removes everything but the mark, and syncs the directory.
+    fn clear(&self) -> Result<(), BoxedError> {
+        let removed = content(&self.directory).and_then(|entries| {
+            let mut entries = entries
+                .iter()
+                .filter(|it| it.file_name() != CopyOwner::MARK);
+            entries.try_for_each(|entry| match entry.file_type()?.is_dir() {
+                true => fs::remove_dir_all(entry.path()),
+                false => fs::remove_file(entry.path()),
+            })
+        });
+        removed.map_err(|e| failed("empty", &self.directory, e))?;
+        sync_directory(&self.directory)
     }
 }
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        if !self.is_finished {
-            let _ = fs::remove_dir_all(&self.directory);
+        if !self.is_kept && self.clear().is_ok() {
+            let _ = fs::remove_file(self.directory.join(CopyOwner::MARK));
+            self.mark = None;
+            let _ = match self.found.take() {
+                Some(permissions) => fs::set_permissions(&self.directory, permissions),
+                None => fs::remove_dir(&self.directory),
+            };
         }
     }
+}
+
+/// The owners and modes of a log, which its copy gets.
+#[derive(Debug)]
+struct Model {
+    #[cfg(unix)]
+    owner: LogOwner,
+}
+
+impl Model {
+    #[cfg_attr(not(unix), expect(unused_variables))]
+    fn of(source: &Path) -> Result<Self, BoxedError> {
+        Ok(Self {
+            #[cfg(unix)]
+            owner: LogOwner::of(source).map_err(|e| failed("open directory", source, e))?,
+        })
+    }
+
+    fn apply(&self, directory: &Path, syncs: bool) -> Result<(), BoxedError> {
+        let mut entries = content(directory).map_err(|e| failed("list", directory, e))?;
+        let marks = entries.extract_if(.., |it| it.file_name() == CopyOwner::MARK);
+        let has_mark = marks.count() > 0;
+        for entry in entries {
+            let applied = self.apply_to_file(&entry, syncs);
+            applied.map_err(|e| failed("write", &entry.path(), e))?;
+        }
+        if !has_mark {
+            self.apply_to_directory(directory)?;
+        }
+        match syncs {
+            true => sync_directory(directory),
+            false => Ok(()),
+        }
+    }
+
+    #[cfg_attr(not(unix), expect(unused_variables))]
+    fn apply_to_directory(&self, directory: &Path) -> Result<(), BoxedError> {
+        #[cfg(unix)]
+        (self.owner.take_directory(directory)).map_err(|e| failed("open", directory, e))?;
+        Ok(())
+    }
+
+    fn apply_to_file(&self, entry: &DirEntry, syncs: bool) -> io::Result<()> {
+        if !entry.file_type()?.is_file() {
+            return Ok(());
+        }
+        // Windows syncs only a file that is open for writing.
+        let file = (File::options().read(true).write(cfg!(windows))).open(entry.path())?;
+        #[cfg(unix)]
+        self.owner.take_file(&file)?;
+        match syncs {
+            true => sync_all(&file),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Checks that a copy of `source` may be written to `destination`. Returns its plain path, and its permissions if it
+/// exists.
+fn check_destination(
+    source: &Path,
+    destination: &Path,
+) -> Result<(PathBuf, Option<fs::Permissions>)> {
+    let refuse = |what: &str| {
+        let name = destination.display();
+        Err(Error::InvalidArgument(format!("{name} {what}")))
+    };
+    match content(destination) {
+        Ok(entries) if entries.is_empty() || is_marked(destination) => {}
+        Ok(_) => return refuse("is not empty; give a new or empty directory"),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
+            return refuse("is a file; give a new or empty directory");
+        }
+        Err(e) => return Err(failed("open directory", destination, e).into()),
+    }
+    let Some(name) = destination.file_name() else {
+        return refuse("does not name a new directory; give its name");
+    };
+    // Drop a suffix such as `/.`, because no directory can be renamed to a path that ends in one.
+    let place = destination.with_file_name(name);
+    if place.is_symlink() {
+        // A directory cannot be renamed to a symbolic link, wherever the link leads.
+        return refuse("is a symbolic link; give the directory itself");
+    }
+    // Check this before creating directories, which could otherwise be created within the log.
+    let existing = place.ancestors().find(|found| found.is_dir());
+    let existing = existing.unwrap_or(Path::new("."));
+    let real = |path| fs::canonicalize(path).map_err(|e| failed("open directory", path, e));
+    let (existing, source) = (real(existing)?, real(source)?);
+    if existing.starts_with(&source) {
+        return refuse("is inside the log's directory; give one outside it");
+    }
+    let found = fs::metadata(&place).ok().map(|it| it.permissions());
+    if found.is_some() && source.starts_with(&existing) {
+        return refuse("is not empty; give a new or empty directory");
+    }
+    Ok((place, found))
+}
+
+/// Returns whether an [`Unfinished`] has marked this directory. The mark of another kind of copy is not empty.
+fn is_marked(directory: &Path) -> bool {
+    let mark = fs::symlink_metadata(directory.join(CopyOwner::MARK));
+    mark.is_ok_and(|it| it.is_file() && it.len() == 0)
+}
+
+/// Creates the mark, or takes over that of an interrupted copy.
+fn lock_mark(directory: &Path) -> Result<File> {
+    let path = directory.join(CopyOwner::MARK);
+    let is_new = !is_marked(directory);
+    let mark = File::options().write(true).create_new(is_new).open(&path);
+    let mark = mark.map_err(|e| failed("create", &path, e))?;
+    match mark.try_lock() {
+        // The lock is free, too, after a copy has finished.
+        Ok(()) if path.exists() => Ok(mark),
+        // This file system has no locks.
+        Err(fs::TryLockError::Error(_)) if is_new => Ok(mark),
+        _ => Err(in_progress(directory)),
+    }
+}
+
+fn in_progress(directory: &Path) -> Error {
+    Error::InvalidArgument(format!(
+        "{} exists: another copy is in progress, or one was interrupted; if none is in progress, remove it",
+        directory.display()
+    ))
+}
+
+fn content(directory: &Path) -> io::Result<Vec<DirEntry>> {
+    let mut entries = fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
+    entries.retain(|it| it.file_name() != LOST_AND_FOUND);
+    Ok(entries)
 }
 
 /// Creates a directory that other users cannot look into, on systems with file modes.
@@ -165,10 +345,8 @@ pub(in crate::log) fn parent_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-pub(in crate::log) fn sync_directory(directory: &Path) -> Result<(), BoxedError> {
-    let backend = FsBackend::open_read_only(directory)?;
-    let synced = backend.sync_directory();
-    synced.map_err(|e| failed("sync directory", directory, e))
+fn sync_directory(directory: &Path) -> Result<(), BoxedError> {
+    FsBackend::sync_names(directory).map_err(|e| failed("sync directory", directory, e))
 }
 
 pub(in crate::log) fn failed(action: &'static str, path: &Path, e: io::Error) -> BoxedError {

@@ -172,15 +172,17 @@ impl LogOwner {
         })
     }
 
-    /// Gives a directory and its files the same owner, group and mode as those of the log.
-    pub(crate) fn take(&self, copy: &Path) -> io::Result<()> {
-        for entry in fs::read_dir(copy)? {
-            let file = File::open(entry?.path())?;
-            // A file with a second name is a hard link to one of the log's own files, so do not change it.
-            if file.metadata()?.nlink() == 1 {
-                self.files.take(&file);
-            }
+    /// Gives a file of a copy the same owner, group and mode as the log's files.
+    pub(crate) fn take_file(&self, file: &File) -> io::Result<()> {
+        // A file with a second name is a hard link to one of the log's own files, so do not change it.
+        if file.metadata()?.nlink() == 1 {
+            self.files.take(file);
         }
+        Ok(())
+    }
+
+    /// Gives a copy's directory the same owner, group and mode as the log's.
+    pub(crate) fn take_directory(&self, copy: &Path) -> io::Result<()> {
         self.directory.take(&File::open(copy)?);
         Ok(())
     }

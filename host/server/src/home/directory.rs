@@ -19,7 +19,7 @@ use super::{
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
 
 /// Prefixes of directories that are not streams. No stream's encoded name begins with a dot.
-const UNFINISHED: &str = ".unfinished-";
+pub(crate) const UNFINISHED: &str = ".unfinished-";
 pub(crate) const REMOVED: &str = ".removed-";
 /// The file that reserves disk space so that data can still be removed when the disk is full.
 const SPARE_FILE: &str = "streams.spare";

@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use proglog::{DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner, LogEnd, Options};
+use proglog::{
+    DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished,
+};
 use proglog_engine::{home::DiskSpace, native::open_to_read, outage::OutageReporter};
 
 use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
@@ -36,6 +38,10 @@ pub(crate) trait Disk: Send + Sync {
     ) -> Result<Box<dyn Engine>>;
     /// Copies a log, which may be in use, durably to a new directory.
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()>;
+    /// Copies a log to a directory within an unfinished copy, and returns its next offset. Syncs nothing.
+    fn copy_log(&self, from: &Path, to: &Path) -> proglog::Result<Offset>;
+    /// Gives a copied directory and its files the owners of the original. With `syncs`, also syncs them.
+    fn complete_copy(&self, from: &Path, to: &Path, syncs: bool) -> proglog::Result<()>;
     fn read(&self, file: &Path) -> io::Result<Vec<u8>>;
     /// Like [`Disk::read`], but may stop after this many bytes.
     fn read_start(&self, file: &Path, _bytes: usize) -> io::Result<Vec<u8>> {
@@ -88,7 +94,7 @@ pub(crate) trait Disk: Send + Sync {
 }
 
 /// The real file system. Logs on it are opened with the given engine.
-pub(super) struct FileSystem(pub(super) EngineKind);
+pub(crate) struct FileSystem(pub(crate) EngineKind);
 
 impl Disk for FileSystem {
     fn open_log(
@@ -104,6 +110,14 @@ impl Disk for FileSystem {
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()> {
         open_to_read(from, Options::new())?.snapshot(to)?;
         Ok(())
+    }
+
+    fn copy_log(&self, from: &Path, to: &Path) -> proglog::Result<Offset> {
+        Ok(Unfinished::copy_log(from, to)?.end)
+    }
+
+    fn complete_copy(&self, from: &Path, to: &Path, syncs: bool) -> proglog::Result<()> {
+        Unfinished::complete_log(from, to, syncs)
     }
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::{Access, Backend, BackendFile, FaultBackend, FaultFile, Log, LogEnd, Options};
+use proglog::{
+    Access, Backend, BackendFile, FaultBackend, FaultFile, Log, LogEnd, Offset, Options,
+};
 use proglog_engine::{native::NativeLog, outage::OutageReporter, reopening::Opener};
 
 use super::{
@@ -80,15 +82,28 @@ impl SimulatedDisk {
         Ok(Log::open_on(directory, options)?)
     }
 
-    fn copy_segments(&self, from: &Path, to: &Path) -> io::Result<()> {
+    /// Copies the stores and indexes of a log with `write`.
+    fn copy_segments(
+        &self,
+        from: &Path,
+        to: &Path,
+        write: fn(&Self, &Path, &[u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
         let files = self.volume().files(from)?;
-        self.volume().create(to, true)?;
         for name in files.list()? {
             if name.ends_with(".store") || name.ends_with(".index") {
-                self.write(&to.join(&name), &files.get(&name).unwrap())?;
+                write(self, &to.join(&name), &files.get(&name).unwrap())?;
             }
         }
-        self.sync_directory(to)
+        Ok(())
+    }
+}
+
+fn copy_failed(source: io::Error) -> proglog::Error {
+    proglog::Error::Io {
+        action: "copy",
+        file: "a log".to_owned(),
+        source,
     }
 }
 
@@ -114,8 +129,28 @@ impl Disk for SimulatedDisk {
     }
 
     fn snapshot_log(&self, from: &Path, to: &Path) -> Result<()> {
-        self.copy_segments(from, to).map_err(failed)?;
+        self.volume().create(to, true).map_err(failed)?;
+        self.copy_segments(from, to, Self::write).map_err(failed)?;
+        self.sync_directory(to).map_err(failed)?;
         Ok(self.open_core(to, Mode::Write, Options::new())?.close()?)
+    }
+
+    fn copy_log(&self, from: &Path, to: &Path) -> proglog::Result<Offset> {
+        (self.copy_segments(from, to, Self::write_unsynced)).map_err(copy_failed)?;
+        let directory = self.directory(to).map_err(copy_failed)?;
+        Ok(Log::open_read_only_on(directory, Options::new())?.next_offset())
+    }
+
+    fn complete_copy(&self, _: &Path, to: &Path, syncs: bool) -> proglog::Result<()> {
+        if !syncs {
+            return Ok(());
+        }
+        let names = self.volume().files(to).and_then(|it| it.list());
+        let mut files = names.map_err(copy_failed)?;
+        files.retain(|it| !it.ends_with('/'));
+        (files.iter().try_for_each(|it| self.sync(&to.join(it))))
+            .and_then(|()| self.sync_directory(to))
+            .map_err(copy_failed)
     }
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
@@ -390,6 +425,7 @@ impl Backend for LogDirectory {
     }
 
     fn sync_directory(&self) -> io::Result<()> {
+        self.disk.volume().syncs += 1;
         (self.disk.volume()).change(self.number, 0, || self.files.sync_directory())
     }
 
@@ -442,6 +478,7 @@ impl BackendFile for File {
     }
 
     fn sync(&self) -> io::Result<()> {
+        self.disk.volume().syncs += 1;
         self.disk.volume().sync(self.directory, &self.file)
     }
 

@@ -66,6 +66,15 @@ impl Fault {
         }
     }
 
+    /// Returns a fault that strikes any of this many operations.
+    pub(super) fn within(random: &mut Rng, operations: u64) -> Self {
+        let after = random.u64(..=operations);
+        Self {
+            after,
+            ..Self::new(random)
+        }
+    }
+
     /// Returns a fault that strikes the sync of the next commit.
     pub(super) fn of_commit(random: &mut Rng) -> Self {
         Self {

@@ -11,17 +11,13 @@ use super::{
     clock::{DAY_MS, HOUR_MS, TICK_MS},
     faults::{Fault, Outage},
     log::{Condition, Log, Summary},
-    model::NAMES,
     plan::{Action, one_in, pick},
     reading::{LINES, Route},
     removals::content_of,
     request::{Change, Name, ROOT, Request, path},
-    server::{DIRECTORY, home},
     simulation::{Checked, Simulation, violation},
 };
-use crate::{home::disk::Disk, streams::snapshot::snapshot_home};
 
-const SNAPSHOT: &str = "/snapshot";
 /// Eleven minutes: just more than the time between two rounds of retention.
 const ROUND_TICKS: u64 = 60;
 const READERS_MAX: usize = 4;
@@ -72,7 +68,7 @@ impl Simulation {
             Action::CutPower => self.crash(Outage::PowerCut(random.u64(..1 << 32)), fault)?,
             Action::Damage => self.damage(random, name)?,
             Action::Move => self.move_directory(random, name)?,
-            Action::Snapshot => self.take_snapshot()?,
+            Action::Snapshot => self.take_snapshot(random)?,
             Action::Restore => self.restore()?,
             Action::Import => self.import(name, self.stream(random, false))?,
             Action::Audit => self.settle(None, |_, _| Depth::Records)?,
@@ -249,52 +245,6 @@ impl Simulation {
             self.stop(None)?;
         }
         self.tidy(random, None)
-    }
-
-    fn take_snapshot(&mut self) -> Checked {
-        if self
-            .model()
-            .logs
-            .iter()
-            .flatten()
-            .any(|it| it.has_damaged_config)
-        {
-            return Ok(());
-        }
-        // A real snapshot waits for the checkpoint that the server's thread runs.
-        self.empty_journal()?;
-        self.note("snapshot");
-        if self.snapshot.is_some() {
-            self.disk.remove_directory(SNAPSHOT.as_ref()).unwrap();
-        }
-        let [from, to] = [DIRECTORY, SNAPSHOT].map(|path| home(&self.disk, path));
-        let copy = || (self.disk).snapshot_log(DIRECTORY.as_ref(), SNAPSHOT.as_ref());
-        crate::positions::copy_with(&from, &to, copy).unwrap();
-        if let Err(error) = snapshot_home(&from, &to) {
-            return violation("a snapshot fails", error);
-        }
-        self.snapshot = Some(self.model().clone());
-        Ok(())
-    }
-
-    fn restore(&mut self) -> Checked {
-        let Some(model) = self.snapshot.take() else {
-            return Ok(());
-        };
-        self.note("kill; restore the snapshot");
-        self.end_process();
-        self.disk.remove_directory(DIRECTORY.as_ref()).unwrap();
-        self.disk
-            .rename(SNAPSHOT.as_ref(), DIRECTORY.as_ref())
-            .unwrap();
-        self.disk.sync_directory("/".as_ref()).unwrap();
-        self.time.pass(self.time.until_tick_ms(1));
-        // To the restored server, the time since the snapshot may look like a jump.
-        self.time.has_jumped = true;
-        (self.models, self.needs_tidy) = (vec![model], true);
-        let number = self.next_number();
-        (0..NAMES).for_each(|name| self.update(name, |log| log.vouches_from = number));
-        self.start_and_settle(|log| log.written)
     }
 
     /// Copies the records of a log into a new stream, as `proglog export` and `import` do. The messages get new numbers,

@@ -48,6 +48,8 @@ pub(super) struct Volume {
     pub(super) directories: Vec<Directory>,
     /// Counts the changes to all files and directories.
     pub(super) operations: u64,
+    /// Counts the calls that sync a file, a directory or the whole file system.
+    pub(super) syncs: u64,
     planned: Option<(u64, DiskFault)>,
     /// How many syncs of files succeed before one fails.
     sound_syncs: Option<u64>,
@@ -127,6 +129,7 @@ impl Volume {
     /// Syncs the files in [`Volume::unsynced`], and the names that lead to them. A failure loses one file's writes, and
     /// is reported only once. A real sync also covers all other files, but the server must not rely on that.
     pub(super) fn sync_all(&mut self, parent: &Path) -> io::Result<()> {
+        self.syncs += 1;
         let unsynced = self.unsynced.clone().unwrap_or_default();
         let (mut synced, mut directories) = (Ok(()), BTreeSet::from([self.find(parent)?]));
         for (directory, file) in unsynced {

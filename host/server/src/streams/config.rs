@@ -315,6 +315,7 @@ impl Config {
             None if home.backend.path().is_some() && next().is_ok_and(|it| it > Offset(0)) => {
                 Err(home.damaged(CONFIG_FILE, &"it is missing"))
             }
+            None if home.backend.path().is_some() => home.check_finished().map(|()| None),
             config => Ok(config),
         }
     }

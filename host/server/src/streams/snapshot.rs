@@ -1,105 +1,307 @@
-//! Copies the streams of a server.
+//! Copies the directory of a log, a stream or a server, with all that a restore needs.
+//!
+//! The copy is marked as unfinished until all its files are durable, so they need no order and can share one sync.
 
-use std::{collections::BTreeMap, path::Path};
+mod log;
 
-use super::{Config, checkpoint, clock, home_of, summary};
-use crate::{
-    EngineKind, Error, ErrorKind, Home, Result,
-    journal::{Backlog, created_streams},
-    positions,
-    served::READERS_FILE,
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
 };
 
-/// The maximum number of attempts to copy a stream. The copy is retried if the stream is truncated or summarized during an attempt.
-const ATTEMPTS: usize = 5;
+use proglog::{CopyOwner, Offset, Options, Unfinished};
+use proglog_engine::home::STREAMS;
 
-/// Copies all streams from a server's directory to `copy`, which must have no streams. Each stream is copied as of one
-/// moment, so the server may keep running. The copy has all records that were acknowledged before this call, and no
-/// [journal](crate::journal). Returns the number of streams copied.
+pub(crate) use self::log::readers_moved_back;
+use self::log::{Failure, LogCopy, Metadata};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
+    home::disk::{Disk, FileSystem, failed},
+    journal::{Backlog, check_server, created_streams, wait_for_stream},
+};
+
+/// Up to this many streams are synced one by one, which does not wait for other programs' writes.
+pub(crate) const SYNCED_SINGLY_MAX: usize = if cfg!(test) { 1 } else { 8 };
+/// How many threads copy streams that share a sync, and how many copy streams that each wait for their own.
+const THREADS_SHARING: usize = 4;
+const THREADS_SYNCING: usize = 32;
+
+/// Copies the directory of a log, a stream or a server, which may be in use, to a missing or empty directory. Each log
+/// is copied as of one moment, with its metadata files, and has all records that were acknowledged before this call.
+/// The copy is durable, and can take the place of the original as it is. Until then it is [`Unfinished`].
 ///
 /// # Errors
 ///
-/// Returns an error if a stream cannot be read or copied. The other streams are still copied completely.
-/// Also has the errors of [`wait_for_stream`](crate::journal::wait_for_stream).
+/// Those of [`DirectoryCopy::begin`], [`DirectoryCopy::copy_log`] and [`DirectoryCopy::copy_streams`].
+///
+/// # Example
+///
+/// ```
+/// # mod proglog_host { pub use {proglog_engine::*, proglog_server::*}; }
+/// # let root = tempfile::tempdir()?;
+/// # let (server, backup) = (root.path().join("data"), root.path().join("backup"));
+/// # proglog::Log::open(&server, proglog::Options::new())?.close()?;
+/// let copied = proglog_host::snapshot(&server, &backup)?;
+/// assert!(copied.damaged.is_empty());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub fn snapshot(from: &Path, to: &Path) -> Result<CopiedStreams> {
+    let mut copy = DirectoryCopy::begin(from, to)?;
+    copy.copy_log()?;
+    let copied = copy.copy_streams(&|_, _| ())?;
+    copy.finish().map(|()| copied)
+}
+
+/// Copies all streams from a server's directory to `copy`, which must have no streams. [`snapshot`] also copies the log
+/// at `/`. Returns the number of streams copied.
+///
+/// # Errors
+///
+/// Those of [`DirectoryCopy::copy_streams`]; `copy` then stays marked as unfinished. [`ErrorKind::Corrupt`] if the copy
+/// is whole, but has a stream whose `stream.json` is damaged.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
-    let [from, to] = [server, copy].map(|path| Home::directory(EngineKind::Native, path));
-    let mut refused = BTreeMap::new();
-    if let Some(backlog) = Backlog::of_server(server)? {
-        backlog.wait_for_checkpoint(|| true)?;
-        for name in backlog.carried()? {
-            refused.insert(
-                home_of(&from, &name)?.to_string(),
-                backlog.not_written(&name),
-            );
-        }
+    check_server(server)?;
+    let disk = Arc::new(FileSystem(EngineKind::Native));
+    let mut copy = DirectoryCopy::within(disk, server, copy)?;
+    copy.copy_metadata()?;
+    let copied = copy.copy_streams(&|_, _| ())?;
+    copy.finish()?;
+    (copied.damaged.into_iter().next()).map_or(Ok(copied.streams), Err)
+}
+
+/// The steps of a [`snapshot`], for a program that shows its progress, or changes the copy before it is finished.
+pub struct DirectoryCopy {
+    disk: Arc<dyn Disk>,
+    from: PathBuf,
+    to: PathBuf,
+    /// `None` in a directory that had files before. No error removes that.
+    unfinished: Option<Unfinished>,
+    _admission: Option<CopyOwner>,
+    lacks_streams: bool,
+}
+
+/// The result of [`DirectoryCopy::copy_streams`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CopiedStreams {
+    /// The number of streams in the copy.
+    pub streams: u64,
+    /// An error for each stream whose `stream.json` is damaged or missing. The copy has these streams as they are.
+    pub damaged: Vec<Error>,
+}
+
+impl DirectoryCopy {
+    /// Begins a copy of the directory `from`, like [`Unfinished::begin`]. Dropping it removes the copy.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidArgument`] if the destination is refused; the errors of [`wait_for_stream`].
+    pub fn begin(from: &Path, to: &Path) -> Result<Self> {
+        check_server(from)?;
+        wait_for_stream(from)?;
+        let unfinished = Unfinished::begin(from, to)?;
+        Ok(Self {
+            disk: Arc::new(FileSystem(EngineKind::Native)),
+            from: from.to_owned(),
+            to: unfinished.path().to_owned(),
+            unfinished: Some(unfinished),
+            _admission: None,
+            lacks_streams: false,
+        })
     }
-    let mut streams = created_streams(&from)?;
-    streams.retain(|it| !refused.contains_key(&it.to_string()));
-    copy_streams(&from, &streams, &to, refused.into_values())
-}
 
-/// Copies the streams of a server whose journal is empty.
-#[cfg(test)]
-pub(crate) fn snapshot_home(from: &Home, to: &Home) -> Result<u64> {
-    copy_streams(from, &from.streams()?, to, [])
-}
+    /// Begins a copy in a directory that may have files.
+    pub(crate) fn within(disk: Arc<dyn Disk>, from: &Path, to: &Path) -> Result<Self> {
+        let home = Home::on_disk(Arc::clone(&disk), to.to_owned());
+        home.set_mark("snapshot\n")?;
+        Ok(Self {
+            disk,
+            from: from.to_owned(),
+            to: to.to_owned(),
+            unfinished: None,
+            _admission: home.admit(),
+            lacks_streams: false,
+        })
+    }
 
-/// `refused` has an error for each stream that is not in `streams` although it should be copied.
-fn copy_streams(
-    from: &Home,
-    streams: &[Home],
-    to: &Home,
-    refused: impl IntoIterator<Item = Error>,
-) -> Result<u64> {
-    // Copy the readers of the log at `/`. A server that opens the copy lowers any position beyond the copy's end.
-    from.copy_file(READERS_FILE, to)?;
-    from.copy_file(clock::FILE, to)?;
-    let copied = streams.iter().map(|it| snapshot_stream(it, to));
-    let copied: Vec<_> = copied.chain(refused.into_iter().map(Err)).collect();
-    let failed = copied.iter().filter(|it| it.is_err()).count();
-    let count: Result<u64> = copied.into_iter().map(|it| it.map(u64::from)).sum();
-    count.map_err(|error| {
-        Error::new(
-            error.kind(),
-            format!("{error}; the copy lacks {failed} of the streams"),
-        )
-    })
-}
+    /// Returns where the copy is now.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.to
+    }
 
-/// Copies a stream to another server's directory. Returns `false` if there is no stream, or if it is removed meanwhile.
-fn snapshot_stream(from: &Home, server: &Home) -> Result<bool> {
-    for _ in 0..ATTEMPTS {
-        let config = if from.backend.is_discarded()? {
-            None
-        } else {
-            Config::of_log(from)?
+    /// Copies the directory's own log and its metadata files, durably.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Io`]; [`ErrorKind::Conflict`] if a stream is truncated or summarized during every attempt.
+    pub fn copy_log(&mut self) -> Result<()> {
+        Ok(self.own_log().copy()?)
+    }
+
+    /// Copies only the metadata files, durably, for a log that the caller has written to [`DirectoryCopy::path`].
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Io`].
+    pub fn copy_metadata(&mut self) -> Result<()> {
+        let end = match self.home(&self.to).open(Mode::Read, Options::new()) {
+            Err(error) if error.kind() == ErrorKind::InvalidArgument => Offset(0),
+            log => log?.next_offset()?,
         };
-        let Some(config) = config else {
-            return Ok(false);
-        };
-        let to = home_of(server, &config.name)?;
-        let unfinished = Home::of(to.backend.begin(config.id)?);
-        // Read the positions of readers and files before copying the records. Copy the checkpoint after the records, so that it
-        // covers every record removed meanwhile.
-        let readers = from.backend.read(READERS_FILE)?;
-        let positions = from.backend.read(positions::FILE)?;
-        let summary = summary::describe(from)?;
-        let copied = from.backend.snapshot_to(&*unfinished.backend).transpose();
-        let copied = copied.and_then(|_| from.copy_file(checkpoint::FILE, &unfinished));
-        let copied = copied.and_then(|()| from.copy_file(summary::FILE, &unfinished));
-        if Config::read(from)?.as_ref() == Some(&config) && summary::describe(from)? == summary {
-            copied?;
-            for (file, content) in [(READERS_FILE, readers), (positions::FILE, positions)] {
-                content.map_or(Ok(()), |it| unfinished.backend.write(file, &it))?;
+        let metadata = Metadata::read(&self.home(&self.from))?;
+        Ok(self.own_log().write_metadata(metadata, end)?)
+    }
+
+    /// Copies a server's streams, durably. First waits for the records in its [journal](crate::journal). Calls
+    /// `progress` with the number of streams that are done, and the number of all.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`wait_for_stream`], and [`ErrorKind::Io`]. If single streams cannot be read, the others are copied,
+    /// and stay at the destination as an unfinished copy.
+    pub fn copy_streams(&mut self, progress: &(dyn Fn(u64, u64) + Sync)) -> Result<CopiedStreams> {
+        self.lacks_streams = true;
+        let (streams, mut failures) = self.list_streams()?;
+        let mut copied = CopiedStreams::default();
+        for outcome in self.copy_each(streams, progress)? {
+            match outcome {
+                Ok(damage) => {
+                    copied.streams += 1;
+                    copied.damaged.extend(damage);
+                }
+                Err(error) => failures.push(error),
             }
-            config.write(&unfinished)?;
-            return to.backend.finish(config.id).map(|()| true);
         }
-        // Ignore errors: a failed attempt may have left nothing to delete.
-        let _ = unfinished.backend.delete();
+        let Some(first) = failures.first() else {
+            self.lacks_streams = false;
+            return Ok(copied);
+        };
+        self.move_to_destination()?;
+        self.unfinished
+            .take()
+            .into_iter()
+            .for_each(Unfinished::keep);
+        let message = format!(
+            "{first}; the copy lacks {} of the streams, so it is refused unless you remove {}",
+            failures.len(),
+            self.to.join(CopyOwner::MARK).display()
+        );
+        Err(Error::new(first.kind(), message))
     }
-    Err(Error::new(
-        ErrorKind::Conflict,
-        format!("{from} was truncated or summarized during every attempt to copy it; try again"),
-    ))
+
+    /// Gives the copy its final path. Other processes still refuse it.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Io`].
+    pub fn move_to_destination(&mut self) -> Result<()> {
+        if let Some(unfinished) = &mut self.unfinished {
+            unfinished.move_to_destination()?;
+            unfinished.path().clone_into(&mut self.to);
+        }
+        Ok(())
+    }
+
+    /// Lets all programs open the copy, durably.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Io`]; [`ErrorKind::InvalidArgument`] after [`DirectoryCopy::copy_streams`] has failed.
+    pub fn finish(self) -> Result<()> {
+        if self.lacks_streams {
+            let message = format!("{} lacks streams; copy it again", self.to.display());
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        match self.unfinished {
+            Some(unfinished) => Ok(unfinished.finish()?),
+            None => self.home(&self.to).remove_mark(),
+        }
+    }
+
+    fn home(&self, path: &Path) -> Home {
+        Home::on_disk(Arc::clone(&self.disk), path.to_owned())
+    }
+
+    fn own_log(&self) -> LogCopy<'_> {
+        LogCopy {
+            disk: &*self.disk,
+            home: self.home(&self.from),
+            from: &self.from,
+            to: self.to.clone(),
+            syncs: true,
+        }
+    }
+
+    /// Returns the streams to copy, and an error for each one whose newest records stay in the journal.
+    fn list_streams(&self) -> Result<(Vec<Home>, Vec<Error>)> {
+        let (server, mut carried, mut errors) = (self.home(&self.from), Vec::new(), Vec::new());
+        if let Some(backlog) = Backlog::of_server(&self.from)? {
+            backlog.wait_for_checkpoint(|| true)?;
+            for name in backlog.carried()? {
+                carried.push(super::home_of(&server, &name)?.to_string());
+                errors.push(backlog.not_written(&name));
+            }
+        }
+        let mut streams = created_streams(&server)?;
+        streams.retain(|it| it.backend.is_discarded() != Ok(true));
+        streams.retain(|it| carried.is_empty() || !carried.contains(&it.to_string()));
+        Ok((streams, errors))
+    }
+
+    /// Copies streams durably. Returns for each one that still exists its damage, or why it was not copied. Fails as a
+    /// whole if the disk is full, or a sync of many streams fails.
+    fn copy_each(
+        &self,
+        streams: Vec<Home>,
+        progress: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<Vec<Result<Option<Error>>>> {
+        if streams.is_empty() {
+            return Ok(Vec::new());
+        }
+        let [from, to] = [&self.from, &self.to].map(|it| it.join(STREAMS));
+        (self.disk.create_directory(&to)).map_err(|error| failed("create", &to, &error))?;
+        // Begin before the first write: only then does the sync report all errors of writing back.
+        let sync_all = (streams.len() > SYNCED_SINGLY_MAX).then(|| self.disk.file_system(&to));
+        let sync_all = sync_all.flatten();
+        let syncs = sync_all.is_none();
+        let threads = if syncs {
+            THREADS_SYNCING
+        } else {
+            THREADS_SHARING
+        };
+        let (all, done, is_full) = (
+            streams.len() as u64,
+            AtomicU64::new(0),
+            AtomicBool::new(false),
+        );
+        let outcomes = blocking::map(streams, threads, |home| {
+            let from = home.backend.path().filter(|_| !is_full.load(SeqCst))?;
+            let copy = LogCopy {
+                disk: &*self.disk,
+                home: home.clone(),
+                from,
+                to: to.join(from.file_name()?),
+                syncs,
+            };
+            let outcome = copy.copy_stream().transpose();
+            is_full.fetch_or(matches!(outcome, Some(Err(Failure::Full(_)))), SeqCst);
+            progress(done.fetch_add(1, SeqCst) + 1, all);
+            outcome
+        });
+        let mut results = Vec::new();
+        for outcome in outcomes.into_iter().flatten() {
+            match outcome {
+                Err(Failure::Full(error)) => return Err(error),
+                outcome => results.push(outcome.map_err(Error::from)),
+            }
+        }
+        (sync_all.map_or(Ok(()), |sync| sync())).map_err(|error| failed("sync", &to, &error))?;
+        self.disk.complete_copy(&from, &to, true)?;
+        (self.disk.sync_directory(&self.to)).map_err(|error| failed("sync", &self.to, &error))?;
+        Ok(results)
+    }
 }

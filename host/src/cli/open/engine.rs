@@ -87,13 +87,13 @@ impl EngineArgs {
                 "a log's URL must not contain a password; put the URL in PROGLOG_NATS_URL, and give the log's name \
                  with --engine nats",
             )),
-            (Some((servers, name)), _) => self.nats.home(servers, name),
+            (Some((servers, name)), _) => self.nats.finished_home(servers, name),
             (None, EngineArg::Wasm | EngineArg::Native) => match scheme_advice(log) {
                 Some(advice) => Err(Failure::usage(format!("a URL needs its scheme; {advice}"))),
                 None => Ok(Home::directory(self.kind(), log)),
             },
             (None, EngineArg::Nats) => match (&self.nats.nats_url, log.to_str()) {
-                (Some(servers), Some(name)) => self.nats.home(servers, name),
+                (Some(servers), Some(name)) => self.nats.finished_home(servers, name),
                 (None, _) => Err(Failure::usage(
                     "--engine nats needs the URLs of the nodes; give --nats-url nats://HOST:PORT",
                 )),

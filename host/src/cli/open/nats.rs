@@ -55,6 +55,16 @@ pub(crate) struct NatsArgs {
 }
 
 impl NatsArgs {
+    /// Like [`NatsArgs::home`], but refuses an unfinished copy, and a stream in one.
+    pub(crate) fn finished_home(&self, servers: &str, name: &str) -> Result<Home, Failure> {
+        if let Some((server, _)) = name.rsplit_once("/streams/").filter(|it| !it.0.is_empty()) {
+            self.home(servers, server)?.check_finished()?;
+        }
+        let home = self.home(servers, name)?;
+        home.check_finished()?;
+        Ok(home)
+    }
+
     /// Connects to NATS, and returns the storage location of the log `name`.
     #[cfg(feature = "nats")]
     pub(crate) fn home(&self, servers: &str, name: &str) -> Result<Home, Failure> {

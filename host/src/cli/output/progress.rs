@@ -3,7 +3,10 @@
 use std::{
     fmt::Write,
     io::{self, IsTerminal},
-    sync::mpsc::{RecvTimeoutError, channel},
+    sync::{
+        OnceLock,
+        mpsc::{RecvTimeoutError, channel},
+    },
     thread,
     time::{Duration, Instant},
 };
@@ -18,6 +21,7 @@ const PROGRESS_AFTER: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BAR: &str = "{wide_bar} {binary_bytes}/{binary_total_bytes} {speed}";
 const SPINNER: &str = "{spinner} {binary_bytes} {speed}";
+const ITEMS: &str = "{wide_bar} {human_pos}/{human_len} {msg}";
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The progress of a long operation, shown as a bar if standard error is a terminal.
@@ -47,6 +51,26 @@ impl Progress {
         let mut progress = Self::new(true, None);
         let done = progress.meanwhile(|| bytes_read().saturating_sub(before), work);
         progress.clear();
+        done
+    }
+
+    /// Runs a long operation, which reports how many of how many items it has done.
+    pub(crate) fn of_items<T>(noun: &str, work: impl FnOnce(&(dyn Fn(u64, u64) + Sync)) -> T) -> T {
+        let (started, is_wanted, bar) =
+            (Instant::now(), io::stderr().is_terminal(), OnceLock::new());
+        let done = work(&|done, all| {
+            if is_wanted && started.elapsed() > PROGRESS_AFTER {
+                let new = || {
+                    let style = ProgressStyle::with_template(ITEMS).expect("the template is valid");
+                    let bar = ProgressBar::new(all).with_style(style);
+                    bar.with_message(noun.to_owned())
+                };
+                bar.get_or_init(new).set_position(done);
+            }
+        });
+        bar.get()
+            .into_iter()
+            .for_each(ProgressBar::finish_and_clear);
         done
     }
 

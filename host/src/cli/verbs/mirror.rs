@@ -32,7 +32,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// The copy has the same records, offsets, batches and gaps, byte for byte. A server's streams and the positions of its
 /// readers are copied too. The original may be in use. If the command is stopped or killed, run it again: it continues
-/// where the copy ends. While it copies, it prints its progress and lag on standard error every two seconds.
+/// where the copy ends. Until it has caught up once, all other commands and the server refuse the copy. While it copies,
+/// it prints its progress and lag on standard error every two seconds.
 ///
 /// Records and streams that are removed from the original after they were copied stay in the copy.
 /// If the copy is not a prefix of the original, the exit code is 6.

@@ -7,13 +7,17 @@ use std::{
 
 use clap::Args;
 use proglog::{Kept, Log, Lost, Options, Repair as Repaired, SetAside, SetAsideReason};
-use proglog_host::metadata::{self, DamagedFile};
+use proglog_host::{
+    DirectoryCopy,
+    metadata::{self, DamagedFile},
+};
 use serde::Serialize;
 
 use crate::cli::{
     failure::{Done, Failure, exit},
     open::{
-        engine::EngineArgs, files_to_write, open_to_read, require_files, require_log, snapshot,
+        begin_copy, copy_streams, engine::EngineArgs, files_to_write, open_to_read, require_files,
+        require_log,
     },
     output::{print_json, print_report, progress::Progress},
     text::{count, visible},
@@ -48,7 +52,8 @@ pub(crate) struct Repair {
     dry_run: bool,
     /// Repair a copy in this directory, and leave the log unchanged
     ///
-    /// The directory must be missing or empty. A torn tail, which has no acknowledged records, is not copied.
+    /// The directory must be missing or empty. A torn tail, which has no acknowledged records, is not copied. Every
+    /// command and the server refuse the copy until it is repaired.
     #[arg(long, value_name = "DEST")]
     to: Option<PathBuf>,
     /// Print the report as JSON
@@ -85,9 +90,11 @@ impl Repair {
         require_files(&self.engine, &self.dir)?;
         require_log(&self.engine, &self.dir)?;
         let dir = self.to.as_ref().unwrap_or(&self.dir);
-        if let Some(to) = &self.to {
-            copy_with_streams(&self.dir, to)?;
-        }
+        let copy = self
+            .to
+            .as_ref()
+            .map(|to| copy_all(&self.dir, to))
+            .transpose()?;
         let mut root = self.repair(dir, false)?;
         // Report what was done even if a later stream fails.
         let streams = metadata::stream_directories(dir).map_err(Failure::from);
@@ -119,6 +126,7 @@ impl Repair {
                 ));
             }
         }
+        copy.map(DirectoryCopy::finish).transpose()?;
         printed?;
         let has_lost = logs().any(|it| !it.repair.lost.is_empty() || !it.metadata.is_empty());
         Ok(if has_lost {
@@ -157,16 +165,12 @@ impl Outcome {
 }
 
 /// Copies a log, its metadata and its streams, even if they are damaged.
-fn copy_with_streams(from: &Path, to: &Path) -> Result<(), Failure> {
-    let streams = metadata::stream_directories(from)?;
-    snapshot(from, to)?;
-    metadata::copy(from, to)?;
-    for stream in streams {
-        let copy = to.join(stream.strip_prefix(from).unwrap_or(&stream));
-        snapshot(&stream, &copy)?;
-        metadata::copy(&stream, &copy)?;
-    }
-    Ok(())
+fn copy_all(from: &Path, to: &Path) -> Result<DirectoryCopy, Failure> {
+    let mut copy = begin_copy(from, to)?;
+    Progress::of_work(|| copy.copy_log())?;
+    copy_streams(&mut copy)?;
+    copy.move_to_destination()?;
+    Ok(copy)
 }
 
 fn report(outcome: &Outcome, dry: bool) -> String {

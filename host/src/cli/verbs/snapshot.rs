@@ -7,13 +7,15 @@ use std::{
 };
 
 use clap::Args;
-use proglog_host::{journal, metadata::has_summary, positions, snapshot_streams};
+use proglog_host::CopiedStreams;
 use serde_json::json;
 
 use crate::cli::{
-    failure::Done,
-    open::{engine::EngineArgs, open_to_read, require_files, require_log, snapshot},
-    output::note,
+    failure::{Done, Failure},
+    open::{
+        begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
+    },
+    output::progress::Progress,
     text::{bytes, count, offsets},
 };
 
@@ -21,12 +23,14 @@ use crate::cli::{
 ///
 /// Another process may write to the log in the meantime: the copy then ends at some record, and never in the middle of
 /// a batch. The copy is a log of its own, to which you can append. It is on stable storage when the command ends.
+/// Until then every command and the server refuse it. If the command is interrupted, run it again.
 ///
 /// If the file system has hard links, both logs share the stores of sealed segments, so the copy takes little space.
 /// Later changes to one log do not affect the other, but if the disk damages a shared store, both are damaged.
 ///
 /// In a server's directory, the streams are copied too, each at its own point in time. They have all records that were
-/// acknowledged before the command began; beside a busy server, the command waits for its next checkpoint.
+/// acknowledged before the command began; beside a busy server, the command waits for its next checkpoint. The copy
+/// of a server's directory, or of one stream's, can take the place of the original as it is.
 ///
 /// The copy is always made by native code; --engine selects the engine that opens the copy afterwards.
 #[derive(Debug, Args)]
@@ -54,16 +58,12 @@ impl Snapshot {
         require_files(&self.engine, &self.dir)?;
         require_files(&self.engine, &self.dest)?;
         require_log(&self.engine, &self.dir)?;
-        // Fail before the copy exists, so that the command can be run again after `proglog checkpoint`.
-        journal::check_server(&self.dir)?;
-        let (from, to) = (self.engine.home(&self.dir)?, self.engine.home(&self.dest)?);
-        positions::copy_with(&from, &to, || snapshot(&self.dir, &self.dest))?;
-        if has_summary(&self.dir) {
-            note(
-                "the copy lacks the stream's summary; to keep it, take a snapshot of the server's directory",
-            );
-        }
-        let streams = snapshot_streams(&self.dir, &self.dest)?;
+        let mut copy = begin_copy(&self.dir, &self.dest)?;
+        Progress::of_work(|| copy.copy_log())?;
+        let CopiedStreams {
+            streams, damaged, ..
+        } = copy_streams(&mut copy)?;
+        copy.finish()?;
         let copy = open_to_read(&self.engine, &self.dest)?;
         let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);
         let segments = copy.segments()?;
@@ -89,6 +89,11 @@ impl Snapshot {
                 },
             )?;
         }
-        Ok(ExitCode::SUCCESS)
+        damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
+            let streams = count(damaged.len() as u64, "stream");
+            Err(Failure::damaged(format!(
+                "{first}; the copy is whole, and has the same damage in {streams}"
+            )))
+        })
     }
 }

@@ -7,8 +7,9 @@ use std::{fmt, path::PathBuf, process::ExitCode};
 use clap::Args;
 use proglog::{
     AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
-    Options, Record, TornTail, Unfinished,
+    Options, Record, TornTail,
 };
+use proglog_host::DirectoryCopy;
 use serde::Serialize;
 
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
@@ -16,8 +17,8 @@ use crate::cli::{
     exchange::{CopiedRecord, continues_batch, is_whole_batch},
     failure::{Done, Failure, exit},
     open::{
-        base_in_name, engine::EngineArgs, files_to_read, files_to_write, not_copied, open_to_read,
-        require_files,
+        base_in_name, begin_copy, copy_streams, engine::EngineArgs, files_to_read, files_to_write,
+        open_to_read, require_files,
     },
     output::{findings::damage_note, print_json, print_report, progress::Progress},
     signals::Stopped,
@@ -30,7 +31,8 @@ const BYTES_MAX: u64 = 1 << 30;
 /// Copy a log written by the book's Go program, adding a checksum to each record
 ///
 /// The book is "Distributed Services with Go". Records keep their offsets and values. Records that already have a
-/// checksum also keep their timestamps, keys, headers, producers and batches.
+/// checksum also keep their timestamps, keys, headers, producers and batches. A server's streams and metadata files are
+/// copied as by `proglog snapshot`.
 ///
 /// Bugs and crashes of the Go program can leave defects: incomplete records, records whose offsets were already in use,
 /// empty segments and stray files. The command reports them and leaves them out, and it builds new indexes. Lost
@@ -106,7 +108,7 @@ impl Upgrade {
         proglog_host::journal::wait_for_stream(&self.dir)?;
         let source = BookLog::open(&self.dir)?;
         let found = &source.found;
-        let copy = Unfinished::begin(&self.dir, &self.dest).map_err(not_copied)?;
+        let mut copy = begin_copy(&self.dir, &self.dest)?;
         let stopped = Stopped::listen(|| {})?;
         let store_bytes = found.segments.iter().map(|segment| segment.store_bytes);
         // The stores are read twice: once to copy them, once to compare the copy.
@@ -127,6 +129,11 @@ impl Upgrade {
             return Ok(exit);
         }
         self.check(&copy)?;
+        copy.copy_metadata()?;
+        copy_streams(&mut copy)?;
+        let mut other_files = source.other_names()?;
+        other_files
+            .retain(|it| base_in_name(it, ".index").is_some() || !copy.path().join(it).exists());
         let outcome = Outcome {
             lowest_offset: source.log.lowest_offset(),
             next_offset: copier.next,
@@ -143,7 +150,7 @@ impl Upgrade {
             empty_segments: &source.hidden_empty,
             indexes: &source.indexes,
             records_with_other_fields: copier.records_with_other_fields,
-            other_files: source.other_names()?,
+            other_files,
         };
         copy.finish()?;
         match self.json {
@@ -155,7 +162,7 @@ impl Upgrade {
     }
 
     /// Verifies the copy with the chosen engine, and checks that all records have a checksum.
-    fn check(&self, copy: &Unfinished) -> Result<(), Failure> {
+    fn check(&self, copy: &DirectoryCopy) -> Result<(), Failure> {
         let log = open_to_read(&self.engine, copy.path())?;
         let report = log.verify()?;
         log.close()?;
@@ -265,7 +272,7 @@ struct Copier<'a> {
 
 impl Copier<'_> {
     /// Copies all records, then compares the copy with the source. If a signal arrives, returns early without an error.
-    fn copy_and_compare(&mut self, copy: &Unfinished) -> Result<(), Failure> {
+    fn copy_and_compare(&mut self, copy: &DirectoryCopy) -> Result<(), Failure> {
         let options = Options::new()
             .initial_offset(self.next)
             // Closing the log makes it durable.

@@ -1,0 +1,55 @@
+//! Marks a mirror's copy as unfinished while it cannot take the place of the original.
+
+use proglog::CopyOwner;
+
+use crate::{Home, Result};
+
+/// The content of the mark.
+const WRITER: &str = "mirror\n";
+
+/// The mark of a copy, during one call of the mirror.
+pub(super) struct Mark {
+    copy: Home,
+    is_set: bool,
+    _admission: Option<CopyOwner>,
+}
+
+impl Mark {
+    /// Reads the mark. Fails if the copy is one that something other than a mirror has left unfinished.
+    pub(super) fn read(copy: &Home) -> Result<Self> {
+        let mark = copy.mark()?;
+        if mark.as_ref().is_some_and(|it| it != WRITER.as_bytes()) {
+            copy.check_finished()?;
+        }
+        Ok(Self::known(copy, mark.is_some()))
+    }
+
+    /// Returns the mark as an earlier call has left it.
+    pub(super) fn known(copy: &Home, is_set: bool) -> Self {
+        Self {
+            copy: copy.clone(),
+            is_set,
+            _admission: is_set.then(|| copy.admit()).flatten(),
+        }
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.is_set
+    }
+
+    pub(super) fn set(&mut self) -> Result<()> {
+        if !self.is_set {
+            self.copy.set_mark(WRITER)?;
+            *self = Self::known(&self.copy, true);
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove(&mut self) -> Result<()> {
+        if self.is_set {
+            self.copy.remove_mark()?;
+            *self = Self::known(&self.copy, false);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,214 @@
+//! Copies one log with the metadata files that belong to the same moment.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+};
+
+use proglog::Offset;
+
+use crate::{
+    Error, ErrorKind, Home, Result,
+    home::{
+        CONFIG_FILE,
+        disk::{Disk, failed},
+        sealed,
+    },
+    journal::is_being_created,
+    positions,
+    served::{Position, READERS_FILE, Summary},
+    streams::{Config, checkpoint, clock, summary},
+};
+
+/// How often a log is copied if it is truncated, summarized or replaced meanwhile.
+const ATTEMPTS: usize = 10;
+
+/// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
+/// after the records, so that it covers every record that was removed meanwhile.
+///
+/// A copy lacks all other files: `gaps.json` and `streams.spare`, which the server makes again, `signing-key.json`, so
+/// that a backup cannot sign tokens, and what a repair has set aside.
+const READ_FIRST: [&str; 5] = [
+    CONFIG_FILE,
+    summary::FILE,
+    READERS_FILE,
+    positions::FILE,
+    clock::FILE,
+];
+
+/// A log, and the directory of its copy.
+pub(super) struct LogCopy<'a> {
+    pub(super) disk: &'a dyn Disk,
+    pub(super) home: Home,
+    /// The directory of `home`.
+    pub(super) from: &'a Path,
+    pub(super) to: PathBuf,
+    /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
+    pub(super) syncs: bool,
+}
+
+/// Why a log was not copied.
+pub(super) enum Failure {
+    /// The copy's disk is full, so other logs would fail too.
+    Full(Error),
+    Other(Error),
+}
+
+/// The files of [`READ_FIRST`] that a log has.
+pub(super) struct Metadata {
+    files: BTreeMap<&'static str, Vec<u8>>,
+    summary: Option<Summary>,
+}
+
+impl LogCopy<'_> {
+    /// Copies the log to its existing directory.
+    pub(super) fn copy(&self) -> Result<(), Failure> {
+        for _ in 0..ATTEMPTS {
+            if self.attempt(Metadata::read(&self.home)?)? {
+                return Ok(());
+            }
+        }
+        Err(self.changed())
+    }
+
+    /// Copies one of a server's streams to a new directory, and returns the damage of its `stream.json`. Returns `None`
+    /// if there is no stream, or if it is removed meanwhile. Leaves no directory unless it has copied the stream.
+    pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>, Failure> {
+        let created = self.disk.create_directory(&self.to);
+        created.map_err(|error| Failure::of_io("create", &self.to, &error))?;
+        let copied = self.fill_stream();
+        if !matches!(copied, Ok(Some(_))) {
+            let removed = self.disk.remove_directory(&self.to);
+            removed.map_err(|error| Failure::of_io("remove", &self.to, &error))?;
+        }
+        copied
+    }
+
+    fn fill_stream(&self) -> Result<Option<Option<Error>>, Failure> {
+        for _ in 0..ATTEMPTS {
+            // The stream that was listed is gone, and this one is newer than the snapshot.
+            if is_being_created(self.from) {
+                return Ok(None);
+            }
+            let metadata = Metadata::read(&self.home)?;
+            let config = metadata.files.get(CONFIG_FILE);
+            let damage = match config.map(|it| Config::parse(it, &self.home)) {
+                Some(Ok(Some(_))) => None,
+                _ => match Config::of_log(&self.home) {
+                    Ok(None) => return Ok(None),
+                    Ok(Some(_)) => continue,
+                    Err(error) if error.kind() == ErrorKind::Corrupt => Some(error),
+                    Err(error) => return Err(error.into()),
+                },
+            };
+            if self.attempt(metadata)? {
+                return Ok(Some(damage));
+            }
+        }
+        Err(self.changed())
+    }
+
+    /// Returns `false` if the records may not belong to this metadata.
+    fn attempt(&self, metadata: Metadata) -> Result<bool, Failure> {
+        let end = self.disk.copy_log(self.from, &self.to);
+        let before = (metadata.files.get(CONFIG_FILE).cloned(), metadata.summary);
+        let copied =
+            (end.map_err(Failure::from)).and_then(|end| self.write_metadata(metadata, end));
+        let config = self.home.backend.read(CONFIG_FILE)?;
+        if (config, summary::describe(&self.home)?) == before {
+            return copied.map(|()| true);
+        }
+        for file in READ_FIRST.into_iter().chain([checkpoint::FILE]) {
+            let file = self.to.join(file);
+            match self.disk.remove_file(&file) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(Failure::of_io("remove", &file, &error));
+                }
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
+    /// Writes the metadata files beside a copied log whose next offset is `end`, and completes the directory.
+    pub(super) fn write_metadata(&self, metadata: Metadata, end: Offset) -> Result<(), Failure> {
+        let mut files = metadata.files;
+        let state = self.home.backend.read(checkpoint::FILE)?;
+        files.extend(state.map(|it| (checkpoint::FILE, it)));
+        let readers =
+            (files.get(READERS_FILE)).and_then(|it| readers_moved_back(&self.home, it, end));
+        files.extend(readers.map(|it| (READERS_FILE, it)));
+        for (file, content) in files {
+            let file = self.to.join(file);
+            let written = self.disk.write_unsynced(&file, &content);
+            written.map_err(|error| Failure::of_io("write", &file, &error))?;
+        }
+        Ok(self.disk.complete_copy(self.from, &self.to, self.syncs)?)
+    }
+
+    fn changed(&self) -> Failure {
+        let message = format!(
+            "{} was truncated or summarized during every attempt to copy it; try again",
+            self.home
+        );
+        Error::new(ErrorKind::Conflict, message).into()
+    }
+}
+
+/// Lowers the positions in a `readers.json` that a truncation has left beyond `end`. Returns `None` if there are none, or
+/// if the file is damaged.
+pub(crate) fn readers_moved_back(home: &Home, content: &[u8], end: Offset) -> Option<Vec<u8>> {
+    let mut readers: BTreeMap<String, Position> = home.parse_json(READERS_FILE, content).ok()?;
+    let beyond = readers.values_mut().filter(|it| it.offset > end);
+    let moved = beyond.map(|it| it.offset = end).count();
+    sealed(&readers).ok().filter(|_| moved > 0)
+}
+
+impl Metadata {
+    pub(super) fn read(home: &Home) -> Result<Self> {
+        let (summary, mut files) = (summary::describe(home)?, BTreeMap::new());
+        for file in READ_FIRST {
+            files.extend(home.backend.read(file)?.map(|content| (file, content)));
+        }
+        Ok(Self { files, summary })
+    }
+}
+
+impl Failure {
+    fn of_io(action: &str, path: &Path, error: &io::Error) -> Self {
+        Self::new(error.kind(), failed(action, path, error))
+    }
+
+    fn new(cause: io::ErrorKind, error: Error) -> Self {
+        match cause {
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                let message = format!("{error}; make room, or copy to another disk");
+                Self::Full(Error::new(error.kind(), message))
+            }
+            _ => Self::Other(error),
+        }
+    }
+}
+
+impl From<proglog::Error> for Failure {
+    fn from(error: proglog::Error) -> Self {
+        match &error {
+            proglog::Error::Io { source, .. } => Self::new(source.kind(), error.into()),
+            _ => Self::Other(error.into()),
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let (Failure::Full(error) | Failure::Other(error)) = failure;
+        error
+    }
+}
