@@ -33,7 +33,9 @@ use proglog_engine::home::STREAMS;
 use serde::Serialize;
 
 use crate::{
-    EngineKind, Error, ErrorKind, Home, Result, Streams, metrics::METRICS, served::Observer,
+    EngineKind, Error, ErrorKind, Home, Result, Streams,
+    metrics::METRICS,
+    served::{Observer, Unreadable},
     streams::directory_name,
 };
 
@@ -104,7 +106,8 @@ pub struct Checkpointed {
 /// # Errors
 ///
 /// [`ErrorKind::Locked`] if another writer has the directory open. [`ErrorKind::Io`] if a stream cannot be written: its
-/// records stay in the journal. [`ErrorKind::InvalidArgument`] for invalid options, or a directory that is not a
+/// records stay in the journal. The same if the disk cannot read the journal: [`metadata::repair`](crate::metadata::repair)
+/// gives up the unreadable appends. [`ErrorKind::InvalidArgument`] for invalid options, or a directory that is not a
 /// server's.
 pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<Checkpointed> {
     options.validate()?;
@@ -132,7 +135,8 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
     match DirectoryLock::acquire(server) {
         Ok(_lock) => {
             let found = METRICS.damage.get();
-            done.streams = Streams::empty_journal(Home::directory(kind, server), options)?;
+            done.streams =
+                Streams::empty_journal(Home::directory(kind, server), options, Unreadable::Refuse)?;
             done.damage_found = METRICS.damage.get() - found;
         }
         Err(locked @ proglog::Error::Locked { .. }) => {
@@ -145,6 +149,18 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
         Err(error) => return Err(error.into()),
     }
     Ok(done)
+}
+
+/// Returns the error that keeps a stopped server's journal from being replayed, if the disk cannot read it.
+pub(crate) fn unreadable(server: &Path) -> Option<Error> {
+    Observer::new(&server.join(STREAMS)).unreadable(server)
+}
+
+/// Like [`checkpoint`], but gives up the appends that the disk cannot read.
+pub(crate) fn repair(server: &Path) -> Result<()> {
+    let _lock = DirectoryLock::acquire(server)?;
+    let home = Home::directory(EngineKind::Native, server);
+    Streams::empty_journal(home, Options::new(), Unreadable::GiveUp).map(drop)
 }
 
 /// The records of one stream, or of all, that were in a journal at one moment.

@@ -15,7 +15,7 @@ pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     home::{CONFIG_FILE, corrected},
-    journal::{Backlog, created_streams, wait_for_files, wait_for_stream},
+    journal::{self, Backlog, created_streams, wait_for_files, wait_for_stream},
     positions,
     served::{Position, READERS_FILE, sound_records},
     streams::{Config, checkpoint, clock, directory_name, removal, summary},
@@ -32,6 +32,8 @@ pub struct DamagedFile {
     /// A description of what a repair loses.
     pub loses: &'static str,
 }
+
+const JOURNAL: &str = "streams/.journal";
 
 type Check = fn(&Home, &str) -> Result<()>;
 
@@ -130,7 +132,11 @@ pub fn unless_removed<T, E: From<Error>>(
 /// create, the errors of [`wait_for_stream`].
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     wait_for_files(directory)?;
-    let mut damaged = Vec::new();
+    let mut damaged = Vec::from_iter(journal::unreadable(directory).map(|error| DamagedFile {
+        file: JOURNAL,
+        reason: error.to_string(),
+        loses: "the appends in the bytes that the disk cannot read",
+    }));
     for (file, check, loses) in FILES
         .into_iter()
         .filter(|(file, ..)| is_stream || directory.join(file).exists())
@@ -148,7 +154,7 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
 }
 
 /// Copies a damaged file to `FILE.damaged-N`, and then removes the original. `stream.json` is instead rebuilt from its
-/// readable parts. No server may be using the directory.
+/// readable parts, and a journal is emptied into its streams as far as it can be read. No server may be using the directory.
 ///
 /// # Errors
 ///
@@ -156,6 +162,9 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
 pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
     wait_for_stream(directory)?;
     let (home, file) = (home_at(directory), damaged.file);
+    if file == JOURNAL {
+        return journal::repair(directory);
+    }
     let content = home.backend.read(file)?;
     if let Some((content, copy)) = content.as_ref().zip(
         (1..)

@@ -41,7 +41,7 @@ pub use self::last::first_of_last;
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     joined::Need,
-    journal::{Journal, JournalLimits, Member, Observer, Replayed},
+    journal::{Journal, JournalLimits, Member, Observer, Replayed, Unreadable},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, Policy, Summary},
@@ -275,7 +275,7 @@ impl ServedLog {
     pub(crate) fn current_bounds(&self) -> Outcome<Bounds> {
         match self.load_to_read().then(|| self.known_bounds()).flatten() {
             Some(bounds) => Ok(bounds),
-            None => self.inspect(|_, bounds| Ok(bounds)),
+            None => self.inspect_anyway(|_, bounds| Ok(bounds)),
         }
     }
 

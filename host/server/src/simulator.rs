@@ -12,7 +12,7 @@
 //! | [`log`], [`model`], [`clock`] | the model: what the server may answer, and what it holds afterwards |
 //! | [`volume`], [`disk`], [`server`], [`client`], [`request`], [`warnings`] | the real server, on a disk that fails |
 //! | [`simulation`], [`audit`], [`reading`], [`removals`] | compare the two |
-//! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`removed`] | choose what happens |
+//! | [`plan`], [`generate`], [`steps`], [`faults`], [`copies`], [`damage`], [`journal`], [`losses`], [`removed`] | choose what happens |
 //! | [`cases`] | sequences that the random runs do not reach |
 //!
 //! To add a feature, give it an [`Action`](plan::Action), a [`Change`](request::Change), and its outcomes in the model.
@@ -28,6 +28,7 @@ mod faults;
 mod generate;
 mod journal;
 mod log;
+mod losses;
 mod model;
 mod plan;
 mod reading;

@@ -61,7 +61,7 @@ pub use self::{
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
     reserve::Reserve,
-    served::{Journal, JournalLimits, Queue, READERS_FILE},
+    served::{Journal, JournalLimits, Queue, READERS_FILE, Unreadable},
 };
 
 /// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
@@ -153,10 +153,14 @@ impl Streams {
 
     /// Writes the records in the journal to their streams, and touches no other stream. The caller must hold the lock
     /// of the server's directory. Returns the number of streams written.
-    pub(crate) fn empty_journal(server: Home, options: Options) -> Result<u64> {
+    pub(crate) fn empty_journal(
+        server: Home,
+        options: Options,
+        unreadable: Unreadable,
+    ) -> Result<u64> {
         server.backend.take_over()?;
         let mut streams = Self::unloaded(server, options, Default::default(), Default::default());
-        let replayed = streams.replay()?;
+        let replayed = streams.replay(unreadable)?;
         streams.close_logs().map(|()| replayed.len() as u64)
     }
 
@@ -217,7 +221,7 @@ impl Streams {
             |error| vec![Err(error)],
             |all| all.into_iter().map(Ok).collect(),
         );
-        let replayed = match streams.replay() {
+        let replayed = match streams.replay(Unreadable::Refuse) {
             Ok(replayed) => replayed,
             Err(error) => {
                 lock(&streams.named).clear();

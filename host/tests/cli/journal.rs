@@ -30,6 +30,9 @@ on_both_engines!(
     a_redacted_message_is_in_no_file,
     records_of_a_foreign_writer_are_kept_beside_those_of_the_journal,
     a_damaged_record_of_the_journal_becomes_a_gap,
+    a_lost_block_or_file_costs_only_its_appends,
+    a_repair_gives_up_what_the_disk_cannot_read,
+    streams_are_read_and_deleted_after_a_restart_on_a_full_disk,
     a_stream_that_cannot_be_written_stays_in_the_journal,
     a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
     a_stream_that_hangs_stops_no_checkpoint,
@@ -50,7 +53,10 @@ const ALL: [&str; 3] = ["first", "second", "third"];
 impl Frozen {
     /// Also creates the stream `quiet`, which has nothing in the journal.
     fn new(engine: &str) -> Self {
-        let site = Site::new(engine, &[]);
+        Self::of(Site::new(engine, &[]))
+    }
+
+    fn of(site: Site) -> Self {
         site.create("quiet", &[], r#""alone""#);
         let mut attempt = 0;
         let (old, new) = eventually("records that only the journal has", || {
@@ -412,6 +418,136 @@ fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
         assert_eq!(site.run("read", &[&site.file(old, ""), &"1"]).0, 3);
         assert!(logged.contains("has offset 1;"), "{logged}");
     });
+}
+
+/// Returns the store of the journal that has the creation of the stream `new`, and is no twin.
+fn store_with_creation(Frozen { site, new, .. }: &Frozen) -> PathBuf {
+    let stores = files_with(&site.file(".journal", ""), &format!("\"{new}\"")).into_iter();
+    stores
+        .min_by_key(|it| (it.as_os_str().len(), it.clone()))
+        .unwrap()
+}
+
+fn a_lost_block_or_file_costs_only_its_appends(engine: &str) {
+    let losses: [fn(&Path, &str); 3] = [
+        |store, new| {
+            let mut content = fs::read(store).unwrap();
+            let at = content
+                .windows(new.len())
+                .position(|it| it == new.as_bytes());
+            content
+                .chunks_mut(4096)
+                .nth(at.unwrap() / 4096)
+                .unwrap()
+                .fill(0);
+            fs::write(store, content).unwrap();
+        },
+        |store, _| fs::remove_file(store).unwrap(),
+        |store, _| fs::remove_dir_all(store.parent().unwrap()).unwrap(),
+    ];
+    for lose in losses {
+        let mut frozen = Frozen::killed(engine);
+        lose(&store_with_creation(&frozen), &frozen.new);
+        let Frozen { site, old, new } = &mut frozen;
+        assert_eq!(site.run("tail", &[&site.file(new, "")]).0, 5);
+        site.start();
+        assert_eq!(site.read(new), r#"["fresh"]"#);
+        assert!(site.read(old).starts_with(r#"["first""#));
+        assert!(site.metric("damage_found_total") > 0);
+    }
+}
+
+fn a_repair_gives_up_what_the_disk_cannot_read(engine: &str) {
+    let frozen = Frozen::killed(engine);
+    let store = store_with_creation(&frozen);
+    let Frozen { mut site, new, .. } = frozen;
+    fs::remove_file(&store).unwrap();
+    fs::create_dir(&store).unwrap();
+    let advice = format!("`proglog repair {}`", site.dir.display());
+    let serve: [&dyn AsRef<OsStr>; 4] = [&"--listen", &"127.0.0.1:0", &"--dir", &site.dir];
+    for (code, printed) in [
+        site.run("serve", &serve),
+        site.run("checkpoint", &[&site.dir]),
+    ] {
+        assert!(code == 4 && printed.contains(&advice), "{code}: {printed}");
+    }
+    let (code, printed) = site.run("repair", &[&site.dir]);
+    assert!(
+        code == 1 && printed.contains("streams/.journal"),
+        "{code}: {printed}"
+    );
+    site.start();
+    assert_eq!(site.read(&new), r#"["fresh"]"#);
+}
+
+fn streams_are_read_and_deleted_after_a_restart_on_a_full_disk(engine: &str) {
+    for (lacks_bytes, lacks_inodes) in [(true, false), (false, true), (true, true)] {
+        let (options, flags) = ("size=48m,nr_inodes=2000", ["--memory-max", "32M"]);
+        let Some((_mounted, site)) = Site::on_tmpfs(engine, options, &flags) else {
+            return;
+        };
+        site.create("large", &[], "");
+        for _ in 0..8 {
+            assert_eq!(
+                site.append("large", &format!("\"{}\"", "x".repeat(500_000))),
+                204
+            );
+        }
+        let Frozen { mut site, old, new } = Frozen::of(site);
+        site.end(Signal::KILL);
+        if lacks_bytes {
+            fs::write(site.beside("filler"), vec![0; 48 << 20]).unwrap_err();
+        }
+        if lacks_inodes {
+            (0..2000)
+                .try_for_each(|it| fs::write(site.beside(&it.to_string()), ""))
+                .unwrap_err();
+        }
+        // Each start and each stop attempts a checkpoint.
+        for _ in 0..2 {
+            site.start();
+            for (name, count, last) in [(&old, 3, "third"), (&new, 1, "fresh")] {
+                assert_eq!(
+                    site.send(&format!("HEAD /v1/stream/{name}"), &[], "")
+                        .status(),
+                    200
+                );
+                assert_eq!(
+                    site.ok(&format!("GET /v1/info/{name}"), "")["next_offset"],
+                    count
+                );
+                for query in [
+                    "offset=-1",
+                    "last=1",
+                    "since=0",
+                    "reader=r",
+                    "offset=-1&live=long-poll",
+                ] {
+                    let messages = site.ok(&format!("GET /v1/stream/{name}?{query}"), "");
+                    assert_eq!(
+                        messages.as_array().unwrap().last().unwrap(),
+                        last,
+                        "{query}"
+                    );
+                }
+                let records = site.send(
+                    &format!("GET /v1/records/{name}?from=0"),
+                    &[("accept", "application/x-ndjson")],
+                    "",
+                );
+                assert_eq!(records.status(), 200, "{}", records.0.body());
+            }
+            site.end(Signal::TERM);
+        }
+        site.start();
+        for name in [&old, "large"] {
+            let answer = site.send(&format!("DELETE /v1/stream/{name}"), &[], "");
+            assert_eq!(answer.status(), 204, "{}", answer.0.body());
+        }
+        site.kill_and_start();
+        assert_eq!([&old, "large"].map(|it| site.get(it).status()), [404; 2]);
+        assert_eq!(site.read(&new), r#"["fresh"]"#);
+    }
 }
 
 /// Puts a directory in the place of a stream's store, and returns a function that puts the store back.

@@ -47,13 +47,17 @@ pub(crate) trait Disk: Send + Sync {
     fn read_start(&self, file: &Path, _bytes: usize) -> io::Result<Vec<u8>> {
         self.read(file)
     }
+    /// Returns what can be read of a file, with zeros in the place of the other blocks.
+    fn salvage(&self, file: &Path) -> Vec<u8>;
+    /// Returns the names in a directory.
+    fn names(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Creates or overwrites a file, and syncs its content.
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()>;
     /// Like [`Disk::write`], for a file that only its owner may read.
     fn write_secret(&self, file: &Path, content: &[u8]) -> io::Result<()> {
         self.write(file, content)
     }
-    /// Renames a file or a directory within its parent.
+    /// Renames a file or a directory. The simulator can do that only within its parent.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, file: &Path) -> io::Result<()>;
     /// Creates a directory and its missing parents.
@@ -127,6 +131,30 @@ impl Disk for FileSystem {
     fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {
         let (mut file, mut start) = (File::open(file)?.take(bytes as u64), Vec::new());
         file.read_to_end(&mut start).map(|_| start)
+    }
+
+    fn salvage(&self, file: &Path) -> Vec<u8> {
+        const BLOCK_BYTES: usize = 4096;
+        let Ok(mut file) = File::open(file) else {
+            return Vec::new();
+        };
+        let bytes = file.metadata().ok().and_then(|it| it.len().try_into().ok());
+        let mut content = vec![0; bytes.unwrap_or(0)];
+        for (block, position) in content
+            .chunks_mut(BLOCK_BYTES)
+            .zip((0..).step_by(BLOCK_BYTES))
+        {
+            let found = io::Seek::seek(&mut file, io::SeekFrom::Start(position));
+            if found.and_then(|_| file.read_exact(block)).is_err() {
+                block.fill(0);
+            }
+        }
+        content
+    }
+
+    fn names(&self, path: &Path) -> io::Result<Vec<String>> {
+        let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
+        fs::read_dir(path)?.map(|it| it.map(name)).collect()
     }
 
     fn write(&self, file: &Path, content: &[u8]) -> io::Result<()> {

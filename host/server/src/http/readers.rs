@@ -85,7 +85,7 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
             }
             readers => (readers?, None),
         };
-        log.inspect(|engine, bounds| {
+        log.inspect_anyway(|engine, bounds| {
             Ok(InfoJson {
                 lowest_offset: engine.lowest_offset()?,
                 next_offset: bounds.next,
@@ -128,7 +128,7 @@ pub(super) async fn position(call: Call) -> Outcome<Response> {
     let shown = call.param("reader").to_owned();
     let find = move |log: &ServedLog| {
         let position = log.readers.get(&name)?.ok_or(ServerError::NoSuchReader)?;
-        log.inspect(|_, bounds| Ok(ReaderJson::new(shown, position, &bounds)))
+        log.inspect_anyway(|_, bounds| Ok(ReaderJson::new(shown, position, &bounds)))
     };
     json(&log.call(find).await?)
 }

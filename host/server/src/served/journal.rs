@@ -6,20 +6,21 @@
 //! The journal is a directory of *parts*, each a log, numbered in the order of their creation. Appends go to the last
 //! part. A checkpoint ends that part, and removes it when its entries are stored elsewhere. A part that has failed is
 //! never written again. The directory exists only while it is needed, and keeps other writers out of all streams.
+//!
+//! An entry whose loss would cost more than one append is also written to the part's *twin*: the part with the next
+//! number, which has only such copies. `replay.rs` reads both.
 
 mod checkpoint;
 mod commit;
 mod crowd;
 mod entry;
 mod observer;
+mod part;
+mod replay;
 mod workers;
 
 use std::{
-    collections::HashMap,
-    io::{
-        self,
-        ErrorKind::{NotADirectory, NotFound},
-    },
+    io,
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex, Weak,
@@ -33,16 +34,19 @@ use proglog_engine::home::STREAMS;
 use tokio::time::Instant;
 
 pub(super) use self::entry::Entries;
-use self::{checkpoint::Progress, crowd::Crowd, entry::Entry};
-pub(crate) use self::{entry::Replayed, observer::Observer};
-use super::{ServedLog, Tail, queue::Queue, sound_records, writer::Job};
+use self::{checkpoint::Progress, crowd::Crowd};
+pub(crate) use self::{entry::Replayed, observer::Observer, replay::Unreadable};
+use super::{ServedLog, Tail, queue::Queue, writer::Job};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result, blocking,
     budget::BUDGET,
-    home::disk::{Disk, Guard, failed},
+    home::{
+        SPARE_INODES,
+        disk::{Disk, Guard, failed},
+    },
     lock,
     metrics::METRICS,
-    reserve::Reserve,
+    reserve::{Reserve, Space},
 };
 
 /// How many zeros a part writes ahead. Larger steps delay more than one commit in a hundred.
@@ -142,11 +146,27 @@ struct Parts {
     appended: Option<Instant>,
     /// When the journal was last opened or appended to.
     used: Option<Instant>,
+    /// The size of the parts that an earlier server has left, until they are removed.
+    replayed_bytes: u64,
+    /// Whether the last entries of those parts may not be durable. No append may follow them in the journal then.
+    is_in_doubt: bool,
+    /// Whether the last checkpoint has kept the old parts, because the disk is full.
+    lacks_space: bool,
+    /// The logs that only an entry has deleted so far.
+    deleting: Vec<Arc<ServedLog>>,
+    /// Whether a part that cannot be removed is moved out of the journal.
+    moves_remains: bool,
 }
 
 struct Active {
     number: u64,
     engine: Box<dyn Engine>,
+    /// Created with the first copy.
+    twin: Option<Box<dyn Engine>>,
+    /// Whether the twin may have files, even if its creation has failed.
+    has_twin: bool,
+    /// The offset of the next entry.
+    next: Offset,
     bytes: u64,
 }
 
@@ -209,46 +229,6 @@ impl Journal {
             is_in_step: AtomicBool::new(false),
             is_apart: AtomicBool::new(false),
         }
-    }
-
-    /// Reads the parts that an earlier server has left, and returns the tail of each log, by name. Pass each served log
-    /// with such a tail to [`Journal::resume`].
-    pub(crate) fn replay(&self) -> Result<HashMap<String, Replayed>> {
-        let mut logs = HashMap::new();
-        let names = match self.disk.subdirectories(&self.path) {
-            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => return Ok(logs),
-            names => names.map_err(|error| failed("read", &self.path, &error))?,
-        };
-        let number_of = |path: &PathBuf| {
-            let name = path.file_name()?.to_str()?;
-            name.strip_suffix(REMOVED).unwrap_or(name).parse().ok()
-        };
-        let mut numbers: Vec<u64> = names.iter().filter_map(number_of).collect();
-        numbers.sort_unstable();
-        let parts = &mut *lock(&self.parts);
-        self.claim(parts)?;
-        for number in numbers {
-            let (path, mut bytes) = (self.part_path(number), 0);
-            // A part without its first store was being created or removed.
-            let has_store = self.disk.exists(&path.join("0.store"));
-            if has_store.map_err(|error| failed("read", &path, &error))? {
-                // Open it for writing: that makes its last records durable, before anybody can read them.
-                let engine = self.open_part(&path)?;
-                let damage = sound_records(&*engine, Offset(0)..Offset(u64::MAX), |record| {
-                    bytes += record.frame().len() as u64;
-                    if let Some(entry) = Entry::of(record) {
-                        entry.replay(&mut logs);
-                    }
-                })?;
-                damage.inspect(|error| METRICS.report_damage("the journal", error));
-            }
-            parts.ended.push((number, bytes));
-            parts.last_number = number;
-        }
-        parts.last_number += 1;
-        self.opening.store(parts.last_number, SeqCst);
-        parts.publish_size();
-        Ok(logs)
     }
 
     /// Gives logs the tails that [`Journal::replay`] has returned, and lets checkpoints begin.
@@ -325,23 +305,36 @@ impl Journal {
         }
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         names.iter().for_each(|name| entries.void(name));
-        match self.opening() {
-            0 => Ok(()),
-            _ => self.append(parts, &entries),
+        // A removal must work on a disk without room for a new part.
+        match self.opening() == 0 || self.is_out_of_space() && self.has_nothing_of(names) {
+            true => Ok(()),
+            false => self.append(parts, &entries),
         }
+    }
+
+    /// Deletes a log whose tail cannot be stored: after this, a replay removes its directory. Drops the tail.
+    /// Checkpoints keep the entry until the log is [marked as deleted](ServedLog::mark_deleted).
+    pub(super) fn delete(&self, log: &Arc<ServedLog>, member: &Member) -> Result<()> {
+        let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
+        entries.deletion(member);
+        self.append(parts, &entries)?;
+        parts.deleting.push(Arc::clone(log));
+        log.change_tail(std::mem::take);
+        Ok(())
+    }
+
+    /// Returns whether the disk has hardly more room than the server sets aside for removals.
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        !self.server.backend.space().free.covers(Space {
+            bytes: 2 << 20,
+            inodes: 2 * SPARE_INODES,
+        })
     }
 
     /// Appends entries durably. After an error they may or may not be replayed.
     fn append(&self, parts: &mut Parts, entries: &Entries) -> Result<()> {
         parts.appended.get_or_insert_with(Instant::now);
-        let appended = self.activate(parts).and_then(|active| {
-            active.bytes += entries.bytes();
-            let records = entries.records();
-            let appended = active
-                .engine
-                .append_batch_with(&records, Durability::Synced.into());
-            appended.map(drop)
-        });
+        let appended = (self.activate(parts)).and_then(|active| self.append_to(active, entries));
         // Take the time now: a slow sync is not a pause between appends.
         parts.used = Some(Instant::now());
         if appended.is_err() {
@@ -353,18 +346,50 @@ impl Journal {
         appended
     }
 
+    /// Appends entries to a part, and at the same time their copies to its twin.
+    fn append_to(&self, active: &mut Active, entries: &Entries) -> Result<()> {
+        let append = |engine: &dyn Engine, entries: &Entries| {
+            engine.append_batch_with(&entries.records(), Durability::Synced.into())
+        };
+        let copies = entries.copies(active.next);
+        active.bytes += entries.bytes();
+        if copies.is_empty() {
+            active.next = append(&*active.engine, entries)?.end;
+            return Ok(());
+        }
+        active.has_twin = true;
+        let (engine, next, twin_path) = (
+            &*active.engine,
+            &mut active.next,
+            self.part_path(active.number + 1),
+        );
+        let mut original = || append(engine, entries).map(|offsets| *next = offsets.end);
+        let mut copy = || {
+            let twin = match &mut active.twin {
+                Some(twin) => twin,
+                none => none.insert(self.open_part(&twin_path)?),
+            };
+            append(&**twin, &copies).map(drop)
+        };
+        let both: Vec<&mut (dyn FnMut() -> Result<()> + Send)> = vec![&mut original, &mut copy];
+        blocking::map(both, 2, |it| it()).into_iter().collect()
+    }
+
     fn activate<'a>(&self, parts: &'a mut Parts) -> Result<&'a mut Active> {
         let active = match parts.active.take() {
             Some(active) => active,
             None => {
                 self.open_with(parts)?;
                 self.server.backend.check_in_charge()?;
-                parts.last_number += 1;
-                let number = parts.last_number;
+                let number = parts.last_number + 1;
+                parts.last_number = number + 1;
                 let engine = self.open_part(&self.part_path(number));
                 Active {
                     number,
                     engine: engine.inspect_err(|_| parts.ended.push((number, 0)))?,
+                    twin: None,
+                    has_twin: false,
+                    next: Offset(0),
                     bytes: 0,
                 }
             }
@@ -386,18 +411,37 @@ impl Journal {
         self.path.join(number.to_string())
     }
 
-    /// Removes a part durably, at one rename. Safe to retry.
-    fn remove_part(&self, number: u64) -> io::Result<()> {
+    fn removed_path(&self, number: u64) -> PathBuf {
+        self.path.join(format!("{number}{REMOVED}"))
+    }
+
+    /// Durably takes a part out of the journal, at one rename. Safe to retry.
+    fn retire_part(&self, number: u64) -> io::Result<()> {
         let (disk, path) = (&*self.disk, self.part_path(number));
-        let removed = self.path.join(format!("{number}{REMOVED}"));
         if disk.exists(&path)? {
-            disk.rename(&path, &removed)?;
-        }
-        disk.sync_directory(&self.path)?;
-        if disk.exists(&removed)? {
-            disk.remove_directory(&removed)?;
+            disk.rename(&path, &self.removed_path(number))?;
         }
         disk.sync_directory(&self.path)
+    }
+
+    /// Deletes the files of a retired part. Safe to retry.
+    fn delete_part(&self, number: u64) -> io::Result<()> {
+        let (disk, path) = (&*self.disk, self.removed_path(number));
+        if !disk.exists(&path)? {
+            return Ok(());
+        }
+        let deleted = disk.remove_directory(&path);
+        if deleted.is_err() && lock(&self.parts).moves_remains {
+            let name = format!("journal-{:016x}.damaged", crate::random());
+            let aside = self.streams.with_file_name(name);
+            disk.rename(&path, &aside)?;
+            tracing::warn!(
+                "{} cannot be deleted, and is no longer needed",
+                aside.display()
+            );
+            return Ok(());
+        }
+        deleted
     }
 
     /// Removes the journal's directory if it has no parts, and was not used lately.
@@ -464,11 +508,13 @@ impl Parts {
         }
     }
 
-    /// Ends the active part. Returns its engine, which closes the part when it is dropped.
-    fn end_active(&mut self) -> Option<Box<dyn Engine>> {
+    /// Ends the active part and its twin, and returns them. They are closed when they are dropped.
+    fn end_active(&mut self) -> Option<Active> {
         let active = self.active.take()?;
         self.ended.push((active.number, active.bytes));
-        Some(active.engine)
+        self.ended
+            .extend(active.has_twin.then_some((active.number + 1, 0)));
+        Some(active)
     }
 
     fn active_bytes(&self) -> u64 {

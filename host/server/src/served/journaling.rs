@@ -2,8 +2,10 @@
 //!
 //! `loading.rs` prepares a log for that, and `storing.rs` writes the tail to the log's files. Neither opens the log for
 //! writing if it can be avoided. Whatever needs the engine calls [`ServedLog::ready`], which first stores the tail.
+//! If that fails, reads go on through `overlay.rs`.
 
 mod loading;
+mod overlay;
 mod storing;
 
 use std::{path::Path, sync::Arc};
@@ -107,12 +109,17 @@ impl ServedLog {
                 journaling.latest_ms,
             );
             let (offsets, frames) = encoded.map_err(Error::from)?;
+            let is_creation = !journaling.is_described && journaling.files == Files::Missing;
             if !std::mem::replace(&mut journaling.is_described, true) {
                 (self.view.borrow().tail.description.iter())
                     .for_each(|it| entries.description(member, it));
             }
             if !frames.is_empty() {
-                entries.frames(member, frames.as_bytes());
+                entries.frames(
+                    member,
+                    frames.as_bytes(),
+                    is_creation && offsets.start == Offset(0),
+                );
                 let piece = Piece {
                     offsets: offsets.clone(),
                     frames: frames.as_bytes().into(),

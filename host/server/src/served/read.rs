@@ -217,13 +217,15 @@ impl ServedLog {
             Ok(chunk.transpose().filter(|_| is_current))
         };
         loop {
-            let is_journaled = read.can_use_tail() && self.load_to_read();
+            let is_journaled =
+                read.can_use_tail() && self.load_to_read() && !self.view.borrow().tail.has_gap;
             if is_journaled && let Some(chunk) = self.read_tail(read, format, usize::MAX) {
                 return chunk;
             }
             let chunk = match is_journaled.then(|| self.beside_tail(read_from)).flatten() {
                 Some(chunk) => chunk,
-                None => self.inspect(|engine, bounds| read_from(engine, bounds, Offset(u64::MAX))),
+                None => self
+                    .inspect_anyway(|engine, bounds| read_from(engine, bounds, Offset(u64::MAX))),
             };
             if let Some(chunk) = chunk? {
                 return chunk;
@@ -245,7 +247,10 @@ impl ServedLog {
         let bounds = self.known_bounds()?;
         let (offsets, skipped) = self.offsets_of(None, read, &bounds).ok()??;
         let view = self.view.borrow();
-        if view.tail.start()? > offsets.start || view.bounds.cuts != bounds.cuts {
+        if view.tail.start()? > offsets.start
+            || view.bounds.cuts != bounds.cuts
+            || view.tail.has_gap
+        {
             return None;
         }
         let (frames, next) = view

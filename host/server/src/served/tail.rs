@@ -14,6 +14,8 @@ pub(crate) struct Tail {
     pub(crate) description: Option<Arc<[u8]>>,
     /// In the order of their offsets. They leave a gap only if the journal was damaged.
     pub(super) pieces: Vec<Piece>,
+    /// Whether the pieces are known not to lead from the end of the files to the end of the log. Reads need an engine then.
+    pub(super) has_gap: bool,
 }
 
 /// The frames of one append.
@@ -53,8 +55,8 @@ impl Tail {
         let count = self.pieces.partition_point(|it| it.offsets.end <= offset);
         let later = self.pieces.split_off(count);
         Self {
-            description: None,
             pieces: std::mem::replace(&mut self.pieces, later),
+            ..Self::default()
         }
     }
 
@@ -104,25 +106,34 @@ impl Tail {
     /// Appends the frames that the log lacks, durably. Where the log has other records at their offsets, the frames are
     /// set aside in a file beside it. Offsets that neither has become a gap.
     pub(crate) fn store(&self, engine: &dyn Engine, home: &Home) -> Result<()> {
-        let mut rest = self.clone();
         let next = engine.next_offset()?;
-        let overlap = rest.pieces.partition_point(|it| it.offsets.start < next);
+        let overlap = self.pieces.partition_point(|it| it.offsets.start < next);
         let earlier = Self {
-            description: None,
-            pieces: rest.pieces.drain(..overlap).collect(),
+            pieces: self.pieces[..overlap].to_vec(),
+            ..Self::default()
         };
         earlier.differing(engine)?.set_aside(home, "")?;
-        for run in rest
-            .pieces
-            .chunk_by(|a, b| a.offsets.end == b.offsets.start)
-        {
+        self.append_missing(engine, |gap| {
+            let message = format!(
+                "neither the log nor the journal has {}; the offsets become a gap",
+                describe_offsets(&gap)
+            );
+            METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
+        })
+    }
+
+    /// Appends the frames from the log's end on. Calls `report` for the offsets that become a gap.
+    pub(super) fn append_missing(
+        &self,
+        engine: &dyn Engine,
+        report: impl Fn(Range<Offset>),
+    ) -> Result<()> {
+        let next = engine.next_offset()?;
+        let rest = &self.pieces[self.pieces.partition_point(|it| it.offsets.start < next)..];
+        for run in rest.chunk_by(|a, b| a.offsets.end == b.offsets.start) {
             let (next, first) = (engine.next_offset()?, run[0].offsets.start);
             if next < first {
-                let message = format!(
-                    "neither the log nor the journal has {}; the offsets become a gap",
-                    describe_offsets(&(next..first))
-                );
-                METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
+                report(next..first);
                 engine.skip_to_because(first, GapCause::Lost)?;
             }
             let frames: Vec<_> = run.iter().map(|it| &*it.frames).collect();

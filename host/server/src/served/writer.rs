@@ -626,7 +626,7 @@ impl ServedLog {
 
     /// Invalidates the readers' view. Running reads restart, and the next read takes the writer's lock and recovers the
     /// log.
-    fn unpublish(&self, writer: &mut Writer) {
+    pub(super) fn unpublish(&self, writer: &mut Writer) {
         writer.generation = None;
         self.view.send_modify(|view| {
             (view.open, view.is_current) = (None, false);

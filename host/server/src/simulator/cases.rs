@@ -66,6 +66,50 @@ fn a_refused_creation_leaves_no_stream() {
 }
 
 #[test]
+fn a_failed_creation_is_not_denied_while_a_crash_could_bring_it_back() {
+    for heals in [false, true] {
+        let mut simulation = Simulation::journaling();
+        // The commit fails, and so does the new part for the void entry.
+        simulation.disk.volume().plan(1, DiskFault::FailedSync);
+        simulation.disk.volume().broken = Some(JOURNAL.into());
+        assert_eq!(simulation.call("PUT", "one").0, 500);
+        assert_eq!(simulation.call("GET", "").0, 503);
+        if heals {
+            simulation.disk.volume().heal();
+            simulation.server().tidy();
+            assert_eq!(simulation.call("GET", "").0, 404);
+        }
+        simulation.restart_after_power_cut(0);
+        assert_eq!(simulation.call("GET", "").0, if heals { 404 } else { 200 });
+    }
+}
+
+#[test]
+fn a_deletion_on_a_full_disk_leaves_the_whole_stream_or_none() {
+    for (has_files, operations) in (0..60).flat_map(|it| [(false, it), (true, it)]) {
+        let mut simulation = Simulation::journaling();
+        assert_eq!(simulation.call("PUT", "one ").0, 201);
+        if has_files {
+            simulation.empty_journal().unwrap();
+        }
+        assert_eq!(simulation.call("POST", "two").0, 204);
+        simulation.end_process();
+        (simulation.disk.volume()).strike(DiskFault::Full { free_bytes: 0 });
+        simulation.start().unwrap();
+        assert!(simulation.empty_journal().is_err());
+        simulation.disk.volume().plan(operations, DiskFault::Crash);
+        let is_deleted = simulation.call("DELETE", "").0 == 204;
+        assert!(is_deleted || simulation.disk.volume().is_crashed);
+        simulation.restart_after_power_cut(operations);
+        let (status, body) = simulation.call("GET", "");
+        assert!(
+            status == 404 || !is_deleted && body == "one two",
+            "after {operations}: {body}"
+        );
+    }
+}
+
+#[test]
 fn a_stream_in_a_renamed_directory_keeps_its_messages() {
     let mut simulation = Simulation::journaling();
     assert_eq!(simulation.call("PUT", "one ").0, 201);

@@ -154,9 +154,23 @@ impl Disk for SimulatedDisk {
     }
 
     fn read(&self, file: &Path) -> io::Result<Vec<u8>> {
+        self.volume().check_readable(file)?;
         let (directory, name) = self.parent(file)?;
         let content = directory.files.get(name);
         content.ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn salvage(&self, file: &Path) -> Vec<u8> {
+        let (directory, name) = self.parent(file).unwrap();
+        let mut content = directory.files.get(name).unwrap_or_default();
+        if let Some((_, bytes)) = self.volume().unreadable.clone().filter(|it| it.0 == file) {
+            content[bytes].fill(0);
+        }
+        content
+    }
+
+    fn names(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.directory(path)?.list()
     }
 
     fn write(&self, file: &Path, mut content: &[u8]) -> io::Result<()> {
@@ -376,6 +390,7 @@ impl Backend for LogDirectory {
 
     fn open(&self, name: &str, access: Access) -> io::Result<File> {
         let (mut volume, files) = (self.volume()?, self.files.clone());
+        volume.check_readable(&self.path.join(name))?;
         let file = match files.open(name, Access::Read) {
             Err(_) if access == Access::Create => {
                 volume.add_entry(self.number, || files.open(name, access))?

@@ -4,18 +4,17 @@
 use std::{path::PathBuf, slice};
 
 use fastrand::Rng;
-use proglog::{Frames, Record};
 
 use super::{
     audit::Depth,
-    client::Answer,
-    damage::{directory, stored_records, sync_indexes},
+    client::{Answer, Call},
+    damage::directory,
     faults::{Fault, Outage},
-    log::{Condition, Marks},
     model::NAMES,
     plan::{Action, one_in, pick},
-    request::{Change, Name, Request, letter},
-    simulation::{Checked, Simulation, add_new, violation},
+    request::{Change, Name, Request, path},
+    simulation::{Checked, Simulation, violation},
+    volume::DiskFault,
     warnings::warnings,
 };
 use crate::{Result, home::disk::Disk};
@@ -112,7 +111,8 @@ impl Simulation {
         for round in 0..random.usize(1..=3) {
             // The first sync of the whole file system may report the broken stream's failure.
             let done = self.run_checkpoint(|_| ());
-            if round > 0 && (done.is_err() || self.parts().len() > 1) {
+            // The newest part may have a twin.
+            if round > 0 && (done.is_err() || self.parts().len() > 2) {
                 return violation("one stream keeps old parts in the journal", "");
             }
             let name = self.stream(random, true);
@@ -146,20 +146,15 @@ impl Simulation {
     pub(super) fn damage_journal(&mut self, random: &mut Rng) -> Checked {
         // Damage to a record that the index does not confirm yet looks like a torn write. A replay confirms all.
         self.crash(Outage::Kill, None)?;
-        let mut records = Vec::new();
-        for part in self.parts() {
-            let files = self.disk.volume().files(&part).unwrap();
-            sync_indexes(&files);
-            records.extend((stored_records(&files).into_iter()).map(|it| (part.clone(), it)));
-        }
-        if records.is_empty() {
+        let entries = self.entries();
+        if entries.is_empty() {
             return Ok(());
         }
-        let (part, (store, bytes, entry)) = records.swap_remove(random.usize(..records.len()));
+        let entry = entries[random.usize(..entries.len())].clone();
         self.note("kill");
         self.end_process();
-        self.flip(random, &part, &store, bytes);
-        (1..NAMES).for_each(|name| self.doubt_entry(name, &entry));
+        self.flip(random, &entry.part, &entry.store, entry.bytes.clone());
+        self.doubt_entries(&entries, &[entry]);
         let warned = warnings();
         self.start()?;
         if warnings() == warned {
@@ -170,30 +165,55 @@ impl Simulation {
         self.settle(Some(|log| log.written), |_, _| Depth::Records)
     }
 
-    /// Adds the model in which a stream has lost the records of an entry: they are a gap, or the stream ends before.
-    fn doubt_entry(&mut self, name: Name, entry: &Record) {
-        let key = entry.key().unwrap();
-        if key[0] != b'F' || !key.ends_with(letter(name).to_string().as_bytes()) {
-            return;
+    /// Restarts the server on a full disk, twice. Every read must be answered as it is once the disk has room.
+    pub(super) fn restart_on_full_disk(&mut self, random: &mut Rng) -> Checked {
+        let reads = [
+            ("HEAD", "stream", ""),
+            ("GET", "stream", "?offset=-1"),
+            ("GET", "stream", "?last=2"),
+            ("GET", "records", "?since=0"),
+            ("GET", "records", "?reader=r0"),
+            ("GET", "info", ""),
+        ];
+        let mut calls = Vec::new();
+        for (name, (method, route, query)) in (1..NAMES).flat_map(|name| reads.map(|it| (name, it)))
+        {
+            calls.push(Call::new(method, path(route, name) + query));
         }
-        let mut model = self.model().clone();
-        let Some(log) = &mut model.logs[name] else {
-            return;
-        };
-        let lost: Vec<_> = Frames::new(entry.value_bytes()).flatten().collect();
-        let first = usize::try_from(lost[0].offset().0).unwrap();
-        let Some(slots) = (log.slots.get_mut(first..first + lost.len()))
-            .filter(|it| self.plan.format.value(&it[0]).as_bytes() == lost[0].value())
-        else {
-            return;
-        };
-        for slot in slots {
-            (slot.condition, slot.marks) = (Condition::Removed, Marks::default());
+        random.shuffle(&mut calls);
+        let mut answers = Vec::new();
+        for _ in 0..2 {
+            let free_bytes = pick(random, &[0, 0, 20, 150, 500]);
+            let free_inodes = pick(random, &[0, 0, 1, 2, 3]);
+            let mut faults = vec![DiskFault::Full { free_bytes }];
+            if self.plan.has_inodes {
+                faults.truncate(random.usize(..2));
+                faults.push(DiskFault::NoInodes { free_inodes });
+            }
+            self.note(format_args!("kill; start with {faults:?}"));
+            self.end_process();
+            (faults.into_iter()).for_each(|it| self.disk.volume().strike(it));
+            self.start()?;
+            if !one_in(random, 4) {
+                let _ = self.run_checkpoint(|_| ());
+            }
+            answers.extend(calls.iter().map(|call| (call, self.ask(call))));
         }
-        if first + lost.len() == log.slots.len() {
-            log.cut(first);
+        self.disk.volume().heal();
+        for (call, answer) in answers {
+            let later = self.ask(call);
+            // The description of a log has the sizes of its files.
+            let is_info = later.json().get("segments").is_some();
+            if answer.status != later.status
+                || later.is_success() && !is_info && answer.body != later.body
+            {
+                let detail = format_args!("{call} -> {answer}, and with room {later}");
+                return violation("a full disk changes a read after a restart", detail);
+            }
         }
-        add_new(&mut self.models, [model]);
+        self.end_process();
+        self.needs_tidy = true;
+        self.start_and_settle(|log| log.synced)
     }
 
     /// Only a change from outside can make the journal disagree with a stream's files.
@@ -205,7 +225,7 @@ impl Simulation {
         }
     }
 
-    fn parts(&self) -> Vec<PathBuf> {
+    pub(super) fn parts(&self) -> Vec<PathBuf> {
         let mut parts = (self.disk.subdirectories(JOURNAL.as_ref())).unwrap_or_default();
         parts.retain(|it| it.extension().is_none());
         parts

@@ -45,6 +45,9 @@ pub(super) enum Action {
     /// One stream's directory fails for a while.
     BreakDirectory,
     DamageJournal,
+    /// A block, a file or a part of the journal is lost.
+    LoseFromJournal,
+    RestartOnFullDisk,
     Summarize,
     Withdraw,
     /// Looks at a stream's revision.
@@ -88,7 +91,7 @@ const WEIGHTS: [(Action, usize); 26] = [
 /// Every run has the first actions.
 const ALWAYS: usize = 3;
 /// The further actions of a run that uses the journal. It has the first [`ALWAYS`] of these, too.
-const JOURNAL_WEIGHTS: [(Action, usize); 8] = [
+const JOURNAL_WEIGHTS: [(Action, usize); 10] = [
     (Action::Checkpoint, 6),
     (Action::Crowd, 6),
     (Action::CutPower, 1),
@@ -97,6 +100,8 @@ const JOURNAL_WEIGHTS: [(Action, usize); 8] = [
     (Action::CloseLogs, 4),
     (Action::BreakDirectory, 1),
     (Action::DamageJournal, 1),
+    (Action::LoseFromJournal, 2),
+    (Action::RestartOnFullDisk, 1),
 ];
 
 /// Likewise for a run with replicas.

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     Engine, Home, Mode, Result, StreamLimits, Streams,
     http::{Guards, HttpOptions, app_with_streams},
-    served::{Journal, JournalLimits},
+    served::{Journal, JournalLimits, Unreadable},
     tenant::{self, tests::admitted},
 };
 
@@ -80,6 +80,18 @@ impl Server {
             root,
             has_tenants: plan.journal.is_some(),
         })
+    }
+
+    /// Does with the journal what `proglog repair` does.
+    pub(super) fn repair_journal(disk: &SimulatedDisk, plan: &Plan) -> Result<()> {
+        let mut runtime = Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        let _entered = runtime.enter();
+        let options = Options::new()
+            .segment_bytes_max(plan.segment_bytes)
+            .index_bytes_max(plan.index_bytes)
+            .clock(Clock::custom(wall_ms));
+        Streams::empty_journal(home(disk, DIRECTORY), options, Unreadable::GiveUp).map(drop)
     }
 
     /// Closes all logs.

@@ -88,6 +88,8 @@ impl Simulation {
             Action::Checkpoint => self.checkpoint(random, name)?,
             Action::BreakDirectory => self.break_directory(random)?,
             Action::DamageJournal => self.damage_journal(random)?,
+            Action::LoseFromJournal => self.lose_from_journal(random)?,
+            Action::RestartOnFullDisk => self.restart_on_full_disk(random)?,
             _ => self.change(random, action, name, fault)?,
         }
         self.server().check_accounts(false)?;

@@ -65,6 +65,8 @@ pub(super) struct Volume {
     pub(super) waited: Duration,
     /// Every change in this directory fails.
     pub(super) broken: Option<PathBuf>,
+    /// A file with bytes that cannot be read.
+    pub(super) unreadable: Option<(PathBuf, std::ops::Range<usize>)>,
     /// The files that wait for a sync of the whole file system, each with its directory. `None` if there is no such
     /// sync.
     pub(super) unsynced: Option<Vec<(usize, FaultFile)>>,
@@ -193,6 +195,13 @@ impl Volume {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.change(directory, 1, create)
+    }
+
+    pub(super) fn check_readable(&self, file: &Path) -> io::Result<()> {
+        match self.unreadable.as_ref().is_some_and(|it| it.0 == file) {
+            true => Err(io::Error::other("a bad block")),
+            false => Ok(()),
+        }
     }
 
     /// Counts an operation that changes nothing, but may fail.

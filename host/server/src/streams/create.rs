@@ -92,8 +92,13 @@ impl Streams {
                     blocking::run(&threads, move || this.create_with_files(&name, create)).await
                 }
                 Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
-                    // The journal may have the stream after all. Ignore errors: the next checkpoint also removes it.
-                    let _ = blocking::run(&threads, move || Ok(this.void_entries(&[&name])?)).await;
+                    // The journal may have the stream after all. Until it is voided, it counts as being deleted.
+                    let void = move || {
+                        this.void_entries(&[&name])?;
+                        Ok(this.named().remove(&name))
+                    };
+                    // Ignore errors: the background work finishes the deletion.
+                    let _ = blocking::run(&threads, void).await;
                     Err(error.into())
                 }
                 Err(error) => Err(error),
@@ -146,6 +151,11 @@ impl Streams {
         }
         match created {
             Err(ServerError::Busy) => return Ok(None),
+            Err(ServerError::Log(error)) if error.kind().leaves_outcome_unknown() => {
+                stream.is_leaving.store(true, SeqCst);
+                self.named().insert(name.to_owned(), stream);
+                return Err(error.into());
+            }
             created => created?,
         }
         log.touch();

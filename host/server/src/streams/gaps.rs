@@ -130,7 +130,7 @@ impl Stream {
         let mut gaps = in_memory.or_else(stored).unwrap_or_default();
         if gaps.revision != bounds.revision {
             (gaps, bounds) =
-                log.inspect(|engine, now| Ok((Arc::new(gaps.renewed(engine, &now)?), now)))?;
+                log.inspect_anyway(|engine, now| Ok((Arc::new(gaps.renewed(engine, &now)?), now)))?;
             if !self.is_leaving() {
                 let _ = home.write_json(FILE, &*gaps);
             }

@@ -135,7 +135,8 @@ impl Streams {
         let begun = blocking::map(batch, CLOSED_AT_ONCE, |stream| {
             let claim = self.claims.try_claim(&[&stream.config.name])?;
             // A checkpoint stores a tail much more cheaply than a removal.
-            let is_ready = || stream.awake_log().is_none_or(|it| it.is_at_rest());
+            let is_ready =
+                || stream.is_leaving() || stream.awake_log().is_none_or(|it| it.is_at_rest());
             (!self.is_stopping() && self.is_named(&stream) && self.is_due(&stream) && is_ready())
                 .then(|| (self.begin_removal(&stream), stream, claim))
         });
@@ -152,8 +153,9 @@ impl Streams {
         let log = stream.log();
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion();
-        log.store_own_tail()?;
-        if !self.has_forks(stream) {
+        let has_forks = self.has_forks(stream);
+        log.store_own_tail(!has_forks)?;
+        if !has_forks {
             // Ignore errors: the records are being deleted.
             let _ = log.close();
             return Ok(true);

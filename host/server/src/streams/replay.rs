@@ -1,24 +1,29 @@
 //! Gives the streams the records and configurations that an earlier server has left in the journal.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+};
 
 use proglog::Offset;
 
 use super::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin};
 use crate::{
     Error, ErrorKind, Home, Result, blocking, lock,
-    served::{Replayed, ServedLog},
+    served::{Replayed, ServedLog, Unreadable},
 };
 
 impl Streams {
     /// Registers the streams that have entries in the journal, each with its tail. Their files are written by the next
     /// checkpoint. Returns the display names of their homes.
-    pub(super) fn replay(&mut self) -> Result<HashSet<String>> {
+    pub(super) fn replay(&mut self, unreadable: Unreadable) -> Result<HashSet<String>> {
         let (mut homes, mut tails) = (HashSet::new(), Vec::new());
         let Some(journal) = self.settings.journal.clone() else {
             return Ok(homes);
         };
-        let mut logs = Vec::from_iter(journal.replay()?);
+        let replay = journal.replay(unreadable)?;
+        self.finish_deletions(&replay.deleted)?;
+        let mut logs = Vec::from_iter(replay.logs);
         logs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let restored = blocking::map(logs, READ_AT_ONCE, |(name, mut replayed)| {
             let home = home_of(self.home(), &name)?;
@@ -46,6 +51,25 @@ impl Streams {
         }
         journal.resume(tails)?;
         Ok(homes)
+    }
+
+    /// Removes the directories of the streams that were deleted in the journal.
+    fn finish_deletions(&self, deleted: &BTreeMap<String, u64>) -> Result<()> {
+        for (name, id) in deleted {
+            let home = home_of(self.home(), name)?;
+            // A checkpoint that has failed may have left a directory without a whole configuration.
+            let config = Config::read_if_whole(&home)?;
+            if config.as_ref().is_none_or(|it| it.id == *id) {
+                config
+                    .iter()
+                    .for_each(|it| self.settings.clock.note_life(it.lives.latest()));
+                self.remains.add(&home, config.as_ref(), self.now_ms())?;
+            }
+        }
+        match deleted.is_empty() {
+            true => Ok(()),
+            false => self.remains.sync(),
+        }
     }
 
     /// Returns the stream that a replayed tail belongs to, and sets the tail's description to what its file must get.

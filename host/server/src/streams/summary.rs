@@ -159,7 +159,7 @@ impl Stream {
         let gone = || self.file.home.damaged(FILE, &"another program changed it");
         until_won(|| {
             self.confirm_summary(&log)?;
-            let found = read_in(log.inspect(|_, bounds| Ok(bounds))?)?;
+            let found = read_in(log.inspect_anyway(|_, bounds| Ok(bounds))?)?;
             found.ok_or_else(|| if log.is_joined() { lost_race() } else { gone() }.into())
         })
     }

@@ -30,7 +30,8 @@ use crate::cli::{
 /// fails with exit code 3. All other records keep their exact bytes, and segments without damage are not touched. If
 /// the repair is interrupted, run it again.
 ///
-/// In a server's directory, this also repairs all streams and the metadata files.
+/// In a server's directory, this also repairs all streams and the metadata files. If the disk cannot read the server's
+/// journal, this gives up the unreadable appends, and writes the others to their streams.
 ///
 /// The exit code is 1 if records or metadata were lost. No other writer may have the log open. The repair always runs
 /// as native code; --engine selects the engine that checks the result.

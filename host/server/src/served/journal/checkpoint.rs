@@ -105,6 +105,10 @@ impl Journal {
             self.has_thread.store(false, SeqCst);
             return None;
         }
+        // An attempt would take the space that a removal has just freed for itself.
+        if parts.lacks_space && self.is_out_of_space() {
+            return Some(false);
+        }
         let Some((first, last)) = parts.appended.zip(parts.used) else {
             return Some(!parts.ended.is_empty() || !self.lingers(&parts));
         };
@@ -129,9 +133,14 @@ impl Journal {
     pub(super) fn wait_for_room(&self) -> bool {
         let has_room = || {
             let parts = lock(&self.parts);
-            let room = self.limits.bytes_max.saturating_sub(parts.ended_bytes());
+            // A crash may leave the journal full, and the checkpoint after it is the slowest: it loads every log.
+            let extra = parts.replayed_bytes.min(self.limits.bytes_max) / 5 * 3;
+            let room = (self.limits.bytes_max + extra).saturating_sub(parts.ended_bytes());
             parts.active_bytes() < self.progress.share_of(room)
         };
+        if lock(&self.parts).is_in_doubt {
+            return false;
+        }
         let mut seen = None;
         while !has_room() {
             if self.is_simulated {
@@ -162,12 +171,21 @@ impl Journal {
     /// simulator can send some.
     pub(crate) fn run_checkpoint(&self, between: &mut dyn FnMut()) -> Result<bool> {
         let _alone = lock(&self.checkpointing);
+        // On a full disk, deletions could not begin a new part after each attempt. So try the old parts first.
+        if lock(&self.parts).lacks_space {
+            self.empty_parts(false, between)?;
+        }
+        self.empty_parts(true, between)
+    }
+
+    fn empty_parts(&self, ends_active: bool, between: &mut dyn FnMut()) -> Result<bool> {
         let mut parts = lock(&self.parts);
         if parts.claim.is_none() {
             return Ok(true);
         }
         self.server.backend.check_in_charge()?;
-        let (engine, mut logs) = (parts.end_active(), mem::take(&mut parts.dirty));
+        let engine = ends_active.then(|| parts.end_active());
+        let mut logs = mem::take(&mut parts.dirty);
         let created = mem::take(&mut parts.created);
         (parts.round, parts.appended) = (parts.round + 1, None);
         let ended = parts.ended.len();
@@ -267,12 +285,20 @@ impl Journal {
     fn carry_forward(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
         // List all first: after an error the next checkpoint must store them before it removes any part.
         logs.iter().for_each(|log| lock(&self.parts).list(log));
+        // Copies would take the space that the logs need, and failed attempts would pile up.
+        let lacks_space = !logs.is_empty() && !self.has_disk_space(&[]);
+        lock(&self.parts).lacks_space = lacks_space;
+        if lacks_space {
+            let message =
+                "the disk is too full to empty the journal; delete streams or other files";
+            return Err(Error::new(ErrorKind::Io, message));
+        }
         for (log, member) in logs.iter().filter_map(|it| Some((it, it.member.as_ref()?))) {
             // Read the tail under this lock. Otherwise its entries could follow an entry that voids them.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
             let view = log.view.borrow();
             (view.tail.description.iter()).for_each(|it| entries.description(member, it));
-            (view.tail.pieces.iter()).for_each(|it| entries.frames(member, &it.frames));
+            (view.tail.pieces.iter()).for_each(|it| entries.frames(member, &it.frames, false));
             drop(view);
             if !entries.is_empty() {
                 self.append(parts, &entries)?;
@@ -302,14 +328,32 @@ impl Journal {
 
     /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.
     fn remove_parts(&self, count: usize) -> Result<()> {
-        for _ in 0..count {
-            let (number, _) = lock(&self.parts).ended[0];
-            let removed = self.remove_part(number);
-            removed.map_err(|error| failed("remove", &self.part_path(number), &error))?;
-            let parts = &mut *lock(&self.parts);
-            parts.ended.remove(0);
-            parts.publish_size();
+        let mut parts = lock(&self.parts);
+        parts.deleting.retain(|log| !log.is_deleted());
+        if let Some(log) = parts.deleting.first() {
+            let message = format!("the journal is kept until {} is removed", log.label);
+            return Err(Error::new(ErrorKind::Io, message));
         }
+        drop(parts);
+        let numbers: Vec<_> = lock(&self.parts).ended[..count]
+            .iter()
+            .map(|it| it.0)
+            .collect();
+        // Retire all before deleting any: a twin without a trace of its part shows that the part was lost.
+        for step in [Self::retire_part, Self::delete_part] {
+            for &number in &numbers {
+                let done = step(self, number);
+                done.map_err(|error| failed("remove", &self.part_path(number), &error))?;
+            }
+        }
+        if count > 0 {
+            let synced = self.disk.sync_directory(&self.path);
+            synced.map_err(|error| failed("sync", &self.path, &error))?;
+        }
+        let parts = &mut *lock(&self.parts);
+        parts.ended.drain(..count);
+        (parts.replayed_bytes, parts.is_in_doubt) = (0, false);
+        parts.publish_size();
         METRICS.checkpoints.inc_by((count > 0).into());
         Ok(())
     }

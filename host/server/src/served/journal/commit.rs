@@ -127,7 +127,7 @@ impl Journal {
     }
 
     /// Returns whether the disk has the space for the tails in the logs' own files, and for a new part.
-    fn has_disk_space(&self, jobs: &[(Arc<ServedLog>, Job)]) -> bool {
+    pub(super) fn has_disk_space(&self, jobs: &[(Arc<ServedLog>, Job)]) -> bool {
         let created = jobs.iter().filter(|(_, job)| job.route == Route::Creation);
         self.reserve.headroom().has(Space {
             bytes: 2 * self.limits.bytes_max,

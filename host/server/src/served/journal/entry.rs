@@ -2,12 +2,13 @@
 //! name. docs/journal.md describes them.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
-    sync::Arc,
+    sync::{Arc, LazyLock},
 };
 
-use proglog::{Frames, NewRecord, Record};
+use proglog::{Header, NewRecord, Offset, Record};
 
 use super::Member;
 use crate::served::{Tail, tail::Piece};
@@ -16,11 +17,17 @@ use crate::served::{Tail, tail::Piece};
 const FRAMES: u8 = b'F';
 /// The value is the content of the log's configuration file.
 const DESCRIPTION: u8 = b'D';
-/// All earlier entries with this name are obsolete.
+/// All earlier entries with this name are obsolete. With an id other than 0, that log is deleted too.
 const VOID: u8 = b'V';
+/// A copy of an entry of the part before. The key goes on with that entry's offset, a colon, and its key.
+const COPY: u8 = b'C';
 const ID_DIGITS: usize = 16;
 /// The approximate size of a record without its key and value.
 const RECORD_BYTES: usize = 30;
+/// Less than any record of the journal takes.
+pub(super) const RECORD_BYTES_MIN: usize = 32;
+/// Marks an entry that has a copy in the part's twin.
+static COPIED: LazyLock<[Header; 1]> = LazyLock::new(|| [Header::new("copied", "")]);
 
 pub(super) fn key(id: u64, name: &str) -> Box<str> {
     format!("{id:016x}{name}").into()
@@ -36,37 +43,49 @@ impl Member {
 #[derive(Default)]
 pub(in crate::served) struct Entries {
     bytes: Vec<u8>,
-    /// The key and the value of each entry, in `bytes`.
-    ranges: Vec<(Range<usize>, Range<usize>)>,
+    /// The key and the value of each entry, in `bytes`, and whether it needs a copy.
+    ranges: Vec<(Range<usize>, Range<usize>, bool)>,
 }
 
 impl Entries {
-    pub(in crate::served) fn frames(&mut self, log: &Member, frames: &[u8]) {
-        self.push(FRAMES, &log.key, frames);
+    /// Adds an append. The one that comes with a creation `needs_copy`, because a crash must leave both or neither.
+    pub(in crate::served) fn frames(&mut self, log: &Member, frames: &[u8], needs_copy: bool) {
+        self.push(FRAMES, &log.key, frames, needs_copy);
     }
 
     pub(in crate::served) fn description(&mut self, log: &Member, description: &[u8]) {
-        self.push(DESCRIPTION, &log.key, description);
-        self.repeat_last();
+        self.push(DESCRIPTION, &log.key, description, true);
     }
 
     pub(super) fn void(&mut self, name: &str) {
-        self.push(VOID, &key(0, name), &[]);
-        self.repeat_last();
+        self.push(VOID, &key(0, name), &[], true);
     }
 
-    fn push(&mut self, kind: u8, key: &str, value: &[u8]) {
+    pub(super) fn deletion(&mut self, log: &Member) {
+        self.push(VOID, &log.key, &[], true);
+    }
+
+    fn push(&mut self, kind: u8, key: &str, value: &[u8], needs_copy: bool) {
         let start = self.bytes.len();
         self.bytes.push(kind);
         self.bytes.extend_from_slice(key.as_bytes());
         let middle = self.bytes.len();
         self.bytes.extend_from_slice(value);
-        self.ranges.push((start..middle, middle..self.bytes.len()));
+        self.ranges
+            .push((start..middle, middle..self.bytes.len(), needs_copy));
     }
 
-    /// Writes the last entry twice, because damage to it would affect more than one append.
-    fn repeat_last(&mut self) {
-        self.ranges.extend(self.ranges.last().cloned());
+    /// Returns the entries for the twin of a part in which these begin at the offset `first`.
+    pub(super) fn copies(&self, first: Offset) -> Self {
+        let mut copies = Self::default();
+        for ((key, value, _), offset) in self.ranges.iter().zip(first.0..).filter(|(it, _)| it.2) {
+            let key = format!(
+                "{offset}:{}",
+                String::from_utf8_lossy(&self.bytes[key.clone()])
+            );
+            copies.push(COPY, &key, &self.bytes[value.clone()], false);
+        }
+        copies
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -78,24 +97,31 @@ impl Entries {
         let sizes = self
             .ranges
             .iter()
-            .map(|(key, value)| key.len() + value.len() + RECORD_BYTES);
+            .map(|(key, value, _)| key.len() + value.len() + RECORD_BYTES);
         sizes.sum::<usize>() as u64
     }
 
     pub(super) fn records(&self) -> Vec<NewRecord<'_>> {
-        let record = |(key, value): &(Range<usize>, Range<usize>)| {
-            NewRecord::new(&self.bytes[value.clone()]).key(&self.bytes[key.clone()])
+        let record = |(key, value, needs_copy): &(Range<usize>, Range<usize>, bool)| {
+            let record = NewRecord::new(&self.bytes[value.clone()]).key(&self.bytes[key.clone()]);
+            record.headers(if *needs_copy { &*COPIED } else { &[] })
         };
         self.ranges.iter().map(record).collect()
     }
 }
 
 /// A record of the journal.
-pub(crate) struct Entry<'a> {
+pub(super) struct Entry<'a> {
     kind: u8,
     id: u64,
-    name: &'a str,
-    record: &'a Record,
+    name: Cow<'a, str>,
+    value: Cow<'a, [u8]>,
+    /// The entry's offset in its part. For a copy, that of the original.
+    pub(super) offset: Offset,
+    pub(super) is_copy: bool,
+    pub(super) has_copy: bool,
+    /// `false` if only a search after bad bytes has found the record. It could then be a part of a client's message.
+    pub(super) is_certain: bool,
 }
 
 /// One log's entries in the journal, after a replay.
@@ -106,50 +132,87 @@ pub(crate) struct Replayed {
 
 impl<'a> Entry<'a> {
     /// Returns `None` if the record is no entry.
-    pub(crate) fn of(record: &'a Record) -> Option<Self> {
-        let (&kind, key) = record.key()?.split_first()?;
-        let (id, name) = str::from_utf8(key).ok()?.split_at_checked(ID_DIGITS)?;
+    pub(super) fn of(record: &'a Record<&[u8]>, is_certain: bool) -> Option<Self> {
+        let (mut key, mut offset) = (str::from_utf8(record.key()?).ok()?, record.offset());
+        let copy = key.strip_prefix(char::from(COPY));
+        if let Some(copy) = copy {
+            let (original, rest) = copy.split_once(':')?;
+            (key, offset) = (rest, Offset(original.parse().ok()?));
+        }
+        let (id, name) = key.get(1..)?.split_at_checked(ID_DIGITS)?;
         Some(Self {
-            kind,
+            kind: key.as_bytes()[0],
             id: u64::from_str_radix(id, 16).ok()?,
-            name,
-            record,
+            name: name.into(),
+            value: record.value().into(),
+            offset,
+            is_copy: copy.is_some(),
+            has_copy: record.headers().next().is_some(),
+            is_certain,
         })
+    }
+
+    pub(super) fn into_owned(self) -> Entry<'static> {
+        Entry {
+            name: self.name.into_owned().into(),
+            value: self.value.into_owned().into(),
+            ..self
+        }
+    }
+
+    /// Applies the entry to the ids of the deleted logs, by name. A later log of the name shows that a deletion is finished.
+    pub(super) fn update_deleted(&self, deleted: &mut BTreeMap<String, u64>) {
+        if self.is_certain && self.kind != VOID {
+            deleted.remove(&*self.name);
+        } else if self.is_certain && self.id != 0 {
+            deleted.insert(self.name.to_string(), self.id);
+        }
+    }
+
+    /// Returns whether the entry gives records or a description to a log with one of these names.
+    pub(super) fn adds_to(&self, names: &BTreeSet<&str>) -> bool {
+        self.kind != VOID && names.contains(&*self.name)
     }
 
     /// Applies the entry to the names of the logs that have entries before it.
     pub(super) fn update_names(&self, names: &mut BTreeSet<String>) {
         if self.kind == VOID {
-            names.remove(self.name);
-        } else if !names.contains(self.name) {
-            names.insert(self.name.to_owned());
+            names.remove(&*self.name);
+        } else if !names.contains(&*self.name) {
+            names.insert(self.name.to_string());
         }
     }
 
     /// Applies the entry to the logs that the entries before it have given.
-    pub(crate) fn replay(&self, logs: &mut HashMap<String, Replayed>) {
+    pub(super) fn replay(&self, logs: &mut HashMap<String, Replayed>) {
+        let name = &*self.name;
+        // An uncertain entry may only add records to a log whose id it has.
+        let is_other = |log: &Replayed| log.id != self.id;
+        if !self.is_certain && (self.kind != FRAMES || logs.get(name).is_some_and(is_other)) {
+            return;
+        }
         if self.kind == VOID {
-            logs.remove(self.name);
+            logs.remove(name);
             return;
         }
         let new = Replayed {
             id: self.id,
             tail: Tail::default(),
         };
-        let log = match logs.get_mut(self.name) {
+        let log = match logs.get_mut(name) {
             Some(log) if log.id == self.id => log,
             // Another id without a void entry between follows a creation that failed.
             Some(log) => {
                 *log = new;
                 log
             }
-            None => logs.entry(self.name.to_owned()).or_insert(new),
+            None => logs.entry(name.to_owned()).or_insert(new),
         };
-        let value = self.record.value();
+        let value = &*self.value;
         if self.kind == DESCRIPTION {
             log.tail.description = Some(Arc::from(value));
         } else if self.kind == FRAMES
-            && let Some(Ok(first)) = Frames::new(self.record.value_bytes()).next()
+            && let Ok(first) = Record::first_in(value)
         {
             log.tail.insert(Piece {
                 offsets: first.offset()..first.batch_last().next(),

@@ -6,12 +6,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog::{DirectoryLock, JournalOwner, Offset, Options};
-use proglog_engine::native::open_to_read;
+use proglog::{DirectoryLock, JournalOwner};
 
-use super::{CARRIED_FILE, entry::Entry};
-use crate::{Result, home::disk::failed, served::sound_records};
+use super::{
+    CARRIED_FILE,
+    entry::Entry,
+    part::Findings,
+    replay::{list_parts, read_parts, unreadable_error},
+};
+use crate::{
+    EngineKind, Error, Result,
+    home::disk::{FileSystem, failed},
+};
 
+const DISK: FileSystem = FileSystem(EngineKind::Native);
 /// How often the journal is read if a checkpoint removes a part during each attempt.
 const ATTEMPTS: usize = 3;
 
@@ -34,49 +42,46 @@ impl Observer {
         matches!(locked, Err(proglog::Error::Locked { .. }))
     }
 
-    /// Returns the numbers of the parts that have a store, oldest first.
+    /// Returns the numbers of the parts, oldest first.
     pub(crate) fn parts(&self) -> Result<Vec<u64>> {
-        let names = fs::read_dir(&self.0).and_then(|entries| {
-            let names = entries.map(|entry| Ok(entry?.file_name()));
-            names.collect::<io::Result<Vec<_>>>()
-        });
-        let names = match names {
-            Err(_) if !self.exists() => Vec::new(),
-            // A journal that exists now may have been missing a moment ago.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            names => names.map_err(|error| failed("read", &self.0, &error))?,
-        };
-        let numbers = names.iter().filter_map(|it| it.to_str()?.parse().ok());
-        let mut numbers: Vec<u64> = numbers.filter(|&it| self.has_part(it)).collect();
-        numbers.sort_unstable();
-        Ok(numbers)
+        let parts = list_parts(&DISK, &self.0)?.into_iter().flatten();
+        Ok(parts
+            .filter(|(_, is_removed)| !is_removed)
+            .map(|it| it.0)
+            .collect())
     }
 
     /// Also returns `true` if the part cannot be examined.
     pub(crate) fn has_part(&self, number: u64) -> bool {
-        let store = self.part_path(number).join("0.store");
-        store.try_exists().unwrap_or(true)
+        self.0.join(number.to_string()).try_exists().unwrap_or(true)
     }
 
-    fn part_path(&self, number: u64) -> PathBuf {
-        self.0.join(number.to_string())
+    /// Reads all parts. Returns `None` if they cannot be listed, or if one was removed meanwhile: its entries may have
+    /// been carried to a part that was not listed.
+    fn read(&self, visit: &mut dyn FnMut(Entry<'_>)) -> Option<Vec<Findings>> {
+        let parts = list_parts(&DISK, &self.0).ok()?.unwrap_or_default();
+        let all = read_parts(&DISK, &self.0, &parts, visit);
+        let is_current =
+            (parts.iter()).all(|&(number, is_removed)| is_removed || self.has_part(number));
+        is_current.then(|| all.into_iter().map(|it| it.1).collect())
+    }
+
+    /// Returns the error with which a replay of a stopped server's journal would fail.
+    pub(crate) fn unreadable(&self, server: &Path) -> Option<Error> {
+        let all = (self.exists() && !self.is_in_use()).then(|| self.read(&mut |_| ()))??;
+        let error = all.into_iter().find_map(|it| it.unreadable)?;
+        Some(unreadable_error(&error, &server.display().to_string()))
     }
 
     /// Reads all parts, and returns the names of the logs that have entries which are not void. Returns `None` if any
     /// log may have some, because the journal is damaged or cannot be read.
     pub(crate) fn names(&self) -> Option<BTreeSet<String>> {
         for _ in 0..ATTEMPTS {
-            let (parts, mut names) = (self.parts().ok()?, BTreeSet::new());
-            let is_sound = parts.iter().all(|&number| {
-                let read = open_to_read(&self.part_path(number), Options::new()).and_then(|part| {
-                    sound_records(&part, Offset(0)..Offset(u64::MAX), |record| {
-                        Entry::of(record).inspect(|it| it.update_names(&mut names));
-                    })
-                });
-                matches!(read, Ok(None))
-            });
-            // The entries of a removed part may have been carried to a part that was not listed.
-            if parts.iter().all(|&it| self.has_part(it)) {
+            let mut names = BTreeSet::new();
+            if let Some(all) = self.read(&mut |it| it.update_names(&mut names)) {
+                let is_sound = all
+                    .iter()
+                    .all(|it| !it.is_damaged && it.unreadable.is_none());
                 return is_sound.then_some(names);
             }
         }

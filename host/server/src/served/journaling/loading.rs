@@ -188,7 +188,7 @@ impl ServedLog {
     }
 }
 
-fn empty_log() -> Result<Log<MemoryBackend>> {
+pub(super) fn empty_log() -> Result<Log<MemoryBackend>> {
     Ok(Log::open_on(MemoryBackend::new(), Options::new())?)
 }
 

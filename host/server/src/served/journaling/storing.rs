@@ -1,6 +1,9 @@
 //! Writes a log's tail to its own files: in the two steps of a checkpoint, or through its engine.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use proglog::LogEnd;
 use proglog_engine::home::CONFIG_FILE;
@@ -10,7 +13,7 @@ use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     home::disk::failed,
     lock,
-    served::{ServedLog, Tail, writer::Writer},
+    served::{ServedLog, Tail, policy::NoPolicy, writer::Writer},
 };
 
 /// Makes changed files and directories durable, unless the caller will do that later.
@@ -210,11 +213,25 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Stores the tail in the log's own files, so that the log's entries in the journal can be voided.
-    pub(crate) fn store_own_tail(&self) -> Outcome<()> {
+    /// Stores the tail of a log that is being deleted, so that its entries in the journal can be voided. If that is not
+    /// possible and the tail `may_be_dropped`, deletes the log in the journal instead.
+    pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
-        if !self.view.borrow().tail.is_empty() {
-            self.ready(writer)?;
+        let has_tail = !self.view.borrow().tail.is_empty();
+        let Some(member) = self.member.as_ref().filter(|_| has_tail) else {
+            return Ok(());
+        };
+        if !may_be_dropped {
+            return self.ready(writer).map(drop);
+        }
+        // The tail could take all the space that is set aside for the removal.
+        if member.journal.is_out_of_space() || self.ready(writer).is_err() {
+            member.journal.delete(self, member)?;
+            writer.journaling = None;
+            // Readers must not take the files for the whole log.
+            self.drop_engine(writer);
+            writer.policy = Box::new(NoPolicy);
+            self.unpublish(writer);
         }
         Ok(())
     }

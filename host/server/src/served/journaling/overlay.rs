@@ -1,0 +1,205 @@
+//! Reads a log that cannot be opened for writing, as on a full disk: its files read-only, and its tail from memory.
+
+use std::{num::NonZero, ops::Range};
+
+use proglog::{
+    AppendOptions, Frames, GapCause, Location, Log, MemoryBackend, NewRecord, Offset, Options,
+    Record, Report, Retention, SegmentSummary,
+};
+use proglog_engine::{Subscription, forward};
+
+use crate::{
+    Engine, ErrorKind, Mode, Outcome, Result, ServerError,
+    home::disk::failed,
+    lock,
+    served::{
+        Bounds, ServedLog, Tail,
+        open_logs::{READING_DESCRIPTORS, take_descriptors},
+        writer::Writer,
+    },
+};
+
+impl ServedLog {
+    /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. So `call` must not rely on
+    /// the files having all records.
+    pub(crate) fn inspect_anyway<T>(
+        &self,
+        call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
+    ) -> Outcome<T> {
+        let mut call = Some(call);
+        let inspected =
+            self.inspect(|engine, bounds| call.take().ok_or(ServerError::Bug)?(engine, bounds));
+        let is_failing = matches!(&inspected, Err(error) if matches!(error.log_kind(), Some(ErrorKind::Io | ErrorKind::Poisoned)));
+        let Some(call) = call.filter(|_| is_failing && self.member.is_some()) else {
+            return inspected;
+        };
+        let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
+        let found = self.overlay(&mut lock(&self.writer));
+        match found {
+            Ok(Some((overlay, bounds))) => call(&overlay, bounds),
+            _ => inspected,
+        }
+    }
+
+    /// Returns all records that readers may see, and their bounds. Builds the readers' view if necessary.
+    fn overlay(&self, writer: &mut Writer) -> Outcome<Option<(Overlay, Bounds)>> {
+        let Some((member, home, path)) = self.journaled() else {
+            return Ok(None);
+        };
+        writer.policy.check_in_place()?;
+        let (tail, is_current) = {
+            let view = self.view.borrow();
+            (view.tail.clone(), view.is_current)
+        };
+        let has_store = match member.journal.disk.names(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
+            names => (names.map_err(|it| failed("read", path, &it))?.iter())
+                .any(|it| it.ends_with(".store")),
+        };
+        let stored: Box<dyn Engine> = match has_store || tail.description.is_none() {
+            true => home.open(
+                Mode::Read,
+                Options::new().open_segments_max(NonZero::<u8>::MIN),
+            )?,
+            false => Box::new(super::loading::empty_log()?),
+        };
+        let overlay = Overlay::new(stored, &tail)?;
+        let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
+        // Records that readers have seen may be only in a failed engine, and so may records that they must not see.
+        if next < self.view.borrow().bounds.next || !is_current && writer.open.is_some() {
+            return Ok(None);
+        }
+        if !is_current {
+            (writer.generation, writer.journaling) = (None, None);
+            writer.policy.recover(&overlay)?;
+            self.view.send_modify(|view| {
+                (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
+                view.tail.has_gap = tail
+                    .start()
+                    .is_some_and(|it| tail.end_from(it.min(overlay.start)) != Some(next));
+                writer.policy.describe(&mut view.bounds);
+            });
+        }
+        Ok(Some((overlay, self.view.borrow().bounds.clone())))
+    }
+}
+
+/// A read-only log, as it will be once its tail is stored in its last segment.
+struct Overlay {
+    stored: Box<dyn Engine>,
+    /// The first offset that `stored` lacks.
+    start: Offset,
+    tail: Box<dyn Engine>,
+}
+
+impl Overlay {
+    fn new(stored: Box<dyn Engine>, tail: &Tail) -> Result<Self> {
+        let start = stored.next_offset()?;
+        let options = Options::new()
+            .initial_offset(start)
+            .record_bytes_max(1 << 30);
+        let log = Box::new(Log::open_on(MemoryBackend::new(), options)?);
+        tail.append_missing(&*log, |_| ())?;
+        Ok(Self {
+            stored,
+            start,
+            tail: log,
+        })
+    }
+
+    fn part_with(&self, offset: Offset) -> &dyn Engine {
+        if offset < self.start {
+            &*self.stored
+        } else {
+            &*self.tail
+        }
+    }
+
+    fn on_stored<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
+        call(&*self.stored)
+    }
+
+    fn on_tail<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
+        call(&*self.tail)
+    }
+}
+
+impl Engine for Overlay {
+    forward!(changes to Self::on_stored);
+    forward!(long work to Self::on_stored, Self::on_stored);
+    forward!(to Self::on_stored {
+        fn append_batch_with(records: &[NewRecord<'_>], options: AppendOptions) -> Range<Offset>;
+        fn skip_to_because(next: Offset, cause: GapCause) -> ();
+        fn sync() -> ();
+        fn refresh() -> ();
+        fn recovery_report() -> Report;
+        fn lowest_offset() -> Offset;
+        fn retained_from(retention: &Retention, now_ms: Option<u64>) -> Offset;
+    });
+    forward!(to Self::on_tail {
+        fn next_offset() -> Offset;
+        fn durable_offset() -> Offset;
+    });
+
+    fn read(&self, offset: Offset) -> Result<Record> {
+        self.part_with(offset).read(offset)
+    }
+
+    fn read_batch(&self, from: Offset, bytes_max: usize) -> Result<Frames> {
+        match self.part_with(from).read_batch(from, bytes_max)? {
+            // The files end in a gap.
+            frames if frames.is_empty() && from < self.start => {
+                self.tail.read_batch(self.start, bytes_max)
+            }
+            frames => Ok(frames),
+        }
+    }
+
+    fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
+        self.part_with(from).subscribe(from)
+    }
+
+    fn first_since(&self, timestamp_ms: u64) -> Result<Offset> {
+        match self.stored.first_since(timestamp_ms)? {
+            first if first < self.start => Ok(first),
+            _ => self.tail.first_since(timestamp_ms),
+        }
+    }
+
+    fn segments(&self) -> Result<Vec<SegmentSummary>> {
+        let mut segments = self.stored.segments()?;
+        if let Some(last) = segments.last_mut() {
+            last.next = self.next_offset()?;
+            last.store_bytes += self
+                .tail
+                .segments()?
+                .iter()
+                .map(|it| it.store_bytes)
+                .sum::<u64>();
+        }
+        Ok(segments)
+    }
+
+    fn locate(&self, offset: Offset) -> Result<Location> {
+        let mut location = self.part_with(offset).locate(offset)?;
+        if let Some(last) = self
+            .stored
+            .segments()?
+            .last()
+            .filter(|_| offset >= self.start)
+        {
+            let before = self
+                .tail
+                .segments()?
+                .into_iter()
+                .filter(|it| it.base < location.segment);
+            location.position += last.store_bytes + before.map(|it| it.store_bytes).sum::<u64>();
+            location.segment = last.base;
+        }
+        Ok(location)
+    }
+
+    fn close(self: Box<Self>) -> Result<()> {
+        self.stored.close()
+    }
+}
