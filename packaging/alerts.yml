@@ -47,7 +47,7 @@ groups:
         expr: proglog_condition{name="streams_unreadable"} == 1
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot read some streams: delete them, or run proglog repair"
+          summary: "{{ $labels.instance }} cannot read some streams: see the server's log"
 
       - alert: ProglogDamageFound
         expr: increase(proglog_damage_found_total[1h]) > 0 or (proglog_damage_found_total > 0 unless proglog_damage_found_total offset 1h)
@@ -62,16 +62,16 @@ groups:
         annotations:
           summary: "Over 1 % of the requests to {{ $labels.instance }} fail"
 
-      # The files of removed streams give way by themselves, so these two wait until few are left.
+      # If proglog_removed_streams is high, a shorter --keep-removed frees both.
       - alert: ProglogDiskLow
-        expr: proglog_disk_free_bytes < 0.1 * proglog_disk_bytes and proglog_removed_streams < 10000
+        expr: proglog_disk_free_bytes < 0.1 * proglog_disk_bytes
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has less than 10 % of its disk free"
 
       - alert: ProglogInodesLow
-        expr: proglog_disk_free_inodes < 0.1 * proglog_disk_inodes and proglog_removed_streams < 10000
+        expr: proglog_disk_free_inodes < 0.1 * proglog_disk_inodes
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -52,7 +52,7 @@ pub(crate) use self::{
 };
 use self::{
     claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
-    removal::Deletion, settings::Settings, stream::Origin,
+    removal::Deletion, settings::Settings, space::Spare, stream::Origin,
 };
 pub use self::{
     settings::StreamLimits,
@@ -98,16 +98,16 @@ pub struct Streams {
     deletions: Queue<Deletion>,
     /// Read during a batch of removals in the background, and written while the streams are closed.
     removing: RwLock<()>,
-    /// Whether [`removal::FILE`] may exist.
-    has_expired_file: AtomicBool,
+    /// Whether [`removal::FILE`] may exist. Held while it is written or removed.
+    has_expired_file: Mutex<bool>,
     stopping: watch::Sender<bool>,
     unreadable: Vec<String>,
     /// When retention by age was last enforced.
     retained: Mutex<Instant>,
     /// When the streams were last searched for expired ones.
     swept: Mutex<Instant>,
-    /// The disk space that is set aside for removals on a full disk. Held while that space or `clock.json` is written.
-    spare_bytes: Mutex<u64>,
+    /// Held while the spare space or `clock.json` is written.
+    spare: Mutex<Spare>,
     /// Whether [`Streams::store_precautions`] has run.
     has_precautions: AtomicBool,
 }
@@ -197,12 +197,12 @@ impl Streams {
             removed_kept: REMOVED_KEPT_DEFAULT,
             deletions: Queue::default(),
             removing: RwLock::default(),
-            has_expired_file: AtomicBool::new(false),
+            has_expired_file: Mutex::default(),
             stopping: watch::Sender::new(false),
             unreadable: Vec::new(),
             retained: Mutex::new(Instant::now()),
             swept: Mutex::new(Instant::now()),
-            spare_bytes: Mutex::default(),
+            spare: Mutex::default(),
             has_precautions: AtomicBool::new(false),
         }
     }
@@ -271,7 +271,7 @@ impl Streams {
     /// for deletion instead. Ignores a home that has no stream.
     fn adopt(&self, home: &Home) -> Result<Option<Arc<Config>>> {
         if home.backend.is_discarded()? {
-            let life = self.remains.adopt(home, self.now_ms());
+            let life = self.remains.adopt(home);
             self.settings.clock.note_life(life);
             return Ok(None);
         }
@@ -343,11 +343,6 @@ impl Streams {
 
     fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
-    }
-
-    /// Returns the trusted time.
-    fn now_ms(&self) -> u64 {
-        self.settings.clock.now_ms()
     }
 
     pub(crate) fn home(&self) -> &Home {
@@ -443,7 +438,7 @@ impl Streams {
     }
 
     fn has_forks(&self, source: &Stream) -> bool {
-        !self.forks_of(source).is_empty()
+        self.settings.forks.any(source, |it| self.is_named(it))
     }
 
     /// Returns whether this is the stream that its name leads to.

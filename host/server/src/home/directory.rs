@@ -282,8 +282,13 @@ impl HomeBackend for Directory {
         if !self.exists(&self.path) {
             return self.check_in_charge();
         }
-        let removed = self.disk.remove_directory(&self.path);
-        removed.map_err(|error| failed("delete", &self.path, &error))
+        match self.disk.remove_directory(&self.path) {
+            // Another thread may delete it at the same time.
+            Err(error) if self.disk.exists(&self.path).unwrap_or(true) => {
+                Err(failed("delete", &self.path, &error))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

@@ -27,12 +27,13 @@ pub(super) struct Claim {
 impl Claims {
     /// Claims all these names at once, and holds neither a name nor a thread while it waits.
     pub(super) async fn claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Outcome<Claim> {
+        let (mut claim, mut keys) = (self.empty_claim(), keys_of(names));
         let claimed = async {
             loop {
                 let released = self.released.notified();
-                match self.try_claim(names) {
-                    Some(claim) => return claim,
-                    None => released.await,
+                match claim.take(&mut keys) {
+                    true => return claim,
+                    false => released.await,
                 }
             }
         };
@@ -41,26 +42,42 @@ impl Claims {
 
     /// Claims all these names, unless one is taken.
     pub(super) fn try_claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Option<Claim> {
-        self.take(names.iter().map(|it| key(it.as_ref())).collect())
+        let mut claim = self.empty_claim();
+        claim.try_extend(names).then_some(claim)
     }
 
     /// Claims the name that leads to this home.
     pub(super) fn try_claim_home(self: &Arc<Self>, home: &Home) -> Option<Claim> {
-        let place = home.to_string();
-        self.take(HashSet::from([place.rsplit('/').next()?.to_owned()]))
+        let (mut claim, place) = (self.empty_claim(), home.to_string());
+        let mut keys = HashSet::from([place.rsplit('/').next()?.to_owned()]);
+        claim.take(&mut keys).then_some(claim)
     }
 
-    fn take(self: &Arc<Self>, keys: HashSet<String>) -> Option<Claim> {
-        let mut taken = lock(&self.keys);
-        taken.is_disjoint(&keys).then(|| {
-            taken.extend(keys.iter().cloned());
-            let claims = Arc::clone(self);
-            Claim { claims, keys }
-        })
+    fn empty_claim(self: &Arc<Self>) -> Claim {
+        let (claims, keys) = (Arc::clone(self), HashSet::new());
+        Claim { claims, keys }
     }
 }
 
 impl Claim {
+    /// Adds all these names, unless another claim has one.
+    pub(super) fn try_extend(&mut self, names: &[impl AsRef<str>]) -> bool {
+        let mut keys = keys_of(names);
+        keys.retain(|it| !self.keys.contains(it));
+        self.take(&mut keys)
+    }
+
+    /// Moves the keys into this claim, unless one is taken.
+    fn take(&mut self, keys: &mut HashSet<String>) -> bool {
+        let mut taken = lock(&self.claims.keys);
+        let is_free = taken.is_disjoint(keys);
+        if is_free {
+            taken.extend(keys.iter().cloned());
+            self.keys.extend(keys.drain());
+        }
+        is_free
+    }
+
     pub(super) fn has(&self, name: &str) -> bool {
         self.keys.contains(&key(name))
     }
@@ -71,8 +88,14 @@ impl Drop for Claim {
         let mut taken = lock(&self.claims.keys);
         self.keys.iter().for_each(|it| drop(taken.take(it)));
         drop(taken);
-        self.claims.released.notify_waiters();
+        if !self.keys.is_empty() {
+            self.claims.released.notify_waiters();
+        }
     }
+}
+
+fn keys_of(names: &[impl AsRef<str>]) -> HashSet<String> {
+    names.iter().map(|it| key(it.as_ref())).collect()
 }
 
 fn key(name: &str) -> String {

@@ -1,6 +1,6 @@
 //! The clock that all streams of a server use for retention by age and for expiry.
 
-use std::{mem, sync::Mutex};
+use std::{mem, sync::Mutex, time::Duration};
 
 use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
-const HOUR_MS: u64 = 60 * 60 * 1000;
+pub(super) const HOUR_MS: u64 = 60 * 60 * 1000;
 /// The start of 2020. A life (a generation of offsets) is numbered by the hundredths of a second since then, so that
 /// life numbers increase across restarts.
 const LIVES_SINCE_MS: u64 = 1_577_836_800_000;
@@ -93,6 +93,11 @@ impl ServerClock {
             guard.guard(retention, wall_ms, self.started.elapsed()),
             wall_ms,
         )
+    }
+
+    /// Returns for how long the server has run.
+    pub(super) fn uptime(&self) -> Duration {
+        self.started.elapsed()
     }
 
     pub(super) fn is_stored(&self) -> bool {

@@ -133,8 +133,8 @@ impl Streams {
             Condition::StreamsUnreadable => match self.damaged_count() {
                 0 => None,
                 count => Some(format!(
-                    "{count} of the streams in {home} cannot be read; delete them, or stop the server and run \
-                     `proglog repair`"
+                    "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
+                     requests for them, say why and what to do"
                 )),
             },
         }

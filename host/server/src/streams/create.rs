@@ -323,7 +323,7 @@ impl Streams {
                 if home.backend.path().is_some()
                     && matches!(Config::read(&home), Ok(Some(it)) if it.id == config.id)
                 {
-                    let discarded = self.remains.add(&home, Some(&config), self.now_ms());
+                    let discarded = self.remains.add(&home, Some(&config), self.wall_ms());
                     let _ = discarded.and_then(|()| self.remains.sync());
                 }
                 error.into()
@@ -331,7 +331,7 @@ impl Streams {
         });
         if built.is_err() && unfinished.backend.delete().is_err() {
             // Remember the leftover files, so that a redaction can delete the records copied into them.
-            self.remains.adopt(&unfinished, self.now_ms());
+            self.remains.adopt(&unfinished);
         }
         built?;
         Ok(Stream::counted(

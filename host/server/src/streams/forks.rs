@@ -33,6 +33,13 @@ impl Forks {
         }
     }
 
+    pub(super) fn any(&self, source: &Stream, accepts: impl Fn(&Arc<Stream>) -> bool) -> bool {
+        // The last fork nearly always decides, and `accepts` must run outside the lock.
+        let last =
+            (lock(&self.0).get(&source.config.id)).map(|it| it.last().and_then(Weak::upgrade));
+        last.is_some_and(|it| it.iter().any(&accepts) || self.of(source).iter().any(&accepts))
+    }
+
     pub(super) fn of(&self, source: &Stream) -> Vec<Arc<Stream>> {
         let all = lock(&self.0);
         let forks = all.get(&source.config.id).into_iter().flatten();

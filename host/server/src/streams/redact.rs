@@ -3,10 +3,13 @@
 use std::{collections::HashSet, fs, iter, path::PathBuf, sync::Arc};
 
 use proglog::{Offset, Record};
+use tokio::time::Instant;
 
 use super::{Stream, Streams, checkpoint::fingerprint, claims::Claim, config::Intent, summary};
 use crate::{
-    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError, lock,
+    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    blocking::WAIT_MAX,
+    lock,
     served::{Bounds, Change, sound_records},
 };
 
@@ -25,12 +28,12 @@ impl Streams {
             return Err(Error::new(ErrorKind::Unsupported, message).into());
         }
         let (log, visible) = (stream.log(), Arc::new(visible));
-        let mut names = vec![stream.config.name.clone()];
-        loop {
-            let claim = self.claims.claim(&names).await?;
+        let (mut names, began) = (vec![stream.config.name.clone()], Instant::now());
+        while began.elapsed() < WAIT_MAX {
+            let mut claim = self.claims.claim(&names).await?;
             let (this, stream, visible) = (self.clone(), stream.clone(), visible.clone());
             let redact = move |_: &_| {
-                let family = match this.claimed_family(&stream, &claim) {
+                let family = match this.claim_family(&stream, &mut claim) {
                     Ok(family) => family,
                     Err(names) => return Ok(Err(names)),
                 };
@@ -45,20 +48,27 @@ impl Streams {
                 Err(all) => names = all,
             }
         }
+        Err(ServerError::Busy)
     }
 
-    /// Returns a stream's family if `claim` has all of it, so that no member is forked or removed. Otherwise returns the
-    /// names to claim.
-    fn claimed_family(
+    /// Extends `claim` to a stream's family, so that no member is forked or removed, and returns the family. If another
+    /// claim has a member, returns the names to wait for.
+    fn claim_family(
         &self,
         stream: &Arc<Stream>,
-        claim: &Claim,
+        claim: &mut Claim,
     ) -> Result<Vec<Arc<Stream>>, Vec<String>> {
-        let family = self.family(stream);
-        match family.iter().all(|it| claim.has(&it.config.name)) {
-            true => Ok(family),
-            false => Err(family.iter().map(|it| it.config.name.clone()).collect()),
+        let mut family = self.family(stream);
+        while !family.iter().all(|it| claim.has(&it.config.name)) {
+            let names = Vec::from_iter(family.iter().map(|it| it.config.name.clone()));
+            if !claim.try_extend(&names) {
+                return Err(names);
+            }
+            // Of the streams that were created since the last search, only a fork can have the record.
+            family = self.family(stream);
+            family.retain(|it| it.config.fork.is_some() || claim.has(&it.config.name));
         }
+        Ok(family)
     }
 
     /// Redacts a record of `family[0]`.
@@ -114,8 +124,8 @@ impl Streams {
         }
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
-        are_left |=
-            !self.remains.delete_related(ids.collect(), self.now_ms()) || !holders.is_empty();
+        (self.remains).sort_leftovers(&self.claims, self.wall_ms(), || true);
+        are_left |= !self.remains.delete_related(ids.collect()) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));
         // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
         are_left |= redact_in(stream, offset, record.as_ref(), &mut copies)?;
@@ -168,9 +178,9 @@ impl Streams {
         if stream.file.get().redacting.is_none() {
             return Ok(());
         }
-        let names = Vec::from_iter(self.family(stream).iter().map(|it| it.config.name.clone()));
-        let claim = (self.claims.try_claim(&names)).filter(|_| self.is_named(stream));
-        match claim.as_ref().map(|it| self.claimed_family(stream, it)) {
+        let mut claim = self.claims.try_claim(&[&stream.config.name]);
+        let claimed = claim.as_mut().filter(|_| self.is_named(stream));
+        match claimed.map(|it| self.claim_family(stream, it)) {
             Some(Ok(family)) => self.finish_redaction(&family),
             _ => Ok(()),
         }

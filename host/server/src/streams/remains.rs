@@ -4,9 +4,9 @@
 //! must know, so a start reads none of these directories.
 
 use std::{
-    collections::{BTreeSet, HashSet},
+    collections::{BTreeMap, HashSet},
     mem,
-    ops::Bound::{Excluded, Unbounded},
+    ops::Bound::{Excluded, Included, Unbounded},
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering::SeqCst},
@@ -30,19 +30,19 @@ const DELETED_PER_SYNC: usize = 1024;
 
 pub(super) struct Remains {
     server: Home,
-    /// Oldest first. An entry stays until its files are gone.
-    kept: Mutex<BTreeSet<Remnant>>,
+    /// Oldest first, each with whether a thread is deleting it. An entry stays until its files are gone.
+    kept: Mutex<BTreeMap<Remnant, bool>>,
     /// Discarded homes without such a name: unfinished creations, those of earlier versions, and those on NATS.
-    leftovers: Mutex<Vec<Home>>,
-    /// Held while a directory is deleted.
-    deleting: Mutex<()>,
+    leftovers: Mutex<BTreeMap<String, Home>>,
+    /// Held while one of them is renamed.
+    renaming: Mutex<()>,
     /// How many renames or syncs have failed, and how many of those failures a later sync has covered.
     failures: AtomicU64,
     covered_failures: AtomicU64,
 }
 
 /// The directory of one removed stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Remnant {
     removed_ms: u64,
     id: u64,
@@ -58,7 +58,7 @@ impl Remains {
             server,
             kept: Mutex::default(),
             leftovers: Mutex::default(),
-            deleting: Mutex::default(),
+            renaming: Mutex::default(),
             failures: AtomicU64::new(0),
             covered_failures: AtomicU64::new(0),
         }
@@ -69,23 +69,22 @@ impl Remains {
     }
 
     /// Registers a discarded home, and returns the last life of its stream.
-    pub(super) fn adopt(&self, home: &Home, now_ms: u64) -> u64 {
+    pub(super) fn adopt(&self, home: &Home) -> u64 {
         let name = home.backend.path().and_then(|it| it.file_name()?.to_str());
-        let remnant = name.and_then(Remnant::parse);
-        match remnant {
-            Some(remnant) if remnant.removed_ms <= now_ms => drop(lock(&self.kept).insert(remnant)),
-            // A time in the future comes from a wrong clock, and is replaced.
-            _ => lock(&self.leftovers).push(home.clone()),
+        if let Some(remnant) = name.and_then(Remnant::parse) {
+            lock(&self.kept).insert(remnant, false);
+            return remnant.life;
         }
-        let stored = || Some(Config::read(home).ok()??.lives.latest());
-        remnant.map(|it| it.life).or_else(stored).unwrap_or(0)
+        lock(&self.leftovers).insert(home.to_string(), home.clone());
+        let config = Config::read(home).ok().flatten();
+        config.map_or(0, |it| it.lives.latest())
     }
 
     /// Takes a stream from its place. That is durable after [`Remains::sync`]. Safe to retry.
     pub(super) fn add(&self, home: &Home, config: Option<&Config>, now_ms: u64) -> Result<()> {
         let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
             let left = home.backend.discard(0)?;
-            lock(&self.leftovers).extend(left.map(Home::of));
+            lock(&self.leftovers).extend(left.map(|it| (it.to_string(), Home::of(it))));
             return Ok(());
         };
         self.server.backend.check_in_charge()?;
@@ -95,7 +94,7 @@ impl Remains {
                 // The rename may happen despite an error.
                 let renamed = disk.rename(path, &path.with_file_name(remnant.name()));
                 if renamed.is_ok() || disk.identity(path).is_none() {
-                    lock(&self.kept).insert(remnant);
+                    lock(&self.kept).insert(remnant, false);
                 }
                 renamed?;
             }
@@ -133,36 +132,36 @@ impl Remains {
         now_ms: u64,
         go_on: impl Fn() -> bool,
     ) {
-        let sort = |home: &Home| match home.backend.path() {
-            Some(_) => {
-                let config = Config::read(home).ok().flatten();
-                self.add(home, config.as_ref(), now_ms).is_ok()
+        let leftovers = lock(&self.leftovers).clone();
+        for (place, home) in leftovers.into_iter().take_while(|_| go_on()) {
+            let _alone = lock(&self.renaming);
+            // On NATS a new stream of the same name would use the same storage.
+            let claim = claims.try_claim_home(&home);
+            let is_gone = match home.backend.path() {
+                Some(_) => {
+                    let config = Config::read(&home).ok().flatten();
+                    self.add(&home, config.as_ref(), now_ms).is_ok()
+                }
+                None => claim.is_some() && home.backend.delete().is_ok(),
+            };
+            if is_gone {
+                lock(&self.leftovers).remove(&place);
             }
-            // A new stream of the same name would use the same storage.
-            None => (claims.try_claim_home(home)).is_some_and(|_it| home.backend.delete().is_ok()),
+        }
+    }
+
+    /// Deletes the files of streams that were removed at `from_ms` or later, oldest first, as long as `is_due` accepts
+    /// that time. Skips those that another thread is deleting. Returns the first error.
+    pub(super) fn delete_while(&self, from_ms: u64, is_due: impl Fn(u64) -> bool) -> Result<()> {
+        let first = Remnant {
+            removed_ms: from_ms,
+            ..Remnant::default()
         };
-        self.retain_leftovers(|home| !(go_on() && sort(home)));
-    }
-
-    fn retain_leftovers(&self, keep: impl FnMut(&Home) -> bool) {
-        let _alone = lock(&self.deleting);
-        let mut homes = mem::take(&mut *lock(&self.leftovers));
-        homes.retain(keep);
-        lock(&self.leftovers).append(&mut homes);
-    }
-
-    /// Deletes files, oldest first, as long as `is_due` accepts the time of their stream's removal. Returns the first
-    /// error.
-    pub(super) fn delete_while(&self, is_due: impl Fn(u64) -> bool) -> Result<()> {
-        let (mut after, mut errors) = (Unbounded, Vec::new());
+        let (mut from, mut errors) = (Included(first), Vec::new());
         while errors.len() < FAILURES_MAX {
             let oldest = |count| {
-                Vec::from_iter(
-                    lock(&self.kept)
-                        .range((after, Unbounded))
-                        .take(count)
-                        .copied(),
-                )
+                let kept = lock(&self.kept);
+                Vec::from_iter(kept.range((from, Unbounded)).take(count).map(|it| *it.0))
             };
             if !oldest(1).iter().any(|it| is_due(it.removed_ms)) {
                 break;
@@ -170,16 +169,20 @@ impl Remains {
             let batch = oldest(DELETED_PER_SYNC);
             // A power cut must not give a name back to a directory that has lost files.
             self.sync()?;
-            for remnant in batch {
-                let _alone = lock(&self.deleting);
-                if !is_due(remnant.removed_ms) {
-                    break;
+            for remnant in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
+                if self.set_taken(remnant, true) == Some(false) {
+                    errors.extend(self.delete(remnant).err());
+                    self.set_taken(remnant, false);
                 }
-                errors.extend(self.delete(remnant).err());
-                after = Excluded(remnant);
+                from = Excluded(remnant);
             }
         }
         errors.into_iter().next().map_or(Ok(()), Err)
+    }
+
+    /// Returns the previous value, or `None` if the files are gone.
+    fn set_taken(&self, remnant: Remnant, is_taken: bool) -> Option<bool> {
+        (lock(&self.kept).get_mut(&remnant)).map(|it| mem::replace(it, is_taken))
     }
 
     fn delete(&self, remnant: Remnant) -> Result<()> {
@@ -189,28 +192,23 @@ impl Remains {
     }
 
     /// Deletes the files of all streams that are linked to one of these ids through forks. Returns whether none are
-    /// left.
-    pub(super) fn delete_related(&self, mut ids: HashSet<u64>, now_ms: u64) -> bool {
-        let is_directory = |home: &Home| home.backend.path().is_some();
-        self.retain_leftovers(|home| {
-            let config = Config::read(home).ok().flatten();
-            !is_directory(home) || self.add(home, config.as_ref(), now_ms).is_err()
-        });
+    /// left. Call [`Remains::sort_leftovers`] first.
+    pub(super) fn delete_related(&self, mut ids: HashSet<u64>) -> bool {
+        let has_leftovers = self.server.disk.is_some() && !lock(&self.leftovers).is_empty();
         let related = loop {
             let is_related = |it: &&Remnant| {
                 it.source == UNKNOWN || ids.contains(&it.id) || ids.contains(&it.source)
             };
-            let found = Vec::from_iter(lock(&self.kept).iter().filter(is_related).copied());
+            let found = Vec::from_iter(lock(&self.kept).keys().filter(is_related).copied());
             let (known, linked) = (ids.len(), found.iter().flat_map(|it| [it.id, it.source]));
             ids.extend(linked.filter(|&it| it != 0));
             if ids.len() == known {
                 break found;
             }
         };
-        let _alone = lock(&self.deleting);
         let is_synced = related.is_empty() || self.sync().is_ok();
         let left = (related.into_iter()).filter(|&it| !is_synced || self.delete(it).is_err());
-        left.count() == 0 && !lock(&self.leftovers).iter().any(is_directory)
+        left.count() == 0 && !has_leftovers
     }
 }
 

@@ -4,7 +4,7 @@
 //! the journal voids the entries of the whole batch, the directories are renamed, and one sync makes that durable.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     sync::{Arc, PoisonError, atomic::Ordering::SeqCst},
 };
 
@@ -21,6 +21,8 @@ use crate::{
 pub(crate) const FILE: &str = "expired.json";
 /// How many expired streams share their syncs. A stop waits for one batch.
 const BATCH_STREAMS: usize = 512;
+/// On NATS each takes several requests, and nothing is shared.
+const BATCH_STREAMS_ON_NATS: usize = 8;
 /// How many of them are closed in parallel.
 const CLOSED_AT_ONCE: usize = 8;
 
@@ -90,7 +92,7 @@ impl Streams {
                 let home = home_of(self.home(), name)?;
                 self.with_space(|| {
                     self.void_entries(&[name])?;
-                    self.remains.add(&home, None, self.now_ms())?;
+                    self.remains.add(&home, None, self.wall_ms())?;
                     Ok(self.remains.sync()?)
                 })?;
                 lock(&self.damaged).remove(&home.to_string());
@@ -113,13 +115,14 @@ impl Streams {
     /// that they were the last forks of. Waits for no other work on a stream, but leaves that stream for the next call.
     pub(super) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
         streams.retain(|it| self.is_due(it));
+        let count = (self.home().disk.as_ref()).map_or(BATCH_STREAMS_ON_NATS, |_| BATCH_STREAMS);
         while !streams.is_empty() && !self.is_stopping() {
-            let batch = streams.split_off(streams.len().saturating_sub(BATCH_STREAMS));
+            let batch = streams.split_off(streams.len().saturating_sub(count));
             let sources = batch.iter().filter_map(|it| self.source_of(it));
-            let sources: Vec<_> = sources.collect();
+            let sources = BTreeMap::from_iter(sources.map(|it| (it.config.id, it)));
             let removed = self.with_space(|| self.remove_batch(batch));
             removed.unwrap_or_else(|error| self.note_failure(&error));
-            streams.extend(sources.into_iter().filter(|it| self.is_due(it)));
+            streams.extend(sources.into_values().filter(|it| self.is_due(it)));
         }
     }
 
@@ -176,7 +179,7 @@ impl Streams {
             return Vec::new();
         }
         let names = Vec::from_iter(streams.iter().map(|it| &*it.config.name));
-        let (mut shared, now_ms) = (self.void_entries(&names), self.now_ms());
+        let (mut shared, now_ms) = (self.void_entries(&names), self.wall_ms());
         let mut results = Vec::new();
         for Stream { file, .. } in streams.iter().map(|it| &***it) {
             let add = || self.remains.add(&file.home, Some(&file.get()), now_ms);
@@ -211,10 +214,11 @@ impl Streams {
         let mut streams = self.all();
         streams.retain(|it| (it.is_leaving() || it.is_expired()) && !it.is_deleted());
         if streams.is_empty() || self.is_joined() {
-            return Ok(self.forget_expired()?);
+            return Ok(self.forget_expired_if(|| true)?);
         }
         let streams = streams.iter().map(|it| it.id_and_life()).collect();
-        self.has_expired_file.store(true, SeqCst);
+        let has_file = &mut *lock(&self.has_expired_file);
+        *has_file = true;
         self.with_space(|| Ok(self.home().write_json(FILE, &Expired { streams })?))
             .map(drop)
     }
@@ -225,17 +229,18 @@ impl Streams {
         let Some(expired) = self.home().read_json::<Expired>(FILE).transpose() else {
             return;
         };
-        self.has_expired_file.store(true, SeqCst);
+        *lock(&self.has_expired_file) = true;
         let (expired, named) = (expired.unwrap_or_default(), self.named());
         let is_listed = |it: &&Arc<Stream>| expired.streams.contains(&it.id_and_life());
         named.values().filter(is_listed).for_each(|it| it.expire());
     }
 
     /// Removes [`FILE`] once its streams are gone, so that an operator can put them back.
-    pub(super) fn forget_expired(&self) -> Result<()> {
-        if self.has_expired_file.load(SeqCst) {
+    pub(super) fn forget_expired_if(&self, are_gone: impl Fn() -> bool) -> Result<()> {
+        let has_file = &mut *lock(&self.has_expired_file);
+        if *has_file && are_gone() {
             self.home().backend.remove(FILE)?;
-            self.has_expired_file.store(false, SeqCst);
+            *has_file = false;
         }
         Ok(())
     }

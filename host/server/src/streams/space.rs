@@ -1,8 +1,8 @@
 //! Makes room on the disk: deletes the files of removed streams, and keeps spare space for removals.
 
-use std::{sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{mem, sync::atomic::Ordering::SeqCst, time::Duration};
 
-use super::Streams;
+use super::{Streams, clock::HOUR_MS};
 use crate::{
     ErrorKind, Outcome, Result, ServerError,
     budget::BUDGET,
@@ -25,6 +25,16 @@ const ROOM_TO_CREATE: Space = Space {
     inodes: 16 * INODES_PER_STREAM,
 };
 
+/// The disk space that is set aside for removals on a full disk.
+#[derive(Default)]
+pub(super) struct Spare {
+    bytes: u64,
+    /// How many removals are running.
+    removals: usize,
+    /// Whether the space was freed for them, so that the last one reserves it again.
+    is_lent: bool,
+}
+
 impl Streams {
     /// Sets how long the files of a deleted or expired stream are kept, unless the disk runs low. The default is a day.
     #[must_use]
@@ -33,25 +43,33 @@ impl Streams {
         self
     }
 
-    /// Deletes the files of removed streams whose time is over, and further ones while the disk is low.
-    pub(super) fn delete_remains(&self) -> Result<()> {
-        let now_ms = self.now_ms();
-        (self.remains).sort_leftovers(&self.claims, now_ms, || !self.is_stopping());
+    /// Deletes the files of removed streams whose time is over, and further ones while the disk is low, until `go_on`
+    /// returns `false`.
+    pub(super) fn delete_remains(&self, go_on: impl Fn() -> bool) -> Result<()> {
+        let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
+        self.remains.sort_leftovers(&self.claims, wall_ms, &go_on);
         if self.remains.is_in_doubt() {
             self.remains.sync()?;
         }
-        self.remains.delete_while(|removed_ms| {
+        // A clock that has jumped ahead is doubted for an hour, which a shorter time cannot wait for.
+        let now_ms = match self.removed_kept < Duration::from_millis(HOUR_MS) {
+            true => wall_ms,
+            false => clock.now_ms(),
+        };
+        self.remains.delete_while(0, |removed_ms| {
             let age = Duration::from_millis(now_ms.saturating_sub(removed_ms));
-            !self.is_stopping()
-                && (age >= self.removed_kept || is_low(self.settings.reserve.headroom()))
-        })
+            go_on() && (age >= self.removed_kept || is_low(self.settings.reserve.headroom()))
+        })?;
+        // A time far in the future comes from a wrong clock. Such files count as removed at the start.
+        let is_due = |_| go_on() && clock.uptime() >= self.removed_kept;
+        self.remains.delete_while(wall_ms + 24 * HOUR_MS, is_due)
     }
 
     /// Fails unless the disk has room for a new stream, if necessary after the files of removed ones were deleted.
     pub(super) fn make_room_to_create(&self) -> Outcome<()> {
         let has = |wanted| self.settings.reserve.headroom().has(wanted);
         // Ignore errors: the background work reports them.
-        let _ = self.remains.delete_while(|_| !has(ROOM_TO_CREATE));
+        let _ = self.remains.delete_while(0, |_| !has(ROOM_TO_CREATE));
         let inodes = INODES_PER_STREAM;
         match has(Space { bytes: 0, inodes }) {
             true => Ok(()),
@@ -61,44 +79,46 @@ impl Streams {
 
     /// Runs a removal. On a full disk, first frees the spare space so that metadata can be written.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
-        let lacks_space = !self.has_spare_space(1);
-        if lacks_space {
-            self.set_aside(0);
+        let mut spare = lock(&self.spare);
+        spare.removals += 1;
+        if !self.has_spare_space(1) {
+            spare.is_lent = true;
+            self.set_aside(&mut spare, 0);
         }
+        drop(spare);
         let removed = remove();
-        match &removed {
+        if lock(&self.spare).is_lent {
+            // Ignore errors: the background work reports them.
+            let _ = self.remains.delete_while(0, |_| !self.has_spare_space(1));
+        }
+        let spare = &mut *lock(&self.spare);
+        spare.removals -= 1;
+        if (removed.as_ref()).is_err_and(|it| it.log_kind() == Some(ErrorKind::Io)) {
             // Free the spare space, so that a retry can succeed. The cause may be a quota, which does not show in the
             // disk's free space.
-            Err(error) if error.log_kind() == Some(ErrorKind::Io) => self.set_aside(0),
+            spare.is_lent = false;
+            self.set_aside(spare, 0);
+        } else if spare.removals == 0 && mem::take(&mut spare.is_lent) {
             // Reserve the space again at once, before another writer takes it.
-            _ if lacks_space => {
-                // Ignore errors: the background work reports them.
-                let _ = self.remains.delete_while(|_| !self.has_spare_space(1));
-                self.set_aside(self.spare_bytes_wanted());
-            }
-            _ => {}
+            self.set_aside(spare, self.spare_bytes_wanted());
         }
         removed
     }
 
-    fn set_aside(&self, bytes: u64) {
-        let spare_bytes = &mut *lock(&self.spare_bytes);
+    fn set_aside(&self, spare: &mut Spare, bytes: u64) {
         // After an error, record the spare space as 0, so that `tidy` tries to reserve it again.
-        *spare_bytes = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
+        spare.bytes = self.home().backend.set_aside(bytes).map_or(0, |()| bytes);
     }
 
     /// Stores the trusted time for the next start, and reserves the spare space. Ignores errors, because the server
     /// works without either.
     pub(super) fn store_precautions(&self) {
-        let spare_bytes = &mut *lock(&self.spare_bytes);
+        let spare = &mut *lock(&self.spare);
         self.has_precautions.store(true, SeqCst);
         let _ = self.settings.clock.store(self.home());
         let wanted = self.spare_bytes_wanted();
-        if *spare_bytes < wanted
-            && self.has_spare_space(3)
-            && self.home().backend.set_aside(wanted).is_ok()
-        {
-            *spare_bytes = wanted;
+        if spare.bytes < wanted && self.has_spare_space(3) {
+            self.set_aside(spare, wanted);
         }
     }
 

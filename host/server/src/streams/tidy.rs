@@ -17,6 +17,8 @@ const IDLE: Duration = Duration::from_secs(30);
 const RETAIN_EVERY: Duration = Duration::from_secs(10 * 60);
 /// The pause between two searches for expired streams is this long for each stream, so that they take little time.
 const PAUSE_PER_STREAM: Duration = Duration::from_micros(25);
+/// How long a backlog of removed streams' files may delay the other background work.
+const DELETING_MAX: Duration = Duration::from_secs(1);
 /// How many streams are closed in parallel when the server stops, so that their syncs can share disk flushes.
 const CLOSED_AT_ONCE: usize = 32;
 
@@ -69,11 +71,15 @@ impl Streams {
     /// over, or oldest first if the disk runs low on bytes or inodes. Call this every second on a thread of its own, so
     /// that no compaction in [`Streams::tidy`] delays it.
     pub fn sweep(&self) {
-        let count = u32::try_from(self.named().len()).unwrap_or(u32::MAX);
-        if lock(&self.swept).elapsed() >= PAUSE_PER_STREAM * count {
-            self.remove_expired(&self.all());
+        loop {
+            let count = u32::try_from(self.named().len()).unwrap_or(u32::MAX);
+            if lock(&self.swept).elapsed() >= PAUSE_PER_STREAM * count {
+                self.remove_expired(&self.all());
+            }
+            if self.sweep_files() {
+                return;
+            }
         }
-        self.sweep_files();
     }
 
     fn remove_expired(&self, streams: &[Arc<Stream>]) {
@@ -84,21 +90,19 @@ impl Streams {
         let due = Vec::from_iter(due.cloned());
         let listed = Vec::from_iter(due.iter().filter(|it| it.is_marked_expired()).cloned());
         self.remove_due(due);
-        let _no_stop = self.removing.read().unwrap_or_else(PoisonError::into_inner);
-        if !self.is_stopping()
-            && listed
-                .iter()
-                .all(|it| it.is_deleted() || !self.is_named(it))
-        {
-            (self.forget_expired()).unwrap_or_else(|error| self.note_failure(&error.into()));
-        }
+        let is_gone = |it: &Arc<Stream>| it.is_deleted() || !self.is_named(it);
+        let forgotten =
+            self.forget_expired_if(|| !self.is_stopping() && listed.iter().all(is_gone));
+        forgotten.unwrap_or_else(|error| self.note_failure(&error.into()));
     }
 
-    fn sweep_files(&self) {
-        let deleted = self
-            .check_not_replaced()
-            .and_then(|()| Ok(self.delete_remains()?));
-        deleted.unwrap_or_else(|error| self.note_failure(&error));
+    /// Deletes the files of removed streams for at most [`DELETING_MAX`]. Returns `false` if that time was too short.
+    fn sweep_files(&self) -> bool {
+        let began = Instant::now();
+        let has_time = || began.elapsed() < DELETING_MAX;
+        let delete = |()| Ok(self.delete_remains(|| has_time() && !self.is_stopping())?);
+        let deleted = self.check_not_replaced().and_then(delete);
+        deleted.inspect_err(|it| self.note_failure(it)).is_err() || has_time()
     }
 
     /// Empties the journal, and closes all streams. Running calls finish first. Expired streams are only noted, and the
@@ -109,16 +113,16 @@ impl Streams {
     /// Returns the first error. The other streams are closed all the same.
     pub fn close(&self) -> Result<()> {
         self.stop();
+        if !self.settings.is_closed.load(SeqCst) {
+            if let Err(error) = self.store_expired() {
+                tracing::warn!("{error}; expired streams may come back for another time to live");
+            }
+            self.finish_operations(&self.all());
+        }
         let _no_batch = self
             .removing
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        if !self.settings.is_closed.load(SeqCst) {
-            self.finish_operations(&self.all());
-            if let Err(error) = self.store_expired() {
-                tracing::warn!("{error}; expired streams may come back for another time to live");
-            }
-        }
         self.close_logs()
     }
 
