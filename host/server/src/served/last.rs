@@ -98,23 +98,29 @@ impl ServedLog {
         if count >= end.0.saturating_sub(bounds.lowest.0) {
             return Ok(Some(bounds.lowest.min(end)));
         }
-        let view = self.view.borrow();
-        let in_memory = view.tail.start().unwrap_or(end).min(end);
+        let in_memory = self.view.borrow().tail.start().unwrap_or(end).min(end);
         let stored_end = files.map_or(in_memory, |(_, tail_start)| tail_start.min(end));
-        if stored_end < in_memory {
-            return Ok(None);
-        }
-        let pieces = view.tail.pieces.iter().rev();
-        for piece in pieces.take_while(|it| it.offsets.end > stored_end) {
-            let records = Frames::new(piece.frames.to_vec()).flatten();
-            let records = records.filter(|it| it.offset() < end && counts(Some(&it.as_borrowed())));
+        let mut below = end;
+        while below > stored_end {
+            // Copy one piece at a time, because the journal's commit waits for the view.
+            let piece = {
+                let pieces = &self.view.borrow().tail.pieces;
+                let count = pieces.partition_point(|it| it.offsets.start < below);
+                pieces[..count].last().cloned()
+            };
+            // A checkpoint has taken the piece meanwhile.
+            let Some(piece) = piece else { return Ok(None) };
+            below = piece.offsets.start;
+            let records = Frames::new(piece.frames.into_vec()).flatten();
+            let records = records.filter(|it| {
+                (stored_end..end).contains(&it.offset()) && counts(Some(&it.as_borrowed()))
+            });
             if let Some(first) =
                 count_down(&Vec::from_iter(records.map(|it| it.offset())), &mut count)
             {
                 return Ok(Some(first));
             }
         }
-        drop(view);
         match files {
             _ if stored_end <= bounds.lowest => Ok(Some(bounds.lowest)),
             Some((engine, _)) => {

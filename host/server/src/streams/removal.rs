@@ -71,8 +71,12 @@ impl Streams {
         };
         answered.await.unwrap_or(Err(ServerError::Bug))?;
         if let Some(source) = source.filter(|it| it.is_leaving()) {
+            let remove = move || {
+                self.remove_due(vec![source]);
+                Ok(())
+            };
             // Ignore errors: the background work removes the source, too.
-            let _ = blocking::run(threads, move || Ok(self.remove_due(vec![source]))).await;
+            let _ = blocking::run(threads, remove).await;
         }
         Ok(())
     }
@@ -195,11 +199,18 @@ impl Streams {
         {
             results.fill(Err(error));
         }
+        let mut sources = BTreeMap::new();
         for (stream, _) in streams.iter().zip(&results).filter(|it| it.1.is_ok()) {
             stream.log().mark_deleted();
             self.named().remove(&stream.config.name);
             stream.file.usage.iter().for_each(Usage::release);
             self.settings.forks.remove(stream);
+            if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
+                sources.insert(source.config.id, source);
+            }
+        }
+        for source in sources.values() {
+            self.release_if_pinned(source);
         }
         results
     }

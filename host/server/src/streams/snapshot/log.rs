@@ -18,7 +18,7 @@ use crate::{
     journal::is_being_created,
     positions,
     served::{Position, READERS_FILE, Summary},
-    streams::{Config, checkpoint, clock, summary},
+    streams::{Config, checkpoint, clock, removal, summary},
 };
 
 /// How often a log is copied if it is truncated, summarized or replaced meanwhile.
@@ -27,14 +27,15 @@ const ATTEMPTS: usize = 10;
 /// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
 /// after the records, so that it covers every record that was removed meanwhile.
 ///
-/// A copy lacks all other files: `gaps.json` and `streams.spare`, which the server makes again, `signing-key.json`, so
+/// A copy lacks all other files: `gaps.json` and the spare space, which the server makes again, `signing-key.json`, so
 /// that a backup cannot sign tokens, and what a repair has set aside.
-const READ_FIRST: [&str; 5] = [
+const READ_FIRST: [&str; 6] = [
     CONFIG_FILE,
     summary::FILE,
     READERS_FILE,
     positions::FILE,
     clock::FILE,
+    removal::FILE,
 ];
 
 /// A log, and the directory of its copy.
