@@ -16,6 +16,7 @@ use tokio::{
 };
 
 use crate::{
+    chat::chat,
     client::Client,
     servers::{CHECKPOINTS, JOURNAL_BYTES, POLL, Server, Subject},
     tally::{Figure, Figures, Tally},
@@ -59,6 +60,8 @@ pub enum Work {
     Create {
         streams: usize,
     },
+    /// Creates streams that take 30 small messages, are closed, and expire a second later.
+    Chats,
     /// Reads one of these JSON streams from its beginning to its end, again and again.
     CatchUp {
         streams: usize,
@@ -91,6 +94,7 @@ impl Load<'_> {
             Work::AppendJoined { streams } => self.append_joined(streams).await,
             Work::AppendBatches => self.append_batches().await,
             Work::Create { streams } => self.create(streams).await,
+            Work::Chats => self.chats().await,
             Work::CatchUp { streams } => self.catch_up(streams).await,
             Work::Events => self.events().await,
             Work::AppendRecords => self.append_records().await,
@@ -277,6 +281,21 @@ impl Load<'_> {
             sleep(POLL).await;
         }
         Ok(tally.end(self.server.processor_seconds()? - before))
+    }
+
+    /// Takes long enough for most of the chats to be removed meanwhile.
+    async fn chats(&self) -> Result<Figures> {
+        self.settle().await?;
+        let (mut clients, next) = (Vec::new(), Cell::new(0));
+        for user in 0..self.clients {
+            clients.push(self.server.connect(user).await?);
+        }
+        let request = async |http: &mut Connection| {
+            chat(http, next.replace(next.get() + 1), 1).await?;
+            Ok(Some(1.0))
+        };
+        self.measure(&mut clients, request, self.wait(THREE_CHECKPOINTS))
+            .await
     }
 
     fn stream_directories(&self) -> Result<usize> {

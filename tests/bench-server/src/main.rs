@@ -3,6 +3,7 @@
 //! `docs/benchmarks.md` describes the method, and `--help` the arguments.
 
 mod arguments;
+mod chat;
 mod client;
 mod jwt;
 mod loads;

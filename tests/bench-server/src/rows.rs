@@ -70,6 +70,7 @@ pub fn of_server() -> Vec<Row> {
         },
         // With this many, the peer stays within a limit of 20,000 descriptors.
         row("create", 8, Work::Create { streams: 19_000 }, http, &[("streams created a second: 8 clients", Rate, Ratio(2.0))]),
+        row("chats", 64, Work::Chats, http, &[("chats a second: created, 30 messages, closed, expired; 64 clients", Rate, Goal::None)]),
         row("catch-up", 16, Work::CatchUp { streams: 1 }, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(0.8))]),
         row("apart", 16, Work::CatchUp { streams: 16 }, http, &[("catching up, MiB a second: each reader with its own stream", Rate, Goal::None)]),
         row("events", 1000, Work::Events, http, &[

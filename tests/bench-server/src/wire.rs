@@ -17,6 +17,8 @@ pub struct Connection {
     request: Vec<u8>,
     /// The header line with a token, if there is one.
     authorization: String,
+    /// The further header lines of the next request.
+    headers: String,
     /// Holds received bytes. Those in `start..end` are not consumed yet.
     buffer: Vec<u8>,
     start: usize,
@@ -45,6 +47,7 @@ impl Connection {
             socket,
             request: Vec::new(),
             authorization: String::new(),
+            headers: String::new(),
             buffer: vec![0; BUFFER_BYTES_MIN],
             start: 0,
             end: 0,
@@ -54,6 +57,11 @@ impl Connection {
 
     pub fn send_token(&mut self, token: &str) {
         self.authorization = format!("Authorization: Bearer {token}\r\n");
+    }
+
+    /// Adds a header to the next request.
+    pub fn add_header(&mut self, name: &str, value: &str) {
+        self.headers += &format!("{name}: {value}\r\n");
     }
 
     /// Sends an HTTP request such as `GET /healthz`, which must succeed. Returns the length of the answer's body.
@@ -69,6 +77,8 @@ impl Connection {
         self.request.clear();
         write!(self.request, "{request} HTTP/1.1\r\nHost: 127.0.0.1\r\n")?;
         self.request.extend(self.authorization.as_bytes());
+        self.request.extend(self.headers.as_bytes());
+        self.headers.clear();
         if let Some((content_type, bytes)) = body {
             write!(self.request, "Content-Type: {content_type}\r\n")?;
             write!(self.request, "Content-Length: {}\r\n", bytes.len())?;

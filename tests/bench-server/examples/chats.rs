@@ -1,0 +1,171 @@
+//! Runs many chats at full speed through a kill and two restarts, and prints what the server needs in each tenth.
+//! Linux only.
+//!
+//! Arguments: the program, a new directory on a file system of its own, the number of chats, and any further options of
+//! `proglog serve`. Fails if a request fails while the server is up, or if a stop does.
+
+#[path = "../src/chat.rs"]
+mod chat;
+#[path = "../src/wire.rs"]
+#[expect(dead_code)]
+mod wire;
+
+use std::{
+    cell::Cell,
+    collections::HashMap,
+    env, fs,
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use tokio::{task::unconstrained, time::sleep, try_join};
+
+use crate::{chat::chat, wire::Connection};
+
+const CLIENTS: usize = 64;
+const TTL_SECONDS: u64 = 5;
+const POLL: Duration = Duration::from_millis(100);
+/// The signal that ends the server, by the tenth in whose middle it is sent.
+const SIGNALS: [(usize, &str); 3] = [(4, "KILL"), (6, "TERM"), (8, "TERM")];
+
+/// Dropping it kills the server.
+struct Server {
+    process: Child,
+    port: u16,
+}
+
+impl Server {
+    fn start(program: &str, directory: &str, options: &[String]) -> Result<Self> {
+        let mut command = Command::new(program);
+        command.args(["serve", "--listen", "127.0.0.1:0", "--dir", directory]);
+        let mut process = command.args(options).stdout(Stdio::piped()).spawn()?;
+        let mut line = String::new();
+        BufReader::new(process.stdout.take().context("no output")?).read_line(&mut line)?;
+        let port = line
+            .split("127.0.0.1:")
+            .nth(1)
+            .and_then(|it| it.split(' ').next());
+        let port = port.context("the server did not start")?.parse()?;
+        Ok(Self { process, port })
+    }
+
+    async fn end(&mut self, signal: &str) -> Result<()> {
+        let kill = format!("kill -{signal} {}", self.process.id());
+        Command::new("sh").args(["-c", &kill]).status()?;
+        while self.process.try_wait()?.is_none() {
+            sleep(Duration::from_millis(5)).await;
+        }
+        let status = self.process.wait()?;
+        ensure!(signal == "KILL" || status.success(), "the stop: {status}");
+        Ok(())
+    }
+
+    /// Returns the live streams, the removed ones, MiB of memory, used inodes, and MiB of the disk.
+    async fn needs(&self) -> Result<[f64; 5]> {
+        let mut http = Connection::open(self.port).await?;
+        http.begin("GET /metrics", None).await?;
+        let text = http.text().await?;
+        let pairs = text
+            .lines()
+            .filter_map(|it| it.strip_prefix("proglog_")?.split_once(' '));
+        let all: HashMap<_, f64> = pairs
+            .map(|(name, it)| (name, it.parse().unwrap_or(0.0)))
+            .collect();
+        let mib = |bytes: f64| bytes / f64::from(1 << 20);
+        Ok([
+            all["streams"],
+            all["removed_streams"],
+            mib(all["resident_bytes"]),
+            all["disk_inodes"] - all["disk_free_inodes"],
+            mib(all["disk_bytes"] - all["disk_free_bytes"]),
+        ])
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = (self.process.kill(), self.process.wait());
+    }
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<()> {
+    let arguments = Vec::from_iter(env::args().skip(1));
+    let [program, directory, count, options @ ..] = &arguments[..] else {
+        bail!("usage: chats PROGRAM DIR CHATS [OPTION]...");
+    };
+    let count: usize = count.parse()?;
+    let mut server = Server::start(program, directory, options)?;
+    // The port is 0 while the server is down.
+    let (port, begun, done) = (Cell::new(server.port), Cell::new(0), Cell::new(0));
+    let client = async || {
+        while done.get() < count {
+            let own = port.get();
+            let chats = async {
+                let mut http = Connection::open(own).await?;
+                while done.get() < count {
+                    chat(&mut http, begun.replace(begun.get() + 1), TTL_SECONDS).await?;
+                    done.set(done.get() + 1);
+                }
+                anyhow::Ok(())
+            };
+            match own {
+                0 => sleep(POLL).await,
+                _ => chats
+                    .await
+                    .or_else(|it| if port.get() == own { Err(it) } else { Ok(()) })?,
+            }
+        }
+        anyhow::Ok(())
+    };
+    let operator = async {
+        println!("tenth  chats/s  the most: streams  removed  memory, MiB   inodes  disk, MiB");
+        for tenth in 1..=10 {
+            let (began, before, mut most) = (Instant::now(), done.get(), [0.0_f64; 5]);
+            let (mut signal, mut note) = (SIGNALS.iter().find(|it| it.0 == tenth), String::new());
+            while done.get() < count * tenth / 10 {
+                sleep(POLL).await;
+                for (most, now) in most.iter_mut().zip(server.needs().await?) {
+                    *most = most.max(now);
+                }
+                if let Some((_, signal)) = signal.take_if(|_| done.get() > before + count / 20) {
+                    let (signalled, _) = (Instant::now(), port.replace(0));
+                    server.end(signal).await?;
+                    let ended = signalled.elapsed();
+                    server = Server::start(program, directory, options)?;
+                    port.set(server.port);
+                    note = format!(
+                        "  SIG{signal}: ends in {ended:.1?}, back after {:.1?}",
+                        signalled.elapsed()
+                    );
+                }
+            }
+            let rate = (done.get() - before) as f64 / began.elapsed().as_secs_f64();
+            let [streams, removed, memory, inodes, disk] = most;
+            println!(
+                "{tenth:5} {rate:8.0} {streams:18} {removed:8} {memory:12.0} {inodes:8} {disk:10.0}{note}"
+            );
+        }
+        anyhow::Ok(())
+    };
+    try_join!(
+        unconstrained(try_join_all((0..CLIENTS).map(|_| client()))),
+        operator
+    )?;
+    println!(
+        "{} chats, and {} that a restart cut off; no other request failed",
+        done.get(),
+        begun.get() - done.get()
+    );
+    sleep(Duration::from_secs(TTL_SECONDS + 60)).await;
+    let [streams, removed, memory, inodes, disk] = server.needs().await?;
+    println!(
+        "a minute after the last expiry: {streams} streams, {removed} removed, {} entries in streams/, \
+         {memory:.0} MiB of memory, {inodes} inodes, {disk:.0} MiB of the disk",
+        fs::read_dir(format!("{directory}/streams"))?.count()
+    );
+    server.end("TERM").await
+}
