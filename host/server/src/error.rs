@@ -1,10 +1,13 @@
 //! The one error type of the server. Each protocol renders it in its own way.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Weak};
 
 use proglog::Offset;
 
-use crate::{Error, ErrorKind, served::Cursor};
+use crate::{
+    Error, ErrorKind,
+    served::{Cursor, ServedLog},
+};
 
 /// The result of a request.
 pub(crate) type Outcome<T> = Result<T, ServerError>;
@@ -73,6 +76,9 @@ pub(crate) enum ServerError {
     NoSuchProducer,
     #[error("too many requests at the same time; try again in a second")]
     Busy,
+    /// The stream's removal has begun, but is not durable yet.
+    #[error("the stream is being deleted; try again in a second")]
+    Leaving(Weak<ServedLog>),
     /// The request's tenant is at a limit. Waiting for about this many seconds may help.
     #[error("{message}")]
     TooManyRequests { message: String, seconds: u64 },

@@ -404,8 +404,9 @@ impl Streams {
         };
         match (stream.is_leaving(), stream.is_expired()) {
             (false, false) => Ok(stream),
-            // The deletion is not durable yet.
-            (true, false) if !stream.is_deleted() => Err(ServerError::Busy),
+            (true, false) if !stream.is_deleted() => {
+                Err(ServerError::Leaving(Arc::downgrade(&stream.log())))
+            }
             // A joined server does not know all forks, but keeps a deleted stream only for them.
             _ if self.is_joined() || self.has_forks(&stream) => Err(ServerError::Deleted),
             _ => Err(ServerError::NoSuchStream),

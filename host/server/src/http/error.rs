@@ -33,7 +33,7 @@ impl ServerError {
             Self::NotAtEnd { .. } => (412, "conflict"),
             Self::TooManyRequests { .. } => (429, "too_many_requests"),
             Self::Bug => (500, "bug"),
-            Self::Busy => (503, "busy"),
+            Self::Busy | Self::Leaving(_) => (503, "busy"),
             Self::Stopping => (503, "stopping"),
             Self::StreamFull { .. } => (507, "stream_full"),
             Self::DiskFull => (507, "disk_full"),

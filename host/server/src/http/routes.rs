@@ -187,11 +187,13 @@ impl Route {
         });
         let answer = answer.unwrap_or_else(|error| Box::pin(async { Err(error) }));
         async move {
-            let answer = answer.await;
-            if let (Err(error), Some(streams)) = (&answer, streams) {
-                streams.note_failure(error);
-            }
-            let mut response = answer.into_response();
+            let mut response = match (answer.await, streams) {
+                (Err(error), Some(streams)) => {
+                    streams.note_failure(&error);
+                    Box::pin(streams.after_removal(error)).await.into_response()
+                }
+                (answer, _) => answer.into_response(),
+            };
             self.add_headers(response.headers_mut(), is_guarded);
             if is_bearer && response.status() == StatusCode::UNAUTHORIZED {
                 access::ask_for_bearer(response.headers_mut());

@@ -153,12 +153,12 @@ impl ServedLog {
         self.view.send_modify(|view| view.bounds.is_deleted = true);
     }
 
-    /// Returns the error for a permanently closed log. Reports `Busy` until the deletion is durable, because the log
+    /// Returns the error for a permanently closed log. Reports `Leaving` until the deletion is durable, because the log
     /// could still reappear after a restart.
     pub(super) fn gone(&self) -> ServerError {
         match self.view.borrow().bounds.is_deleted {
             true => ServerError::NoSuchStream,
-            false => ServerError::Busy,
+            false => ServerError::Leaving(self.this.clone()),
         }
     }
 

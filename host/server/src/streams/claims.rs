@@ -27,7 +27,16 @@ pub(super) struct Claim {
 impl Claims {
     /// Claims all these names at once, and holds neither a name nor a thread while it waits.
     pub(super) async fn claim(self: &Arc<Self>, names: &[impl AsRef<str>]) -> Outcome<Claim> {
-        let (mut claim, mut keys) = (self.empty_claim(), keys_of(names));
+        self.claim_keys(keys_of(names)).await
+    }
+
+    /// Waits until the name that leads to this home is free.
+    pub(super) async fn wait_for(self: &Arc<Self>, home: &Home) {
+        drop(self.claim_keys(key_of_home(home)).await);
+    }
+
+    async fn claim_keys(self: &Arc<Self>, mut keys: HashSet<String>) -> Outcome<Claim> {
+        let mut claim = self.empty_claim();
         let claimed = async {
             loop {
                 let released = self.released.notified();
@@ -48,9 +57,8 @@ impl Claims {
 
     /// Claims the name that leads to this home.
     pub(super) fn try_claim_home(self: &Arc<Self>, home: &Home) -> Option<Claim> {
-        let (mut claim, place) = (self.empty_claim(), home.to_string());
-        let mut keys = HashSet::from([place.rsplit('/').next()?.to_owned()]);
-        claim.take(&mut keys).then_some(claim)
+        let mut claim = self.empty_claim();
+        claim.take(&mut key_of_home(home)).then_some(claim)
     }
 
     fn empty_claim(self: &Arc<Self>) -> Claim {
@@ -92,6 +100,11 @@ impl Drop for Claim {
             self.claims.released.notify_waiters();
         }
     }
+}
+
+fn key_of_home(home: &Home) -> HashSet<String> {
+    let place = home.to_string();
+    HashSet::from_iter(place.rsplit(['/', '\\']).next().map(str::to_owned))
 }
 
 fn keys_of(names: &[impl AsRef<str>]) -> HashSet<String> {

@@ -85,7 +85,7 @@ impl Streams {
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
         let found = self.named().get(name).cloned();
         match (self.get(name), found) {
-            (Ok(stream), _) | (Err(ServerError::Busy), Some(stream)) => {
+            (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
                     stream.log().begin_deletion_at(ends)?;
                 }
@@ -103,6 +103,23 @@ impl Streams {
                 Ok(None)
             }
             (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Returns the error for a request that has met a removal, once that has ended. Returns any other error at once.
+    pub(crate) async fn after_removal(&self, error: ServerError) -> ServerError {
+        let ServerError::Leaving(log) = &error else {
+            return error;
+        };
+        let Some(log) = log.upgrade() else {
+            return ServerError::NoSuchStream;
+        };
+        if let Some(home) = log.readers.home() {
+            self.claims.wait_for(home).await;
+        }
+        match log.is_deleted() {
+            true => ServerError::NoSuchStream,
+            false => error,
         }
     }
 
