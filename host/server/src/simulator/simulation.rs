@@ -226,11 +226,6 @@ impl Simulation {
         if self.is_crowded && is_deleted && answer.kind() == "not_found" {
             return vec![model];
         }
-        // It is asked to try again while the deletion waits for its sync.
-        let is_gone = is_deleted || model.logs[request.name].is_none();
-        if self.is_crowded && is_gone && answer.kind() == "busy" {
-            return vec![model];
-        }
         // A fault may delay freeing the name of a deleted stream whose last fork has gone.
         if self.is_failing()
             && model.logs[model.needed_by(request)].is_none()

@@ -63,7 +63,7 @@ impl Streams {
                 config
                     .iter()
                     .for_each(|it| self.settings.clock.note_life(it.lives.latest()));
-                self.remains.add(&home, config.as_ref(), self.now_ms())?;
+                self.remains.add(&home, config.as_ref(), self.wall_ms())?;
             }
         }
         match deleted.is_empty() {
