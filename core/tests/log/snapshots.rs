@@ -274,6 +274,12 @@ fn an_unfinished_copy_is_refused_and_then_replaced() {
         }
     }
     append(&log, &["b"]);
+    // The mark is no licence to remove what somebody has put there since.
+    let photo = copy.join("2026.jpg");
+    fs::write(&photo, "").unwrap();
+    let refused = log.snapshot(&copy).unwrap_err().to_string();
+    assert!(refused.contains("is not empty"), "{refused}");
+    fs::remove_file(photo).unwrap();
     assert_eq!(log.snapshot(&copy).unwrap(), Offset(0)..Offset(2));
     assert!(held(&copy) == held(&source) && !stream.exists());
 }

@@ -303,6 +303,14 @@ pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
         return Ok(homes);
     };
     homes.retain(|it| !matches!(it.backend.is_discarded(), Ok(true)));
+    // A listing may have a name twice if its stream is created again meanwhile.
+    homes.sort_by(|a, b| {
+        a.backend
+            .path()
+            .map(Path::as_os_str)
+            .cmp(&b.backend.path().map(Path::as_os_str))
+    });
+    homes.dedup_by(|a, b| a.backend.path() == b.backend.path());
     // Examine the directories before the journal: a stream leaves the journal only when its files are complete.
     let lacks_index = |home: &mut Home| home.backend.path().is_some_and(|it| !has_index(it));
     let mut doubtful: Vec<_> = homes.extract_if(.., lacks_index).collect();

@@ -93,8 +93,6 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
         }
     }
     directories.sort();
-    // A listing may have a name twice if its stream is created again meanwhile.
-    directories.dedup();
     Ok(directories)
 }
 

@@ -599,6 +599,10 @@ fn a_snapshot_takes_long_names_and_reports_a_stream_that_it_cannot_read() {
     std::fs::write(logs.directory.path().join("streams/bad/stream.json"), "{").unwrap();
     let copied = proglog_host::snapshot_streams(logs.directory.path(), copy.directory.path());
     assert!(copied.unwrap_err().to_string().contains("bad is invalid"));
+    for taken in [&logs, &copy] {
+        let again = proglog_host::snapshot_streams(logs.directory.path(), taken.directory.path());
+        assert!(again.unwrap_err().to_string().contains("has streams"));
+    }
     copy.restart();
     assert_eq!(copy.ask("GET", &long, &[], "").1, "kept");
 }

@@ -13,6 +13,20 @@ use crate::{CopyOwner, Error, FsBackend, Result, error::BoxedError, storage::fs:
 /// The directory that a new file system has. It does not count as content.
 const LOST_AND_FOUND: &str = "lost+found";
 
+/// The names, besides those of segments, that a copy of a log or of a server's directory may have before any suffix.
+const COPIED: [&str; 10] = [
+    "proglog.lock",
+    "proglog.unfinished",
+    "streams",
+    "stream.json",
+    "state.json",
+    "summary",
+    "readers.json",
+    "positions.json",
+    "clock.json",
+    "expired.json",
+];
+
 /// A directory for an unfinished copy of a log. It has the file [`CopyOwner::MARK`], so other processes refuse to open
 /// it, also after a crash. [`Unfinished::finish`] removes the mark. If this value is dropped before that, the copy is
 /// removed.
@@ -169,12 +183,14 @@ impl Unfinished {
         Ok(())
     }
 
-    /// Removes everything but the mark, and syncs the directory.
+    /// Removes everything but the mark, and syncs the directory. In a directory that existed before, others may have
+    /// put files of their own, which stay.
     fn clear(&self) -> Result<(), BoxedError> {
         let removed = content(&self.directory).and_then(|entries| {
             let mut entries = entries
                 .iter()
-                .filter(|it| it.file_name() != CopyOwner::MARK);
+                .filter(|it| it.file_name() != CopyOwner::MARK)
+                .filter(|it| self.found.is_none() || is_copied(it));
             entries.try_for_each(|entry| match entry.file_type()?.is_dir() {
                 true => fs::remove_dir_all(entry.path()),
                 false => fs::remove_file(entry.path()),
@@ -264,7 +280,8 @@ fn check_destination(
         Err(Error::InvalidArgument(format!("{name} {what}")))
     };
     match content(destination) {
-        Ok(entries) if entries.is_empty() || is_marked(destination) => {}
+        Ok(entries) if entries.is_empty() => {}
+        Ok(entries) if is_marked(destination) && entries.iter().all(is_copied) => {}
         Ok(_) => return refuse("is not empty; give a new or empty directory"),
         Err(e) if e.kind() == io::ErrorKind::NotFound => {}
         Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
@@ -300,6 +317,17 @@ fn check_destination(
 fn is_marked(directory: &Path) -> bool {
     let mark = fs::symlink_metadata(directory.join(CopyOwner::MARK));
     mark.is_ok_and(|it| it.is_file() && it.len() == 0)
+}
+
+/// Returns whether a copy writes a file or a directory of this name.
+fn is_copied(entry: &DirEntry) -> bool {
+    let name = entry.file_name().to_string_lossy().into_owned();
+    let after_base = name.trim_start_matches(|it: char| it.is_ascii_digit());
+    let has = |name: &str, stem| {
+        (name.strip_prefix(stem)).is_some_and(|it| it.is_empty() || it.starts_with('.'))
+    };
+    after_base.len() < name.len() && (has(after_base, ".store") || has(after_base, ".index"))
+        || COPIED.into_iter().any(|stem| has(&name, stem))
 }
 
 /// Creates the mark, or takes over that of an interrupted copy.

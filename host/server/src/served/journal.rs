@@ -20,6 +20,7 @@ mod replay;
 mod workers;
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::{
@@ -244,6 +245,11 @@ impl Journal {
         }
     }
 
+    /// Keeps the deletion of a log whose directory a replay could not remove, for the next start.
+    pub(crate) fn keep_deletion(&self, log: Arc<ServedLog>) {
+        lock(&self.parts).deleting.push(log);
+    }
+
     pub(super) fn opening(&self) -> u64 {
         self.opening.load(SeqCst)
     }
@@ -304,9 +310,14 @@ impl Journal {
             return Ok(());
         }
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
-        names.iter().for_each(|name| entries.void(name));
+        // This entry would tell a replay that such a deletion is finished.
+        let deleting = BTreeSet::from_iter(parts.deleting().iter().map(|it| it.name().to_owned()));
+        (names.iter().filter(|it| !deleting.contains(**it))).for_each(|name| entries.void(name));
         // A removal must work on a disk without room for a new part.
-        match self.opening() == 0 || self.is_out_of_space() && self.has_nothing_of(names) {
+        match self.opening() == 0
+            || entries.is_empty()
+            || self.is_out_of_space() && self.has_nothing_of(names)
+        {
             true => Ok(()),
             false => self.append(parts, &entries),
         }
@@ -500,6 +511,12 @@ impl Journal {
 }
 
 impl Parts {
+    /// Returns the logs that were deleted in the journal, and may still have their directories.
+    fn deleting(&mut self) -> Vec<&Member> {
+        self.deleting.retain(|log| !log.is_deleted());
+        (self.deleting.iter().filter_map(|it| it.member.as_ref())).collect()
+    }
+
     /// Adds a log to the next checkpoint.
     fn list(&mut self, log: &Arc<ServedLog>) {
         let is_new = |it: &Member| it.listed_in.swap(self.round + 1, SeqCst) != self.round + 1;

@@ -1,16 +1,13 @@
 //! Gives the streams the records and configurations that an earlier server has left in the journal.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::Arc,
-};
+use std::{collections::HashSet, sync::Arc};
 
 use proglog::Offset;
 
 use super::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin};
 use crate::{
     Error, ErrorKind, Home, Result, blocking, lock,
-    served::{Replayed, ServedLog, Unreadable},
+    served::{Member, Replayed, ServedLog, Unreadable},
 };
 
 impl Streams {
@@ -22,7 +19,15 @@ impl Streams {
             return Ok(homes);
         };
         let replay = journal.replay(unreadable)?;
-        self.finish_deletions(&replay.deleted)?;
+        for (name, id) in replay.deleted {
+            let home = home_of(self.home(), &name)?;
+            if let Err(error) = self.finish_deletion(&home, id) {
+                let why = format!("{error}; the stream was deleted, and the next start removes it");
+                let member = journal.member(id, &name);
+                journal.keep_deletion(self.hold_back(name, &home, member, &why));
+                homes.insert(home.to_string());
+            }
+        }
         let mut logs = Vec::from_iter(replay.logs);
         logs.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let restored = blocking::map(logs, READ_AT_ONCE, |(name, mut replayed)| {
@@ -38,12 +43,8 @@ impl Streams {
                     let message = format!(
                         "{error}; the journal keeps the stream's newest records until the next start"
                     );
-                    let error = Error::new(ErrorKind::Io, message);
-                    self.unreadable.push(error.to_string());
-                    lock(&self.damaged).insert(home.to_string(), error.clone());
                     let member = journal.member(id, &name);
-                    self.held_back.insert(name, error);
-                    ServedLog::held_back(home.clone(), member)
+                    self.hold_back(name, &home, member, &message)
                 }
             };
             homes.insert(home.to_string());
@@ -53,23 +54,30 @@ impl Streams {
         Ok(homes)
     }
 
-    /// Removes the directories of the streams that were deleted in the journal.
-    fn finish_deletions(&self, deleted: &BTreeMap<String, u64>) -> Result<()> {
-        for (name, id) in deleted {
-            let home = home_of(self.home(), name)?;
-            // A checkpoint that has failed may have left a directory without a whole configuration.
-            let config = Config::read_if_whole(&home)?;
-            if config.as_ref().is_none_or(|it| it.id == *id) {
-                config
-                    .iter()
-                    .for_each(|it| self.settings.clock.note_life(it.lives.latest()));
-                self.remains.add(&home, config.as_ref(), self.wall_ms())?;
-            }
+    /// Refuses requests for a stream until the next start. Returns a log that keeps its entries in the journal.
+    fn hold_back(
+        &mut self,
+        name: String,
+        home: &Home,
+        member: Member,
+        why: &str,
+    ) -> Arc<ServedLog> {
+        let error = Error::new(ErrorKind::Io, why.to_owned());
+        self.unreadable.push(error.to_string());
+        lock(&self.damaged).insert(home.to_string(), error.clone());
+        self.held_back.insert(name, error);
+        ServedLog::held_back(home.clone(), member)
+    }
+
+    /// Removes the directory of a stream that was deleted in the journal.
+    fn finish_deletion(&self, home: &Home, id: u64) -> Result<()> {
+        // A checkpoint that has failed may have left a directory without a whole configuration.
+        let config = Config::read_if_whole(home)?;
+        if config.as_ref().is_none_or(|it| it.id == id) {
+            (config.iter()).for_each(|it| self.settings.clock.note_life(it.lives.latest()));
+            self.remains.add(home, config.as_ref(), self.wall_ms())?;
         }
-        match deleted.is_empty() {
-            true => Ok(()),
-            false => self.remains.sync(),
-        }
+        self.remains.sync()
     }
 
     /// Returns the stream that a replayed tail belongs to, and sets the tail's description to what its file must get.

@@ -17,10 +17,12 @@ use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
 use self::log::{Failure, LogCopy, Metadata};
+use super::clock;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::disk::{Disk, FileSystem, failed},
     journal::{Backlog, check_server, created_streams, wait_for_stream},
+    served::READERS_FILE,
 };
 
 /// Up to this many streams are synced one by one, which does not wait for other programs' writes.
@@ -28,6 +30,8 @@ pub(crate) const SYNCED_SINGLY_MAX: usize = if cfg!(test) { 1 } else { 8 };
 /// How many threads copy streams that share a sync, and how many copy streams that each wait for their own.
 const THREADS_SHARING: usize = 4;
 const THREADS_SYNCING: usize = 32;
+/// The content of the mark in a directory that had files before.
+const MARK: &str = "snapshot\n";
 
 /// Copies the directory of a log, a stream or a server, which may be in use, to a missing or empty directory. Each log
 /// is copied as of one moment, with its metadata files, and has all records that were acknowledged before this call.
@@ -60,13 +64,17 @@ pub fn snapshot(from: &Path, to: &Path) -> Result<CopiedStreams> {
 ///
 /// # Errors
 ///
-/// Those of [`DirectoryCopy::copy_streams`]; `copy` then stays marked as unfinished. [`ErrorKind::Corrupt`] if the copy
+/// [`ErrorKind::InvalidArgument`] if `copy` has streams. Those of [`DirectoryCopy::copy_streams`]; `copy` then stays marked as unfinished. [`ErrorKind::Corrupt`] if the copy
 /// is whole, but has a stream whose `stream.json` is damaged.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     check_server(server)?;
     let disk = Arc::new(FileSystem(EngineKind::Native));
     let mut copy = DirectoryCopy::within(disk, server, copy)?;
-    copy.copy_metadata()?;
+    // The caller has copied the log before, so the positions of followed files may be beyond its end by now.
+    let (from, to) = (copy.home(&copy.from), copy.home(&copy.to));
+    for file in [READERS_FILE, clock::FILE] {
+        from.copy_file(file, &to)?;
+    }
     let copied = copy.copy_streams(&|_, _| ())?;
     copy.finish()?;
     (copied.damaged.into_iter().next()).map_or(Ok(copied.streams), Err)
@@ -116,7 +124,17 @@ impl DirectoryCopy {
     /// Begins a copy in a directory that may have files.
     pub(crate) fn within(disk: Arc<dyn Disk>, from: &Path, to: &Path) -> Result<Self> {
         let home = Home::on_disk(Arc::clone(&disk), to.to_owned());
-        home.set_mark("snapshot\n")?;
+        let mark = home.mark()?;
+        let is_own = disk
+            .identity(to)
+            .is_some_and(|it| Some(it) == disk.identity(from));
+        if is_own || mark.as_deref() != Some(MARK.as_bytes()) && !home.streams()?.is_empty() {
+            let message = format!("{home} has streams; give a directory without any");
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        if mark.is_none() {
+            home.set_mark(MARK)?;
+        }
         Ok(Self {
             disk,
             from: from.to_owned(),
@@ -218,6 +236,8 @@ impl DirectoryCopy {
         }
         match self.unfinished {
             Some(unfinished) => Ok(unfinished.finish()?),
+            // Another mark is the caller's.
+            None if self.home(&self.to).mark()?.as_deref() != Some(MARK.as_bytes()) => Ok(()),
             None => self.home(&self.to).remove_mark(),
         }
     }
@@ -247,7 +267,6 @@ impl DirectoryCopy {
             }
         }
         let mut streams = created_streams(&server)?;
-        streams.retain(|it| it.backend.is_discarded() != Ok(true));
         streams.retain(|it| carried.is_empty() || !carried.contains(&it.to_string()));
         Ok((streams, errors))
     }

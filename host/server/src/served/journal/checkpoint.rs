@@ -17,9 +17,13 @@ use std::{
 use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError,
-    home::disk::{Disk, failed},
+    home::{
+        SPARE_INODES,
+        disk::{Disk, failed},
+    },
     lock,
     metrics::METRICS,
+    reserve::Space,
     served::ServedLog,
 };
 
@@ -204,8 +208,17 @@ impl Journal {
         self.progress.begin(0);
         between();
         let done = done.and_then(|()| self.remove_if_empty());
-        *lock(&self.failure) = cause.or(done.as_ref().err().map(Error::to_string));
-        done.map(|()| behind.is_empty())
+        let undeleted = (lock(&self.parts).deleting().first()).map(|it| {
+            format!(
+                "the directory of the deleted stream {:?} cannot be removed",
+                it.name()
+            )
+        });
+        let is_empty = behind.is_empty() && undeleted.is_none();
+        *lock(&self.failure) = cause
+            .or(done.as_ref().err().map(Error::to_string))
+            .or(undeleted);
+        done.map(|()| is_empty)
     }
 
     /// Returns why the last checkpoint has left entries in the journal.
@@ -286,7 +299,13 @@ impl Journal {
         // List all first: after an error the next checkpoint must store them before it removes any part.
         logs.iter().for_each(|log| lock(&self.parts).list(log));
         // Copies would take the space that the logs need, and failed attempts would pile up.
-        let lacks_space = !logs.is_empty() && !self.has_disk_space(&[]);
+        let tails = logs.iter().map(|it| it.view.borrow().tail.bytes() as u64);
+        let needed = Space {
+            bytes: 2 * tails.sum::<u64>() + (4 << 20),
+            inodes: 4 * SPARE_INODES,
+        };
+        let must_carry = !logs.is_empty() || !lock(&self.parts).deleting().is_empty();
+        let lacks_space = must_carry && !self.server.backend.space().free.covers(needed);
         lock(&self.parts).lacks_space = lacks_space;
         if lacks_space {
             let message =
@@ -304,7 +323,13 @@ impl Journal {
                 self.append(parts, &entries)?;
             }
         }
-        Ok(())
+        // No new log can take such a name before this lock is free again.
+        let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
+        (parts.deleting().into_iter()).for_each(|it| entries.deletion(it));
+        match entries.is_empty() {
+            true => Ok(()),
+            false => self.append(parts, &entries),
+        }
     }
 
     /// Replaces [`CARRIED_FILE`]. It need not be durable, because it is replaced again before any later part is removed.
@@ -328,13 +353,6 @@ impl Journal {
 
     /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.
     fn remove_parts(&self, count: usize) -> Result<()> {
-        let mut parts = lock(&self.parts);
-        parts.deleting.retain(|log| !log.is_deleted());
-        if let Some(log) = parts.deleting.first() {
-            let message = format!("the journal is kept until {} is removed", log.label);
-            return Err(Error::new(ErrorKind::Io, message));
-        }
-        drop(parts);
         let numbers: Vec<_> = lock(&self.parts).ended[..count]
             .iter()
             .map(|it| it.0)

@@ -160,11 +160,11 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Applies the entry to the ids of the deleted logs, by name. A later log of the name shows that a deletion is finished.
+    /// Applies the entry to the ids of the deleted logs, by name. Any later entry of the name shows that a deletion is finished.
     pub(super) fn update_deleted(&self, deleted: &mut BTreeMap<String, u64>) {
-        if self.is_certain && self.kind != VOID {
+        if self.is_certain && (self.kind != VOID || self.id == 0) {
             deleted.remove(&*self.name);
-        } else if self.is_certain && self.id != 0 {
+        } else if self.is_certain {
             deleted.insert(self.name.to_string(), self.id);
         }
     }

@@ -88,8 +88,8 @@ impl LogCopy<'_> {
 
     fn fill_stream(&self) -> Result<Option<Option<Error>>, Failure> {
         for _ in 0..ATTEMPTS {
-            // The stream that was listed is gone, and this one is newer than the snapshot.
-            if is_being_created(self.from) {
+            // The stream that was listed is gone, and one in its place is newer than the snapshot.
+            if !self.disk.exists(self.from).unwrap_or(true) || is_being_created(self.from) {
                 return Ok(None);
             }
             let metadata = Metadata::read(&self.home)?;
