@@ -391,6 +391,10 @@ impl Streams {
             .max()
     }
 
+    pub(crate) fn has_any(&self) -> bool {
+        !self.named().is_empty()
+    }
+
     pub(crate) fn damaged_count(&self) -> usize {
         lock(&self.damaged).len()
     }

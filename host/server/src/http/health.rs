@@ -45,7 +45,13 @@ pub(super) async fn health_of(server: &Server) -> Outcome<Health> {
             .map_or_else(|| log.last_failure(), Result::err)
             .map(ServerError::from)
             .or_else(|| log.check_metadata().err())
-            .or_else(|| streams?.check_not_replaced().err());
+            // Without streams, the log at `/` decides, and it follows its directory by itself.
+            .or_else(|| {
+                streams
+                    .filter(|it| it.has_any())?
+                    .check_not_replaced()
+                    .err()
+            });
         log.inspect(|engine, bounds| {
             Ok(Health {
                 status: if failure.is_none() { "ok" } else { "failed" },

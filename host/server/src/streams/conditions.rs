@@ -101,7 +101,7 @@ impl Streams {
                 (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
                     format!(
                         "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
-                         {}; delete streams, remove old messages, or enlarge the disk",
+                         {}; delete streams, remove old messages, enlarge the disk, or lower that option",
                         disk.free.bytes, disk.reserve.bytes
                     )
                 })
