@@ -34,6 +34,7 @@ on_both_engines!(
     a_repair_gives_up_what_the_disk_cannot_read,
     streams_are_read_and_deleted_after_a_restart_on_a_full_disk,
     a_stream_that_cannot_be_written_stays_in_the_journal,
+    a_carried_creation_stays_in_two_files,
     a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
     a_stream_that_hangs_stops_no_checkpoint,
     few_new_streams_need_no_journal,
@@ -601,6 +602,19 @@ fn a_stream_that_cannot_be_written_stays_in_the_journal(engine: &str) {
     mend();
     assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
     assert_eq!(stored(&site.dir, &old), ALL);
+}
+
+fn a_carried_creation_stays_in_two_files(engine: &str) {
+    let mut frozen = Frozen::new(engine);
+    let obstacle = frozen.site.dir.join("streams").join(&frozen.new);
+    fs::write(&obstacle, "").unwrap();
+    frozen.site.served().0.signal(Signal::CONT);
+    // Each checkpoint of the stop carries the stream forward.
+    frozen.site.end(Signal::TERM);
+    fs::remove_file(obstacle).unwrap();
+    fs::remove_file(store_with_creation(&frozen)).unwrap();
+    frozen.site.start();
+    assert_eq!(frozen.site.read(&frozen.new), r#"["fresh"]"#);
 }
 
 fn a_stream_that_cannot_be_read_at_the_start_waits_for_the_next(engine: &str) {

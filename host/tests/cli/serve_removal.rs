@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     thread,
     time::{Duration, Instant, SystemTime},
@@ -231,13 +231,19 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
 }
 
 fn a_replaced_directory_stops_reads(engine: &str) {
+    replace_and_read(engine, Path::to_owned);
+    replace_and_read(engine, |server| server.join("streams"));
+}
+
+/// Replaces a part of a running server's directory with the same part of a backup.
+fn replace_and_read(engine: &str, part_of: fn(&Path) -> PathBuf) {
     let mut site = Site::new(engine, &[]);
     site.create("s", &[], "1");
     let backup = site.beside("backup");
     assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
     site.append("s", "2");
-    fs::rename(&site.dir, site.beside("old")).unwrap();
-    fs::rename(&backup, &site.dir).unwrap();
+    fs::rename(part_of(&site.dir), site.beside("old")).unwrap();
+    fs::rename(part_of(&backup), part_of(&site.dir)).unwrap();
     until(|| site.get("s?offset=now").status() == 500);
     for path in [
         "stream/s",

@@ -39,6 +39,8 @@ struct ServerDirectory {
     path: PathBuf,
     /// The directory's device and inode numbers. Set by `take_over` if the directory exists.
     identity: OnceLock<Identity>,
+    /// The same for `streams/`, from the first check that finds it.
+    streams: OnceLock<Identity>,
 }
 
 impl Home {
@@ -51,6 +53,7 @@ impl Home {
         let server = Arc::new(ServerDirectory {
             path: path.clone(),
             identity: OnceLock::new(),
+            streams: OnceLock::new(),
         });
         Self {
             disk: Some(Arc::clone(&disk)),
@@ -72,6 +75,23 @@ impl Directory {
 
     fn exists(&self, path: &Path) -> bool {
         self.disk.identity(path).is_some()
+    }
+
+    /// Fails unless `path` is the directory that was first found there.
+    fn check_same(&self, path: &Path, first: &OnceLock<Identity>) -> Result<()> {
+        // Another thread may create and note the directory while this one finds none.
+        let was_found = first.get().is_some();
+        let is_same = match self.disk.identity(path) {
+            Some(now) => *first.get_or_init(|| now) == now,
+            None => !was_found,
+        };
+        is_same.then_some(()).ok_or_else(|| {
+            let message = format!(
+                "{} was moved, removed or replaced while the server ran; restart the server",
+                path.display()
+            );
+            Error::new(ErrorKind::Io, message)
+        })
     }
 
     fn read_with(
@@ -154,7 +174,8 @@ impl HomeBackend for Directory {
         }
         // Sync the directories: a killed server may have left entries that are not durable yet.
         let all = self.path.join(STREAMS);
-        if self.exists(&all) {
+        if let Some(identity) = self.disk.identity(&all) {
+            self.server.streams.get_or_init(|| identity);
             let synced = self
                 .sync_name(&all)
                 .and_then(|()| self.disk.sync_directory(&all));
@@ -164,18 +185,12 @@ impl HomeBackend for Directory {
     }
 
     fn check_in_charge(&self) -> Result<()> {
-        let ServerDirectory { path, identity } = &*self.server;
-        if identity
-            .get()
-            .is_some_and(|&it| self.disk.identity(path) != Some(it))
-        {
-            let message = format!(
-                "{} was moved, removed or replaced while the server ran; restart the server",
-                path.display()
-            );
-            return Err(Error::new(ErrorKind::Io, message));
+        let server = &*self.server;
+        if server.identity.get().is_none() {
+            return Ok(());
         }
-        Ok(())
+        self.check_same(&server.path, &server.identity)?;
+        self.check_same(&server.path.join(STREAMS), &server.streams)
     }
 
     fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {

@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use proglog::Offset;
+
 use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError,
@@ -24,7 +26,7 @@ use crate::{
     lock,
     metrics::METRICS,
     reserve::Space,
-    served::ServedLog,
+    served::{ServedLog, Tail},
 };
 
 /// How often the background thread checks whether a checkpoint is due.
@@ -316,8 +318,16 @@ impl Journal {
             // Read the tail under this lock. Otherwise its entries could follow an entry that voids them.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
             let view = log.view.borrow();
-            (view.tail.description.iter()).for_each(|it| entries.description(member, it));
-            (view.tail.pieces.iter()).for_each(|it| entries.frames(member, &it.frames, false));
+            let Tail {
+                description,
+                pieces,
+                ..
+            } = &view.tail;
+            (description.iter()).for_each(|it| entries.description(member, it));
+            for piece in pieces {
+                let may_be_creation = description.is_some() && piece.offsets.start == Offset(0);
+                entries.frames(member, &piece.frames, may_be_creation);
+            }
             drop(view);
             if !entries.is_empty() {
                 self.append(parts, &entries)?;
