@@ -287,7 +287,7 @@ impl Backlog {
     /// Returns the error for a stream that [`Backlog::carried`] has named.
     pub(crate) fn not_written(&self, name: &str) -> Error {
         let message = format!(
-            "the server cannot write the stream {name:?}, so its newest records are only in the journal; remove the \
+            "the server cannot write the stream {name:?}, so its newest changes are only in the journal; remove the \
              cause that the server logs, and run `proglog checkpoint {}`",
             self.server.display()
         );

@@ -1,8 +1,7 @@
-//! Checks and repairs the metadata files that a server keeps beside its logs: `stream.json`, `state.json`,
-//! `readers.json`, `positions.json`, `clock.json` and `summary`. `proglog verify` and `proglog repair` use this.
+//! Checks and repairs the metadata files that a server keeps beside its logs, such as `stream.json`. `proglog verify` and
+//! `proglog repair` use this.
 
 use std::{
-    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -16,9 +15,8 @@ use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     home::{CONFIG_FILE, corrected},
     journal::{self, Backlog, created_streams, wait_for_files, wait_for_stream},
-    positions,
-    served::{Position, READERS_FILE, sound_records},
-    streams::{Config, checkpoint, clock, directory_name, removal, summary},
+    served::sound_records,
+    streams::{Config, METADATA_FILES, directory_name, summary},
 };
 
 /// A metadata file that cannot be used.
@@ -34,47 +32,6 @@ pub struct DamagedFile {
 }
 
 const JOURNAL: &str = "streams/.journal";
-
-type Check = fn(&Home, &str) -> Result<()>;
-
-const FILES: [(&str, Check, &str); 7] = [
-    (
-        CONFIG_FILE,
-        |home, _| Config::of_log(home).map(drop),
-        "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content type, and \
-         the offsets that clients hold",
-    ),
-    (
-        checkpoint::FILE,
-        parses::<checkpoint::Checkpoint>,
-        "the state of producers whose last records were removed; their retries will be appended as duplicates",
-    ),
-    (
-        summary::FILE,
-        |home, _| summary::read(home).map(drop),
-        "the stream's summary, and with it the state of the records that it has replaced",
-    ),
-    (
-        READERS_FILE,
-        parses::<BTreeMap<String, Position>>,
-        "the positions of named readers; they begin again at the lowest offset",
-    ),
-    (
-        positions::FILE,
-        parses::<positions::Checkpoint>,
-        "the positions of followed files whose records were removed; those files are appended again",
-    ),
-    (
-        clock::FILE,
-        parses::<clock::Stored>,
-        "the last trusted time; at its next start, the server recovers it from the streams' last records",
-    ),
-    (
-        removal::FILE,
-        parses::<removal::Expired>,
-        "the list of streams that had expired at the last stop; their time to live begins again",
-    ),
-];
 
 /// Returns the directories of a server's streams, sorted, including those whose `stream.json` is damaged. First
 /// waits until they have all records that the server has acknowledged.
@@ -135,15 +92,12 @@ pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
         reason: error.to_string(),
         loses: "the appends in the bytes that the disk cannot read",
     }));
-    for (file, check, loses) in FILES
-        .into_iter()
-        .filter(|(file, ..)| is_stream || directory.join(file).exists())
-    {
-        match check(&home_at(directory), file) {
+    for file in (METADATA_FILES.iter()).filter(|it| is_stream || directory.join(it.name).exists()) {
+        match (file.check)(&home_at(directory), file.name) {
             Err(error) if error.kind() == ErrorKind::Corrupt => damaged.push(DamagedFile {
-                file,
+                file: file.name,
                 reason: error.to_string(),
-                loses,
+                loses: file.loses,
             }),
             checked => checked?,
         }
@@ -194,9 +148,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
 /// [`ErrorKind::Io`]. For a stream whose files a checkpoint has yet to create, the errors of [`wait_for_stream`].
 pub fn copy(from: &Path, to: &Path) -> Result<()> {
     wait_for_files(from)?;
-    FILES
-        .iter()
-        .try_for_each(|(file, ..)| home_at(from).copy_file(file, &home_at(to)))
+    (METADATA_FILES.iter()).try_for_each(|it| home_at(from).copy_file(it.name, &home_at(to)))
 }
 
 /// Returns whether the stream in this directory has a summary.
@@ -207,10 +159,6 @@ pub fn has_summary(directory: &Path) -> bool {
 
 fn home_at(directory: &Path) -> Home {
     Home::directory(EngineKind::Native, directory)
-}
-
-fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
-    home.read_json::<T>(file).map(drop)
 }
 
 /// Rebuilds a configuration from the readable fields of a damaged file. Omits fields such as expiry and retention,

@@ -26,7 +26,7 @@ use crate::{
     journal::{Backlog, created_streams},
     served::{READERS_FILE, Summary},
     streams::{
-        Config, FILES, clock, for_full_batches, home_of, snapshot::readers_moved_back, summary,
+        Config, METADATA_FILES, for_full_batches, home_of, snapshot::readers_moved_back, summary,
     },
 };
 
@@ -593,8 +593,10 @@ impl Pair {
             ));
         }
         // On NATS, a stream appears with its `stream.json`, so that is last.
-        let clock = Some(clock::FILE).filter(|_| !self.is_stream);
-        for file in FILES.into_iter().chain(clock).chain([CONFIG_FILE]) {
+        let files = METADATA_FILES.iter().rev();
+        let files =
+            files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.is_stream));
+        for file in files.map(|it| it.name) {
             let content = self.from.backend.read(file)?;
             let content = content.filter(|it| self.files.get(file) != Some(it));
             changed.extend(content.map(|content| (file, content)));

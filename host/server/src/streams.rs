@@ -8,6 +8,7 @@ mod compact;
 mod conditions;
 mod config;
 mod create;
+mod files;
 mod forks;
 mod gaps;
 mod joined;
@@ -15,7 +16,7 @@ pub(crate) mod offline;
 mod policy;
 mod redact;
 mod remains;
-pub(crate) mod removal;
+mod removal;
 mod replay;
 mod revision;
 mod settings;
@@ -44,6 +45,7 @@ pub(crate) use self::{
     conditions::Condition,
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
+    files::METADATA_FILES,
     gaps::Gap,
     settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
@@ -61,11 +63,8 @@ pub use self::{
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
     reserve::Reserve,
-    served::{Journal, JournalLimits, Queue, READERS_FILE, Unreadable},
+    served::{Journal, JournalLimits, Queue, Unreadable},
 };
-
-/// The metadata files of a log, except for `stream.json`. A copy without them may lose producer and reader state.
-pub(crate) const FILES: [&str; 3] = [checkpoint::FILE, READERS_FILE, crate::positions::FILE];
 
 /// How many threads read the streams' configurations at the start.
 const READ_AT_ONCE: usize = 4;

@@ -146,6 +146,13 @@ fn a_copy_that_lacks_a_stream_is_refused(engine: &str) {
     assert_refused(&site, &streams);
     fs::remove_file(whole.join("proglog.unfinished")).unwrap();
     assert_eq!(served_from(&mut site, &whole, ["a"]), ["[1,2]"]);
+
+    // A further attempt keeps nothing of the first.
+    let other = site.beside("other");
+    fs::create_dir(&other).unwrap();
+    assert!(streams.join("streams/a").exists());
+    assert_eq!(proglog_host::snapshot_streams(&other, &streams), Ok(0));
+    assert!(!streams.join("streams/a").exists());
 }
 
 fn a_damaged_stream_is_copied_as_it_is(engine: &str) {

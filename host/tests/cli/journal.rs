@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Log, Options};
+use proglog::{Log, NewRecord, Options};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
@@ -35,6 +35,7 @@ on_both_engines!(
     streams_are_read_and_deleted_after_a_restart_on_a_full_disk,
     a_stream_that_cannot_be_written_stays_in_the_journal,
     a_carried_creation_stays_in_two_files,
+    no_copy_has_a_stream_that_only_the_journal_has_deleted,
     a_stream_that_cannot_be_read_at_the_start_waits_for_the_next,
     a_stream_that_hangs_stops_no_checkpoint,
     few_new_streams_need_no_journal,
@@ -615,6 +616,35 @@ fn a_carried_creation_stays_in_two_files(engine: &str) {
     fs::remove_file(store_with_creation(&frozen)).unwrap();
     frozen.site.start();
     assert_eq!(frozen.site.read(&frozen.new), r#"["fresh"]"#);
+}
+
+fn no_copy_has_a_stream_that_only_the_journal_has_deleted(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    site.create("gone", &[], "1");
+    site.end(Signal::TERM);
+    let (config, kept) = (site.file("gone", "stream.json"), site.beside("config"));
+    let content: serde_json::Value = serde_json::from_slice(&fs::read(&config).unwrap()).unwrap();
+    let key = format!("V{:016x}gone", content["id"].as_u64().unwrap());
+    let part = Log::open(site.file(".journal", "1"), Options::new()).unwrap();
+    part.append(NewRecord::new("").key(&key)).unwrap();
+    part.close().unwrap();
+    let assert_refused = |site: &Site, verb, code| {
+        let copy = site.beside(&format!("{verb}{code}"));
+        assert_eq!(site.run(verb, &[&site.dir, &copy]).0, code);
+        assert_ne!(site.run("verify", &[&copy]).0, 0);
+    };
+    assert_refused(&site, "snapshot", 5);
+
+    // This start cannot finish the deletion.
+    fs::rename(&config, &kept).unwrap();
+    fs::create_dir(&config).unwrap();
+    site.start();
+    fs::remove_dir(&config).unwrap();
+    fs::rename(&kept, &config).unwrap();
+    assert_refused(&site, "snapshot", 4);
+    assert_refused(&site, "mirror", 4);
+    site.kill_and_start();
+    assert_eq!(site.get("gone").status(), 404);
 }
 
 fn a_stream_that_cannot_be_read_at_the_start_waits_for_the_next(engine: &str) {

@@ -166,10 +166,23 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
     thread::sleep(Duration::from_millis(2100));
     site.served().0.signal(Signal::TERM);
     assert_eq!(site.end(Signal::CONT), "");
-    site.start();
-    assert!(names.iter().all(|it| site.get(it).status() == 404));
-    assert_eq!(site.read("lasting"), "[1]");
+    let [mirrored, copied] = ["mirrored", "copied"].map(|it| site.beside(it));
+    assert_eq!(site.run("mirror", &[&site.dir, &mirrored]).0, 0);
+    fs::create_dir(&copied).unwrap();
+    proglog_host::snapshot_streams(&site.dir, &copied).unwrap();
+    let assert_expired = |site: &mut Site| {
+        site.start();
+        assert!(names.iter().all(|it| site.get(it).status() == 404));
+        assert_eq!(site.read("lasting"), "[1]");
+    };
+    assert_expired(&mut site);
     until(|| site.removed().len() == names.len() && !site.dir.join("expired.json").exists());
+    for copy in [mirrored, copied] {
+        site.end(Signal::TERM);
+        fs::remove_dir_all(&site.dir).unwrap();
+        fs::rename(copy, &site.dir).unwrap();
+        assert_expired(&mut site);
+    }
 }
 
 fn a_removed_stream_can_be_put_back(engine: &str) {

@@ -17,7 +17,7 @@ use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
 use self::log::{Failure, LogCopy, Metadata};
-use super::clock;
+use super::METADATA_FILES;
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::disk::{Disk, FileSystem, failed},
@@ -64,16 +64,16 @@ pub fn snapshot(from: &Path, to: &Path) -> Result<CopiedStreams> {
 ///
 /// # Errors
 ///
-/// [`ErrorKind::InvalidArgument`] if `copy` has streams. Those of [`DirectoryCopy::copy_streams`]; `copy` then stays marked as unfinished. [`ErrorKind::Corrupt`] if the copy
-/// is whole, but has a stream whose `stream.json` is damaged.
+/// [`ErrorKind::InvalidArgument`] if `copy` has streams. Those of [`DirectoryCopy::copy_streams`]; `copy` then stays
+/// marked as unfinished. [`ErrorKind::Corrupt`] if the copy is whole, but has a stream whose `stream.json` is damaged.
 pub fn snapshot_streams(server: &Path, copy: &Path) -> Result<u64> {
     check_server(server)?;
     let disk = Arc::new(FileSystem(EngineKind::Native));
     let mut copy = DirectoryCopy::within(disk, server, copy)?;
     // The caller has copied the log before, so the positions of followed files may be beyond its end by now.
     let (from, to) = (copy.home(&copy.from), copy.home(&copy.to));
-    for file in [READERS_FILE, clock::FILE] {
-        from.copy_file(file, &to)?;
+    for file in (METADATA_FILES.iter()).filter(|it| it.is_of_server || it.name == READERS_FILE) {
+        from.copy_file(file.name, &to)?;
     }
     let copied = copy.copy_streams(&|_, _| ())?;
     copy.finish()?;
@@ -135,6 +135,8 @@ impl DirectoryCopy {
         if mark.is_none() {
             home.set_mark(MARK)?;
         }
+        // An interrupted attempt may have copied streams that were deleted since.
+        (home.streams()?.iter()).try_for_each(|it| it.backend.delete())?;
         Ok(Self {
             disk,
             from: from.to_owned(),

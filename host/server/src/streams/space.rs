@@ -1,6 +1,6 @@
 //! Makes room on the disk: deletes the files of removed streams, and keeps spare space for removals.
 
-use std::{mem, sync::atomic::Ordering::SeqCst, time::Duration};
+use std::{cell::Cell, mem, sync::atomic::Ordering::SeqCst, time::Duration};
 
 use super::{Streams, clock::HOUR_MS};
 use crate::{
@@ -24,6 +24,8 @@ const ROOM_TO_CREATE: Space = Space {
     bytes: 1 << 20,
     inodes: 16 * INODES_PER_STREAM,
 };
+/// How many removed streams' files a creation deletes for that. On a disk far below its reserve, it is refused instead.
+const DELETED_TO_CREATE_MAX: usize = 256;
 
 /// The disk space that is set aside for removals on a full disk.
 #[derive(Default)]
@@ -68,8 +70,11 @@ impl Streams {
     /// Fails unless the disk has room for a new stream, if necessary after the files of removed ones were deleted.
     pub(super) fn make_room_to_create(&self) -> Outcome<()> {
         let has = |wanted| self.settings.reserve.headroom().has(wanted);
+        let asked = Cell::new(0);
         // Ignore errors: the background work reports them.
-        let _ = self.remains.delete_while(0, |_| !has(ROOM_TO_CREATE));
+        let _ = self.remains.delete_while(0, |_| {
+            !has(ROOM_TO_CREATE) && asked.replace(asked.get() + 1) < DELETED_TO_CREATE_MAX
+        });
         let inodes = INODES_PER_STREAM;
         match has(Space { bytes: 0, inodes }) {
             true => Ok(()),

@@ -346,7 +346,9 @@ impl Journal {
     fn list_carried(&self, logs: &[Arc<ServedLog>]) -> Result<()> {
         let file = self.path.join(CARRIED_FILE);
         let members = logs.iter().filter_map(|it| it.member.as_ref());
-        let names: Vec<_> = members.map(|it| it.name()).collect();
+        let mut names = Vec::from_iter(members.map(|it| it.name().to_owned()));
+        // A copy of such a directory would bring the deleted stream back.
+        names.extend((lock(&self.parts).deleting().iter()).map(|it| it.name().to_owned()));
         let listed = if !names.is_empty() {
             let (new, content) = (file.with_extension("json.new"), serde_json::json!(names));
             let written = self

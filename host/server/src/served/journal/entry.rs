@@ -174,9 +174,9 @@ impl<'a> Entry<'a> {
         self.kind != VOID && names.contains(&*self.name)
     }
 
-    /// Applies the entry to the names of the logs that have entries before it.
+    /// Applies the entry to the names of the logs whose directories a replay may have to write or remove.
     pub(super) fn update_names(&self, names: &mut BTreeSet<String>) {
-        if self.kind == VOID {
+        if self.kind == VOID && self.id == 0 {
             names.remove(&*self.name);
         } else if !names.contains(&*self.name) {
             names.insert(self.name.to_string());

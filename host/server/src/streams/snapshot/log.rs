@@ -16,27 +16,12 @@ use crate::{
         sealed,
     },
     journal::is_being_created,
-    positions,
     served::{Position, READERS_FILE, Summary},
-    streams::{Config, checkpoint, clock, removal, summary},
+    streams::{Config, METADATA_FILES, checkpoint, summary},
 };
 
 /// How often a log is copied if it is truncated, summarized or replaced meanwhile.
 const ATTEMPTS: usize = 10;
-
-/// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
-/// after the records, so that it covers every record that was removed meanwhile.
-///
-/// A copy lacks all other files: `gaps.json` and the spare space, which the server makes again, `signing-key.json`, so
-/// that a backup cannot sign tokens, and what a repair has set aside.
-const READ_FIRST: [&str; 6] = [
-    CONFIG_FILE,
-    summary::FILE,
-    READERS_FILE,
-    positions::FILE,
-    clock::FILE,
-    removal::FILE,
-];
 
 /// A log, and the directory of its copy.
 pub(super) struct LogCopy<'a> {
@@ -56,7 +41,8 @@ pub(super) enum Failure {
     Other(Error),
 }
 
-/// The files of [`READ_FIRST`] that a log has.
+/// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
+/// after the records, so that it covers every record that was removed meanwhile.
 pub(super) struct Metadata {
     files: BTreeMap<&'static str, Vec<u8>>,
     summary: Option<Summary>,
@@ -120,8 +106,8 @@ impl LogCopy<'_> {
         if (config, summary::describe(&self.home)?) == before {
             return copied.map(|()| true);
         }
-        for file in READ_FIRST.into_iter().chain([checkpoint::FILE]) {
-            let file = self.to.join(file);
+        for file in METADATA_FILES {
+            let file = self.to.join(file.name);
             match self.disk.remove_file(&file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(Failure::of_io("remove", &file, &error));
@@ -169,7 +155,8 @@ pub(crate) fn readers_moved_back(home: &Home, content: &[u8], end: Offset) -> Op
 impl Metadata {
     pub(super) fn read(home: &Home) -> Result<Self> {
         let (summary, mut files) = (summary::describe(home)?, BTreeMap::new());
-        for file in READ_FIRST {
+        let names = METADATA_FILES.iter().map(|it| it.name);
+        for file in names.filter(|&it| it != checkpoint::FILE) {
             files.extend(home.backend.read(file)?.map(|content| (file, content)));
         }
         Ok(Self { files, summary })

@@ -1,0 +1,97 @@
+//! The table of the metadata files that a server keeps beside its logs. Copies, `verify` and `repair` follow it.
+//!
+//! It leaves out what no copy gets: `gaps.json` and the spare space, which the server makes again, and `signing-key.json`,
+//! so that a backup cannot sign tokens.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+
+use super::{Config, checkpoint, clock, removal, summary};
+use crate::{
+    Home, Result,
+    home::CONFIG_FILE,
+    positions,
+    served::{Position, READERS_FILE},
+};
+
+pub(crate) struct MetadataFile {
+    pub(crate) name: &'static str,
+    /// Whether it describes the server's streams as a whole, and so lies only beside the log at `/`.
+    pub(crate) is_of_server: bool,
+    /// Fails if the file with this name is damaged.
+    pub(crate) check: fn(&Home, &str) -> Result<()>,
+    /// What a repair of the file loses.
+    pub(crate) loses: &'static str,
+}
+
+/// `stream.json` is first.
+pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
+    MetadataFile {
+        name: CONFIG_FILE,
+        is_of_server: false,
+        check: |home, _| Config::of_log(home).map(drop),
+        loses: "nothing if only one byte is wrong; otherwise the stream's expiry and retention, perhaps its content \
+                type, and the offsets that clients hold",
+    },
+    MetadataFile {
+        name: checkpoint::FILE,
+        is_of_server: false,
+        check: parses::<checkpoint::Checkpoint>,
+        loses: "the state of producers whose last records were removed; their retries will be appended as duplicates",
+    },
+    MetadataFile {
+        name: summary::FILE,
+        is_of_server: false,
+        check: |home, _| summary::read(home).map(drop),
+        loses: "the stream's summary, and with it the state of the records that it has replaced",
+    },
+    MetadataFile {
+        name: READERS_FILE,
+        is_of_server: false,
+        check: parses::<BTreeMap<String, Position>>,
+        loses: "the positions of named readers; they begin again at the lowest offset",
+    },
+    MetadataFile {
+        name: positions::FILE,
+        is_of_server: false,
+        check: parses::<positions::Checkpoint>,
+        loses: "the positions of followed files whose records were removed; those files are appended again",
+    },
+    MetadataFile {
+        name: clock::FILE,
+        is_of_server: true,
+        check: parses::<clock::Stored>,
+        loses: "the last trusted time; at its next start, the server recovers it from the streams' last records",
+    },
+    MetadataFile {
+        name: removal::FILE,
+        is_of_server: true,
+        check: parses::<removal::Expired>,
+        loses: "the list of streams that had expired at the last stop; their time to live begins again",
+    },
+];
+
+fn parses<T: DeserializeOwned>(home: &Home, file: &str) -> Result<()> {
+    home.read_json::<T>(file).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use proglog::{CopyOwner, Unfinished};
+
+    use super::*;
+
+    /// The core has its own list of the names that a copy may have.
+    #[test]
+    fn an_interrupted_copy_with_every_file_is_replaced() {
+        let [from, to] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        for name in (METADATA_FILES.map(|it| it.name).iter()).chain(&[CopyOwner::MARK]) {
+            fs::write(to.path().join(name), "").unwrap();
+        }
+        Unfinished::begin(&from, &to).unwrap().finish().unwrap();
+        assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
+    }
+}
