@@ -216,6 +216,15 @@ fn a_place_is_told_by_its_name() {
 }
 
 #[test]
+#[cfg(unix)]
+fn a_copy_may_have_the_longest_name() {
+    let [from, to] = [(); 2].map(|()| tempdir().unwrap());
+    let copy = to.path().join("日".repeat(85));
+    Unfinished::begin(&from, &copy).unwrap().finish().unwrap();
+    assert!(copy.is_dir());
+}
+
+#[test]
 fn it_goes_only_where_nothing_is() {
     let root = tempdir().unwrap();
     let source = root.path().join("log");

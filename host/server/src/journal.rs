@@ -237,7 +237,7 @@ impl Backlog {
                 if !self.journal.is_in_use() && self.is_pending() {
                     let message = format!(
                         "the newest records are in the journal of a stopped server; start the server, or run \
-                         `proglog checkpoint {server}`"
+                         `proglog checkpoint {server}`; if its disk is read-only, do that on a copy from `cp -a`"
                     );
                     return Err(Error::new(ErrorKind::Locked, message));
                 }

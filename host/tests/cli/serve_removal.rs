@@ -8,8 +8,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use proglog::{Log, Offset, Options};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::{program::on_both_engines, served::Site};
 
@@ -20,6 +22,8 @@ on_both_engines!(
     expired_streams_stay_expired_after_a_stop,
     a_removed_stream_can_be_put_back,
     a_full_disk_is_reported_when_it_begins_and_ends,
+    an_unfinished_cut_stops_no_read_on_a_full_disk,
+    an_unfinished_redaction_reaches_the_forks_after_a_truncation,
     a_replaced_directory_stops_reads,
     a_stream_that_waits_for_the_disk_delays_no_creation_or_deletion,
 );
@@ -240,6 +244,57 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
         "disk_full has ended",
     ] {
         assert_eq!(logged.matches(line).count(), 1, "{logged}");
+    }
+}
+
+/// Stops the server as if it had been killed when it had only noted its intent for the record at an offset.
+fn stop_with_intent(site: &mut Site, stream: &str, kind: &str, offset: u64) {
+    site.end(Signal::TERM);
+    let log = Log::open_read_only(site.file(stream, ""), Options::new()).unwrap();
+    let hash = Sha256::digest(log.read(Offset(offset)).unwrap().frame());
+    let hash = String::from_iter(hash.iter().map(|it| format!("{it:02x}")));
+    let file = site.file(stream, "stream.json");
+    let mut config: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+    config.as_object_mut().unwrap().remove("checksum");
+    config[kind] = json!({"offset": offset, "record": hash});
+    fs::write(file, config.to_string()).unwrap();
+}
+
+fn an_unfinished_cut_stops_no_read_on_a_full_disk(engine: &str) {
+    let Some((_mounted, mut site)) = Site::on_tmpfs(engine, "size=16m", &[]) else {
+        return;
+    };
+    site.create("s", &[], "[0,1]");
+    site.append("s", "[2,3]");
+    stop_with_intent(&mut site, "s", "cutting", 3);
+    let filler = site.beside("filler");
+    fs::write(&filler, vec![0; 16 << 20]).unwrap_err();
+    site.start();
+    for _ in 0..2 {
+        assert_eq!(site.read("s"), "[0,1,2]");
+        assert_eq!(site.ok("GET /v1/stream/s?last=1", ""), json!([2]));
+        assert_eq!(site.ok("GET /v1/info/s", "")["next_offset"], 3);
+        assert_eq!(site.send("HEAD /v1/stream/s", &[], "").status(), 200);
+    }
+    fs::remove_file(filler).unwrap();
+    until(|| site.append("s", "4") == 204);
+    assert_eq!(site.read("s"), "[0,1,2,4]");
+}
+
+fn an_unfinished_redaction_reaches_the_forks_after_a_truncation(engine: &str) {
+    for is_cut in [false, true] {
+        let mut site = Site::new(engine, &[]);
+        site.create("s", &[], r#"[0,"secret",2]"#);
+        site.fork("f", "s");
+        stop_with_intent(&mut site, "s", "redacting", 1);
+        let log = Log::open(site.file("s", ""), Options::new()).unwrap();
+        match is_cut {
+            true => log.truncate_after(Offset(0)).unwrap(),
+            false => log.truncate_before(Offset(3)).unwrap(),
+        }
+        log.close().unwrap();
+        site.start();
+        assert_eq!(site.read("f"), "[0,2]");
     }
 }
 

@@ -83,7 +83,7 @@ impl Unfinished {
         let owner = Model::of(source)?;
         let mut directory = place.clone();
         if found.is_none() {
-            directory.as_mut_os_string().push(".unfinished");
+            directory = unfinished_name(&place);
             FsBackend::make_directory(parent_of(&place))?;
             match make_private(&directory) {
                 Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
@@ -345,9 +345,22 @@ fn lock_mark(directory: &Path) -> Result<File> {
     }
 }
 
+/// Returns the path of the unfinished copy beside a missing destination.
+fn unfinished_name(destination: &Path) -> PathBuf {
+    const SUFFIX: &str = ".unfinished";
+    const NAME_BYTES_MAX: usize = 255;
+    let name = destination
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy();
+    let kept = name.floor_char_boundary(NAME_BYTES_MAX - SUFFIX.len());
+    destination.with_file_name(format!("{}{SUFFIX}", &name[..kept]))
+}
+
 fn in_progress(directory: &Path) -> Error {
     Error::InvalidArgument(format!(
-        "{} exists: another copy is in progress, or one was interrupted; if none is in progress, remove it",
+        "{} exists, and another copy may be in progress there; give another destination, or remove it if an \
+         interrupted copy has left it",
         directory.display()
     ))
 }

@@ -58,6 +58,11 @@ pub(crate) trait Policy: Send {
         Ok(())
     }
 
+    /// Returns where the log will end once [`Policy::recover`] has finished an interrupted cut.
+    fn unfinished_cut(&self, _engine: &dyn Engine) -> Outcome<Option<Offset>> {
+        Ok(None)
+    }
+
     /// Starts a new life (a generation of offsets). Durably records that the offsets from `end` onward, which clients
     /// may have seen, are about to be reused.
     fn begin_life(&mut self, _engine: &dyn Engine, _end: Offset) -> Outcome<()> {

@@ -298,23 +298,13 @@ impl Policy for StreamPolicy {
 
     fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
         self.refresh_config();
-        if let Some(Intent {
-            offset: end,
-            record,
-        }) = self
-            .config
-            .cutting
-            .as_deref()
-            .filter(|_| engine.joined().is_none())
-        {
-            if engine.next_offset()? > *end
-                && fingerprint(engine, *end)?.is_none_or(|now| Some(now) == *record)
-            {
-                engine.truncate_after(Offset(end.0.saturating_sub(1)))?;
-            } else if engine.next_offset()? < *end {
-                // An interrupted cut inside a gap left the log too short. Restore the gap up to `end`.
-                engine.skip_to_because(*end, GapCause::Skipped)?;
+        match self.unfinished_cut(engine)? {
+            // An interrupted cut inside a gap left the log too short. Restore the gap up to `end`.
+            Some(end) if engine.next_offset()? < end => {
+                engine.skip_to_because(end, GapCause::Skipped)?;
             }
+            Some(end) => engine.truncate_after(Offset(end.0.saturating_sub(1)))?,
+            None => {}
         }
         if let Some(log) = engine.joined() {
             self.load_joined(engine, log)?;
@@ -341,6 +331,19 @@ impl Policy for StreamPolicy {
         // time it is opened would never reach the threshold.
         self.bytes_since_retention = self.store_bytes;
         Ok(())
+    }
+
+    fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>> {
+        let config = self.file.get();
+        let Some(cut) = (config.cutting.as_ref()).filter(|_| engine.joined().is_none()) else {
+            return Ok(None);
+        };
+        let next = engine.next_offset()?;
+        // Another program may have finished the cut, and appended since.
+        let is_unfinished = next < cut.offset
+            || next > cut.offset
+                && fingerprint(engine, cut.offset)?.is_none_or(|now| Some(now) == cut.record);
+        Ok(is_unfinished.then_some(cut.offset))
     }
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {

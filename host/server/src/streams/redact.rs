@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::{Stream, Streams, checkpoint::fingerprint, claims::Claim, config::Intent, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    access::sha256,
     blocking::WAIT_MAX,
     lock,
     served::{Bounds, Change, sound_records},
@@ -94,11 +95,11 @@ impl Streams {
         let mut are_left = !lock(&self.damaged).is_empty();
         let (mut dependents, mut holders) = (Vec::new(), Vec::new());
         for member in &family[1..] {
-            let is_dependent =
-                member.is_deleted() || self.sources(member).any(|it| Arc::ptr_eq(&it, stream));
             match self.copy_in(member, stream, offset, record.as_ref()) {
                 Ok(None) => {}
-                Ok(Some(copy)) if is_dependent => dependents.push((member, copy)),
+                Ok(Some(copy)) if self.is_dependent(member, stream) => {
+                    dependents.push((member, copy))
+                }
                 Ok(Some(None)) if matches!(is_summarized(member, offset), Ok(false)) => {}
                 Ok(Some(_)) | Err(_) => holders.push(member),
             }
@@ -122,10 +123,7 @@ impl Streams {
                 redacted => drop(redacted?),
             }
         }
-        let links = family.iter().map(|it| (it.config.id, &it.config.fork));
-        let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
-        (self.remains).sort_leftovers(&self.claims, self.wall_ms(), || true);
-        are_left |= !self.remains.delete_related(ids.collect()) || !holders.is_empty();
+        are_left |= !self.delete_removed_relatives(family) || !holders.is_empty();
         are_left |= family.iter().any(|it| has_set_aside(it, record.as_ref()));
         // Redact this stream last. While a fork still shares its store file, that file would be reported as a copy.
         are_left |= redact_in(stream, offset, record.as_ref(), &mut copies)?;
@@ -141,6 +139,19 @@ impl Streams {
         names.sort();
         (copies.are_left, copies.streams) = (are_left, names);
         Ok(copies)
+    }
+
+    /// Returns whether a redaction in `stream` also concerns this member of its family.
+    fn is_dependent(&self, member: &Stream, stream: &Arc<Stream>) -> bool {
+        member.is_deleted() || self.sources(member).any(|it| Arc::ptr_eq(&it, stream))
+    }
+
+    /// Deletes the kept files of the removed streams of a family. Returns whether none are left.
+    fn delete_removed_relatives(&self, family: &[Arc<Stream>]) -> bool {
+        let links = family.iter().map(|it| (it.config.id, &it.config.fork));
+        let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
+        (self.remains).sort_leftovers(&self.claims, self.wall_ms(), || true);
+        self.remains.delete_related(ids.collect())
     }
 
     /// Returns the copy that `member` has of a stream's record, or `Some(None)` if the member once had one. `record` is
@@ -191,11 +202,29 @@ impl Streams {
         let Some(intent) = stream.file.get().redacting.clone() else {
             return Ok(());
         };
-        let now =
-            (stream.log()).inspect(|engine, bounds| intent_at(engine, &bounds, intent.offset))?;
+        let (offset, log) = (intent.offset, stream.log());
+        let (now, lowest) =
+            log.inspect(|engine, bounds| Ok((intent_at(engine, &bounds, offset)?, bounds.lowest)))?;
         if now.record.is_some() && now == *intent {
-            return (self.redact_in_family(family, intent.offset, |_| false)).map(drop);
+            return (self.redact_in_family(family, offset, |_| false)).map(drop);
         }
+        // A truncation may have taken the record from this stream, but not from its forks.
+        for member in (family[1..].iter()).filter(|it| self.is_dependent(it, stream)) {
+            let redacted = record_at(member, offset).and_then(|copy| {
+                let is_copy = copy
+                    .as_ref()
+                    .is_some_and(|it| Some(sha256(it.frame())) == intent.record)
+                    || offset < lowest
+                        && self.life_of(stream, offset) == self.life_of(member, offset);
+                let redact = || redact_in(member, offset, copy.as_ref(), &mut Copies::default());
+                is_copy.then(redact).transpose()
+            });
+            match redacted {
+                Err(error) if error.log_kind() != Some(ErrorKind::Corrupt) => return Err(error),
+                _ => {}
+            }
+        }
+        self.delete_removed_relatives(family);
         Ok(stream
             .file
             .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)

@@ -63,10 +63,14 @@ impl ServedLog {
             )?,
             false => Box::new(super::loading::empty_log()?),
         };
-        let overlay = Overlay::new(stored, &tail)?;
+        let cut = writer.policy.unfinished_cut(&*stored)?;
+        let overlay = Overlay::new(stored, &tail, cut)?;
         let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
         // Records that readers have seen may be only in a failed engine, and so may records that they must not see.
-        if next < self.view.borrow().bounds.next || !is_current && writer.open.is_some() {
+        // A cut has synced the log first, and nothing is appended until it is finished.
+        let may_differ =
+            next < self.view.borrow().bounds.next || !is_current && writer.open.is_some();
+        if may_differ && (cut.is_none() || is_current) {
             return Ok(None);
         }
         if !is_current {
@@ -84,17 +88,18 @@ impl ServedLog {
     }
 }
 
-/// A read-only log, as it will be once its tail is stored in its last segment.
+/// A read-only log, as it will be once a cut is finished, and its tail is stored in its last segment.
 struct Overlay {
     stored: Box<dyn Engine>,
-    /// The first offset that `stored` lacks.
+    /// The first offset that `stored` lacks, or that is being cut.
     start: Offset,
     tail: Box<dyn Engine>,
 }
 
 impl Overlay {
-    fn new(stored: Box<dyn Engine>, tail: &Tail) -> Result<Self> {
-        let start = stored.next_offset()?;
+    fn new(stored: Box<dyn Engine>, tail: &Tail, cut: Option<Offset>) -> Result<Self> {
+        let next = stored.next_offset()?;
+        let start = cut.map_or(next, |it| it.min(next));
         let options = Options::new()
             .initial_offset(start)
             .record_bytes_max(1 << 30);
@@ -168,6 +173,7 @@ impl Engine for Overlay {
 
     fn segments(&self) -> Result<Vec<SegmentSummary>> {
         let mut segments = self.stored.segments()?;
+        segments.truncate(segments.partition_point(|it| it.base <= self.start));
         if let Some(last) = segments.last_mut() {
             last.next = self.next_offset()?;
             last.store_bytes += self
