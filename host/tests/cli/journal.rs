@@ -129,7 +129,7 @@ fn assert_writers_are_refused(engine: &str, site: &Site, streams: &[&str]) {
     }
 }
 
-fn mirror(from: &Path, to: &Path) -> Mirror {
+pub(crate) fn mirror(from: &Path, to: &Path) -> Mirror {
     let [from, to] = [from, to].map(|it| Home::directory(EngineKind::Native, it));
     Mirror::new(from, to, Options::new())
 }
@@ -628,12 +628,16 @@ fn no_copy_has_a_stream_that_only_the_journal_has_deleted(engine: &str) {
     let part = Log::open(site.file(".journal", "1"), Options::new()).unwrap();
     part.append(NewRecord::new("").key(&key)).unwrap();
     part.close().unwrap();
-    let assert_refused = |site: &Site, verb, code| {
-        let copy = site.beside(&format!("{verb}{code}"));
-        assert_eq!(site.run(verb, &[&site.dir, &copy]).0, code);
+    let assert_refused = |site: &Site, code| {
+        let copy = site.beside(&format!("snapshot{code}"));
+        assert_eq!(site.run("snapshot", &[&site.dir, &copy]).0, code);
         assert_ne!(site.run("verify", &[&copy]).0, 0);
+        let mut mirror = mirror(&site.dir, &site.beside(&format!("mirror{code}")));
+        mirror
+            .catch_up(&mut |_| ControlFlow::Continue(()))
+            .unwrap_err();
     };
-    assert_refused(&site, "snapshot", 5);
+    assert_refused(&site, 5);
 
     // This start cannot finish the deletion.
     fs::rename(&config, &kept).unwrap();
@@ -641,8 +645,7 @@ fn no_copy_has_a_stream_that_only_the_journal_has_deleted(engine: &str) {
     site.start();
     fs::remove_dir(&config).unwrap();
     fs::rename(&kept, &config).unwrap();
-    assert_refused(&site, "snapshot", 4);
-    assert_refused(&site, "mirror", 4);
+    assert_refused(&site, 4);
     site.kill_and_start();
     assert_eq!(site.get("gone").status(), 404);
 }

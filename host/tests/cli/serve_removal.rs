@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    ops::ControlFlow,
     path::{Path, PathBuf},
     process::Command,
     thread,
@@ -13,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::{program::on_both_engines, served::Site};
+use crate::{journal::mirror, program::on_both_engines, served::Site};
 
 on_both_engines!(
     expired_streams_do_not_use_up_the_inodes,
@@ -171,7 +172,7 @@ fn expired_streams_stay_expired_after_a_stop(engine: &str) {
     site.served().0.signal(Signal::TERM);
     assert_eq!(site.end(Signal::CONT), "");
     let [mirrored, copied] = ["mirrored", "copied"].map(|it| site.beside(it));
-    assert_eq!(site.run("mirror", &[&site.dir, &mirrored]).0, 0);
+    (mirror(&site.dir, &mirrored).catch_up(&mut |_| ControlFlow::Continue(()))).unwrap();
     fs::create_dir(&copied).unwrap();
     proglog_host::snapshot_streams(&site.dir, &copied).unwrap();
     let assert_expired = |site: &mut Site| {
