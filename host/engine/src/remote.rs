@@ -54,6 +54,7 @@ use crate::{
 pub struct RemoteLog {
     connection: Connection,
     durability: Durability,
+    is_json: bool,
 }
 
 /// The response of `GET /v1/info`.
@@ -68,6 +69,8 @@ struct Info {
     retained_from: Option<Offset>,
     location: Option<Location>,
     first_since: Option<Offset>,
+    #[serde(default)]
+    is_json: bool,
 }
 
 /// The response of `POST /v1/records`.
@@ -134,9 +137,11 @@ impl RemoteLog {
         let log = Self {
             connection: Connection::new(address, access)?,
             durability: options.durability,
+            is_json: false,
         };
-        let Err(error) = log.info("") else {
-            return Ok(log);
+        let error = match log.info("") {
+            Ok(Info { is_json, .. }) => return Ok(Self { is_json, ..log }),
+            Err(error) => error,
         };
         let is_missing = error.server_kind() == Some("not_found");
         if let Some(url) = doubtful.filter(|_| error.kind() == ErrorKind::NotFound) {
@@ -154,6 +159,12 @@ impl RemoteLog {
             log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
         }
         Ok(log)
+    }
+
+    /// Returns whether the log is a stream that takes only JSON. `false` if the server is too old to say.
+    #[doc(hidden)]
+    pub fn is_json(&self) -> bool {
+        self.is_json
     }
 
     fn info(&self, query: &str) -> Result<Info> {
@@ -240,10 +251,9 @@ impl Engine for RemoteLog {
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        let (connection, durability) = (self.connection.to_one_stream(), self.durability);
         let log = Self {
-            connection,
-            durability,
+            connection: self.connection.to_one_stream(),
+            ..*self
         };
         scan_batches(from, move |from, bytes_max| log.read_batch(from, bytes_max))
     }

@@ -32,7 +32,7 @@ pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
 #[doc(hidden)]
-pub use served::first_of_last;
+pub use served::{first_of_last, sound_records};
 pub use streams::{
     CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
 };

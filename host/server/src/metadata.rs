@@ -53,6 +53,12 @@ pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
     Ok(directories)
 }
 
+/// Returns whether a directory is that of a stream that takes only JSON. `false` if its settings cannot be read.
+#[doc(hidden)]
+pub fn is_json_stream(directory: &Path) -> bool {
+    Config::of_log(&home_at(directory)).is_ok_and(|it| it.is_some_and(|it| it.is_json()))
+}
+
 /// Runs `read` on one of the [`stream_directories`] of a server that may be running. Returns `None` if the server
 /// removes the stream before `read` is done: its error or its result may then be due to that.
 ///

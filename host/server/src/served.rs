@@ -38,6 +38,7 @@ use tokio::{
 };
 
 pub use self::last::first_of_last;
+pub use self::read::sound_records;
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     joined::Need,
@@ -46,7 +47,7 @@ pub(crate) use self::{
     open_logs::descriptor_for_connection,
     policy::{Change, Policy, Summary},
     queue::{Queue, Worker, submit},
-    read::{Read, Scope, Start, sound_records, sound_records_while},
+    read::{Read, Scope, Start, sound_records_while},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
     redacted::{OffsetRange, Redacted},
     resting::Resting,

@@ -1,7 +1,5 @@
 //! Reads the input of `proglog append` and `proglog import`, and splits it into records.
 
-pub(crate) mod coded;
-
 use std::{
     fs::File,
     io::{self, IsTerminal, Read, Seek, SeekFrom},
@@ -12,9 +10,10 @@ use std::{
     time::Duration,
 };
 
+use proglog_follow::{Coding, recognize};
+
 use crate::cli::{
     failure::Failure,
-    input::coded::{Coding, recognize},
     output::{note, progress::Progress},
     signals::Stopped,
 };

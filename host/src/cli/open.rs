@@ -261,25 +261,6 @@ pub(crate) fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
     Ok(FsBackend::open_read_only(directory)?.file_access(FileAccess::Calls))
 }
 
-/// A device number and an inode number.
-pub(crate) type Identity = (u64, u64);
-
-/// Returns the identity of a file or directory, used to detect that it was replaced.
-#[cfg(unix)]
-pub(crate) fn identity(found: &fs::Metadata) -> Identity {
-    use std::os::unix::fs::MetadataExt;
-    (found.dev(), found.ino())
-}
-
-#[cfg(not(unix))]
-pub(crate) fn identity(found: &fs::Metadata) -> Identity {
-    let created = found.created().ok();
-    let since = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    since.map_or((0, 0), |since| {
-        (since.as_secs(), since.subsec_nanos().into())
-    })
-}
-
 /// Remembers a directory's state before a log is opened in it, so that a failed command can remove the empty log that
 /// it created.
 pub(crate) struct Rollback {

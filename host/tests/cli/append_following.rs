@@ -1,5 +1,5 @@
 //! `append --follow` and `--resume` in trouble: retention, moves, replacements, other programs' files, lines that fit
-//! into no record, and very many files. `verbs/append/following/model.rs` combines these at random.
+//! into no record, and very many files. `host/follow/src/model.rs` combines these at random.
 
 use std::{
     fs,

@@ -41,6 +41,9 @@ struct InfoJson {
     location: Option<Location>,
     #[serde(skip_serializing_if = "Option::is_none")]
     first_since: Option<Offset>,
+    /// Whether the log is a stream that takes only JSON.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_json: bool,
 }
 
 #[derive(Serialize)]
@@ -66,8 +69,8 @@ impl ReaderJson {
 }
 
 pub(super) async fn info(call: Call) -> Outcome<Response> {
-    let ((log, _), mut query) = (call.log()?, call.query()?);
-    let owner = call.owner();
+    let ((log, stream), mut query) = (call.log()?, call.query()?);
+    let (owner, is_json) = (call.owner(), stream.is_some_and(|it| it.is_json));
     let locate = query.number("locate")?.map(Offset);
     let producer = query
         .take("producer")
@@ -102,6 +105,7 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
                     })
                     .collect(),
                 readers_error,
+                is_json,
                 producer_id: (producer.as_ref())
                     .filter(|_| matches!(owner, Owner::User(_)))
                     .map(|id| BASE64_STANDARD.encode(id)),

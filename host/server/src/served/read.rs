@@ -387,7 +387,7 @@ fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
 
 /// Calls `visit` for each undamaged record in a range of offsets. Returns the error of the first damaged record, if
 /// any.
-pub(crate) fn sound_records(
+pub fn sound_records(
     engine: &dyn Engine,
     offsets: Range<Offset>,
     visit: impl FnMut(&Record),

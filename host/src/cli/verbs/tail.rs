@@ -4,11 +4,12 @@ use std::{fs, io, path::PathBuf, process::ExitCode, thread, time::Duration};
 
 use clap::Args;
 use proglog::{Next, Offset, Record};
+use proglog_follow::{Identity, identity};
 use proglog_host::{Engine, ErrorKind};
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::{Identity, engine::EngineArgs, identity, open_without_waiting, removed, while_in_place},
+    open::{engine::EngineArgs, open_without_waiting, removed, while_in_place},
     options::{parse_number, parse_offset, parse_time, url_in},
     output::{
         note,

@@ -15,9 +15,6 @@ use crate::cli::{
     text::{count, preview},
 };
 
-/// Limits of a batch. Each batch is appended as a whole or not at all.
-pub(super) const BATCH_BYTES_MAX: u64 = 1 << 20;
-pub(super) const BATCH_RECORDS_MAX: u64 = 8192;
 /// How many characters of a line or value an error message shows.
 const SHOWN_CHARS: usize = 60;
 
@@ -191,9 +188,7 @@ impl<'a> Appender<'a> {
     /// Appends the batch if it is full. If the newest record makes the batch too large, first appends the earlier
     /// records. Called after each complete record.
     fn append_if_full(&mut self) -> Result<(), Failure> {
-        let sizes = &self.append.storage.sizes;
-        let bytes_max = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
-        let records_max = BATCH_RECORDS_MAX.min(sizes.batch_records_max());
+        let (bytes_max, records_max) = self.append.batch_max();
         if self.batch_bytes() > bytes_max {
             self.append_first(self.records.len().saturating_sub(1))?;
         }

@@ -18,6 +18,9 @@ use crate::cli::{
     text::count,
 };
 
+/// Limits of a batch. Each batch is appended as a whole or not at all.
+const BATCH_BYTES_MAX: u64 = 1 << 20;
+const BATCH_RECORDS_MAX: u64 = 8192;
 /// An upper bound on the size of a frame, excluding its value, key and headers.
 const FRAME_OVERHEAD_BYTES: u64 = 48;
 
@@ -134,6 +137,13 @@ pub(crate) struct Append {
 impl Append {
     pub(super) fn delimiter(&self) -> u8 {
         if self.null { 0 } else { b'\n' }
+    }
+
+    /// Returns the most bytes and the most records in a batch.
+    pub(super) fn batch_max(&self) -> (u64, u64) {
+        let sizes = self.storage.sizes;
+        let bytes = BATCH_BYTES_MAX.min(sizes.segment_bytes_max);
+        (bytes, BATCH_RECORDS_MAX.min(sizes.batch_records_max()))
     }
 
     /// Returns the record for a line. `before` is the number of lines before it in the input.

@@ -1,56 +1,23 @@
-//! `proglog append --follow` and `--resume`: appends each line of growing files once.
-//!
-//! A followed path is a sequence of *parts*, one for each rotation. Its records have a producer whose sequence is the
-//! number of the part and the position in it. The last record of a batch has a [`mark::Mark`], which finds the part again
-//! under any name. [`proglog_host::positions`] keeps both beyond retention.
+//! `proglog append --follow` and `--resume`: opens the log for [`proglog_follow`], again after a failure.
 
-mod destination;
-mod family;
-mod followed_file;
-mod follower;
-mod former;
-mod last_lines;
-mod lines;
-mod listing;
-mod mark;
-#[cfg(all(test, unix))]
-mod model;
-mod name;
-mod notes;
-mod order;
-mod part;
-mod paths;
-mod pattern;
-mod stored;
-mod watcher;
+use std::{mem, ops::Range, process::ExitCode, time::Duration};
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use proglog::Offset;
+use proglog_follow::{Caller, Destination, Session, Settings};
+use proglog_host::{ErrorKind, Mode};
 
-#[cfg(all(test, unix))]
-use self::model::is_planted;
-use self::{destination::Destination, follower::Follower, watcher::Watcher};
 use super::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
-    open::{Rollback, note_if_new},
+    offsets::Appended,
+    open::{Rollback, note_if_new, open_in_home, open_to_write},
+    options::url_in,
     output::note,
     signals::Stopped,
 };
 
 /// How long to wait before trying again after a failure of the log.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// How long lines gather after a wake-up, so that a busy writer does not cause a sync for each.
-const GATHER: Duration = Duration::from_millis(20);
-/// How soon changed positions are stored, unless that would take more than a share of the time.
-const STORE_AFTER: Duration = Duration::from_secs(2);
-const STORE_SHARE: u32 = 50;
-/// How often files are searched where directories cannot be watched, and otherwise: a mount causes no event.
-const SEARCH_UNWATCHED: Duration = Duration::from_millis(500);
-const SEARCH_WATCHED: Duration = Duration::from_secs(300);
-const SEARCH_SHARE: u32 = 5;
 
 /// Appends the files' lines. Stops at the end of the files or, with `--follow`, when a signal arrives.
 pub(super) fn run(append: &Append) -> Done {
@@ -59,38 +26,57 @@ pub(super) fn run(append: &Append) -> Done {
             "--follow and --resume need files; omit these options to read standard input",
         ));
     }
-    let rollback = Rollback::before(&append.dir);
-    let follower = Follower::new(append, descriptors())?;
-    let watcher =
-        Watcher::new().map_err(|it| Failure::new("io", format!("could not watch files: {it}")));
-    let (watcher, waker) = watcher?;
-    let mut session = Session {
+    let (rollback, settings) = (Rollback::before(&append.dir), settings(append)?);
+    let (mut session, waker) = Session::new(&settings).map_err(Failure::of_options)?;
+    let mut run = Run {
         append,
-        follower,
-        watcher,
         stopped: Stopped::listen(move || drop(waker))?,
-        has_begun: append.engine.is_remote(&append.dir),
+        appended: Appended::default(),
+        has_begun: settings.is_remote,
         is_failing: false,
     };
     let done = loop {
-        match session.run() {
-            Err(failure) if append.follow && session.has_begun && is_transient(&failure) => {
-                if !std::mem::replace(&mut session.is_failing, true) {
+        match run.open().and_then(|to| session.run(to, &mut run)) {
+            Err(failure) if append.follow && run.has_begun && is_transient(&failure) => {
+                if !mem::replace(&mut run.is_failing, true) {
                     note(&format!("{}; trying again until it works", failure.message));
                 }
-                session.watcher.sleep(RETRY_AFTER);
-                if session.stopped.exit().is_some() {
+                session.sleep(RETRY_AFTER);
+                if run.is_stopped() {
                     break Err(failure);
                 }
             }
-            done => break done.and(session.follower.failure.take().map_or(Ok(()), Err)),
+            done => break done,
         }
     };
+    let done = done.and(match session.failure() {
+        Some(error) if error.kind() == ErrorKind::Io => {
+            Err(Failure::new("unreadable", error.to_string()))
+        }
+        other => other.map_or(Ok(()), |error| Err(error.clone().into())),
+    });
     if done.is_err() {
         rollback.restore();
     }
-    append.print_summary(session.follower.appended, done.is_ok())?;
+    append.print_summary(run.appended, done.is_ok())?;
     done.map(|()| ExitCode::SUCCESS)
+}
+
+fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
+    Ok(Settings {
+        files: &append.files,
+        is_following: append.follow,
+        origin: append.origin.as_deref(),
+        is_remote: append.engine.is_remote(&append.dir),
+        initial_offset: append.storage.initial_offset,
+        descriptors: descriptors(),
+        record: append.new_record(&[], 0)?,
+        path_header: append.path_header.as_deref(),
+        delimiter: append.delimiter(),
+        overhead_bytes: append.overhead_bytes(),
+        record_bytes_max: append.storage.sizes.record_bytes_max,
+        batch_max: append.batch_max(),
+    })
 }
 
 /// Returns whether a retry may succeed: the disk or the server failed, or another writer holds the log's lock.
@@ -102,7 +88,7 @@ fn is_transient(failure: &Failure) -> bool {
         )
 }
 
-/// Returns how many files may stay open. An open file can be read to its end after it is deleted.
+/// Returns how many followed files may stay open.
 fn descriptors() -> usize {
     #[cfg(unix)]
     let limit = {
@@ -116,18 +102,11 @@ fn descriptors() -> usize {
     usize::try_from(files).unwrap_or(usize::MAX).min(16_384)
 }
 
-/// The seeded test plants bugs to show that it finds them.
-#[cfg(not(all(test, unix)))]
-const fn is_planted(_: &str) -> bool {
-    false
-}
-
-/// The state that is kept across retries. Each attempt reopens the log.
-struct Session<'a> {
+/// The state that is kept across retries.
+struct Run<'a> {
     append: &'a Append,
-    follower: Follower<'a>,
-    watcher: Watcher,
     stopped: Stopped,
+    appended: Appended,
     /// Whether to retry failures. True once the log was opened, and always for a remote log, whose server may start
     /// later.
     has_begun: bool,
@@ -135,88 +114,43 @@ struct Session<'a> {
     is_failing: bool,
 }
 
-impl Session<'_> {
-    fn run(&mut self) -> Result<(), Failure> {
-        let to = Destination::open(self.append)?;
+impl Run<'_> {
+    fn open(&mut self) -> Result<Destination, Failure> {
+        let Append { engine, dir, .. } = self.append;
+        let options = self.append.storage.options();
+        let (log, home) = match url_in(dir) {
+            Some(_) => (open_to_write(engine, dir, options)?, None),
+            None => open_in_home(engine, dir, |it| it.open(Mode::Write, options))
+                .map(|(log, home)| (log, Some(home)))?,
+        };
         self.has_begun = true;
         if self.append.follow && !self.is_failing {
-            note_if_new(&*to.log, &self.append.dir);
+            note_if_new(&*log, dir);
         }
-        let done = self.follower.load(&to).and_then(|()| self.append_all(&to));
-        self.print_notes();
-        let stored = done.and_then(|()| self.follower.store(&to, Some(false)));
-        let closed = to.log.close().map_err(Failure::from);
-        stored.and(closed)
+        Ok(Destination { log, home })
+    }
+}
+
+impl Caller for Run<'_> {
+    type Error = Failure;
+
+    fn note(&self, text: &str) {
+        note(&text.replace("record_bytes_max", "--record-bytes-max"));
     }
 
-    fn print_notes(&mut self) {
-        self.follower.notes.drain(..).for_each(|it| note(&it));
-    }
-
-    fn append_all(&mut self, to: &Destination) -> Result<(), Failure> {
-        let is_following = self.append.follow;
-        // When the next search for files is due, and the earliest time for it.
-        let (mut search, mut search_earliest) = (Some(Instant::now()), Instant::now());
-        let (mut store, mut store_after, mut is_first) = (None, STORE_AFTER, true);
-        while self.stopped.exit().is_none() {
-            let now = Instant::now();
-            if search.is_some_and(|it| it <= now) {
-                let trail = self.follower.discover(to, std::mem::take(&mut is_first))?;
-                let is_watched =
-                    is_following && self.watcher.watch_only(trail, &self.follower.watched());
-                search_earliest = Instant::now() + now.elapsed() * SEARCH_SHARE;
-                let after = if is_watched {
-                    SEARCH_WATCHED
-                } else {
-                    SEARCH_UNWATCHED
-                };
-                search = is_following.then(|| search_earliest.max(now + after));
-            }
-            self.append_round(to)?;
-            let now = Instant::now();
-            if store.is_some_and(|it| it <= now) {
-                self.follower.store(to, None)?;
-                (store, store_after) = (None, STORE_AFTER.max(now.elapsed() * STORE_SHARE));
-            }
-            store = store.or(self
-                .follower
-                .has_unstored_positions()
-                .then(|| now + store_after));
-            if self.follower.has_missing {
-                search = Some(search_earliest);
-            }
-            let due = self.follower.due().into_iter().chain(search).min();
-            let Some(due) = due else { return Ok(()) };
-            let time = due
-                .min(store.unwrap_or(due))
-                .saturating_duration_since(Instant::now());
-            if !time.is_zero() {
-                self.follower.context.listings = Default::default();
-                self.watcher.sleep(time.min(GATHER));
-            }
-            let events = self.watcher.wait(time.saturating_sub(GATHER));
-            self.follower.wake(&events);
-            if events.has_moves {
-                search = Some(search_earliest);
-            }
+    fn acknowledge(&mut self, batches: &[Range<Offset>], is_whole: bool) -> Result<(), Failure> {
+        batches.iter().for_each(|it| self.appended.add(it));
+        for offsets in batches {
+            self.append
+                .print_ack(Offset(offsets.end.0.saturating_sub(1)))?;
+        }
+        if is_whole && mem::take(&mut self.is_failing) {
+            note("appending again");
         }
         Ok(())
     }
 
-    fn append_round(&mut self, to: &Destination) -> Result<(), Failure> {
-        let watcher = Some(&mut self.watcher).filter(|_| self.append.follow);
-        let mut round = self.follower.read(to, watcher)?;
-        self.print_notes();
-        self.follower.open(to, &mut round)?;
-        let (outcomes, mut acknowledged) = (self.follower.send(to, &round), Vec::new());
-        let committed = self.follower.commit(to, round, outcomes, &mut acknowledged);
-        self.print_notes();
-        acknowledged
-            .into_iter()
-            .try_for_each(|it| self.append.print_ack(it))?;
-        if committed.is_ok() && std::mem::take(&mut self.is_failing) {
-            note("appending again");
-        }
-        committed
+    fn is_stopped(&self) -> bool {
+        self.stopped.exit().is_some()
     }
 }

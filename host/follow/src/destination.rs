@@ -1,0 +1,210 @@
+//! The log that followed files go to, and its stored positions.
+
+use std::{
+    ops::Range,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread,
+};
+
+use proglog::{AppendOptions, Durability, Header, Offset};
+use proglog_engine::{Engine, Error, ErrorKind, Result};
+use proglog_server::{
+    Home,
+    positions::{self, MARK_HEADER, Request, Response},
+};
+use serde_json::json;
+
+use crate::{
+    followed_file::{Batch, FollowedFile},
+    mark,
+    part::now_ns,
+    paths::path_text,
+    settings::Settings,
+};
+
+/// The header of each piece of a long line.
+const PIECE_HEADER: &str = "line-piece";
+/// From so many batches on, several threads send them to a server, where they share syncs. Fewer keep their order.
+const CONCURRENT_BATCHES_MIN: usize = 16;
+const THREADS: usize = 8;
+/// The most positions in one request.
+const POSITIONS_MAX: usize = 4096;
+
+/// The log that the lines go to.
+pub struct Destination {
+    /// The log, open for writing.
+    pub log: Box<dyn Engine>,
+    /// Where its positions are stored. `None` for a log on a server.
+    pub home: Option<Home>,
+}
+
+/// A batch's offsets or error. `None` if it was not sent.
+pub(crate) type Outcome = Option<Result<Range<Offset>>>;
+
+impl Destination {
+    /// Stores positions, and gets others: see [`positions::exchange`].
+    pub(crate) fn exchange(&self, request: Request) -> Result<Response> {
+        let (log, now_ms) = (&*self.log, now_ns() / 1_000_000);
+        if self.home.is_some() {
+            return positions::exchange(log, self.home.as_ref(), request, now_ms);
+        }
+        let (mut rest, mut files_max, mut ahead) = (&request.files[..], POSITIONS_MAX, Vec::new());
+        loop {
+            let (files, later) = rest.split_at(rest.len().min(files_max));
+            let origins = if later.is_empty() {
+                &request.origins[..]
+            } else {
+                &[]
+            };
+            let sent =
+                json!({ "files": files, "origins": origins, "is_loading": request.is_loading });
+            let answer = match log.exchange_positions(&sent) {
+                Err(error) if error.kind() == ErrorKind::TooLarge && files.len() > 1 => {
+                    files_max = files.len() / 2;
+                    continue;
+                }
+                answer => answer?,
+            };
+            let mut response: Response = match answer {
+                Some(answer) => serde_json::from_value(answer).map_err(|error| {
+                    Error::new(
+                        ErrorKind::Io,
+                        format!("the server's positions are invalid: {error}"),
+                    )
+                })?,
+                // An older server stores no positions, so only its records have them.
+                None if request.is_loading => {
+                    return positions::exchange(log, None, request, now_ms);
+                }
+                None => return Ok(Response::default()),
+            };
+            response.files.append(&mut ahead);
+            if later.is_empty() {
+                return Ok(response);
+            }
+            (rest, ahead) = (later, response.files);
+        }
+    }
+
+    /// Appends batches of different files, each as durable as the options ask.
+    pub(crate) fn append_all(
+        &self,
+        settings: &Settings<'_>,
+        batches: &[(&FollowedFile, &Batch)],
+    ) -> Vec<Outcome> {
+        let (log, generation) = (&*self.log, self.log.generation());
+        let shares_sync =
+            !settings.is_remote && batches.len() > 1 && log.durability() == Durability::Synced;
+        let options = match shares_sync {
+            true => Durability::Buffered.into(),
+            false => AppendOptions::new(),
+        };
+        let next = AtomicUsize::new(0);
+        let work = || {
+            let mut done = Vec::new();
+            while let at = next.fetch_add(1, Relaxed)
+                && let Some(&(file, batch)) = batches.get(at)
+            {
+                let outcome = append_one(log, settings, file, batch, options);
+                // A full stream may still have room for a smaller batch.
+                let is_full = |it: &Error| it.status() == Some(507) && it.is_refusal();
+                if outcome
+                    .as_ref()
+                    .is_err_and(|it| !is_of_file(it) && !is_full(it))
+                {
+                    next.store(batches.len(), Relaxed);
+                }
+                done.push((at, outcome));
+            }
+            done
+        };
+        let done = match settings.is_remote && batches.len() >= CONCURRENT_BATCHES_MIN {
+            false => work(),
+            true => thread::scope(|scope| {
+                // If a thread cannot be started, the others do its work.
+                let start = |_| thread::Builder::new().spawn_scoped(scope, work).ok();
+                let threads: Vec<_> = (1..THREADS).filter_map(start).collect();
+                let mut done = work();
+                for thread in threads {
+                    done.extend(
+                        thread
+                            .join()
+                            .unwrap_or_else(|it| std::panic::resume_unwind(it)),
+                    );
+                }
+                done
+            }),
+        };
+        let synced = match shares_sync {
+            true => log
+                .sync()
+                .and_then(|()| match log.generation() == generation {
+                    true => Ok(()),
+                    false => Err(Error::new(
+                        ErrorKind::Poisoned,
+                        "the log failed and was opened again",
+                    )),
+                }),
+            false => Ok(()),
+        };
+        let mut outcomes = vec![None; batches.len()];
+        for (at, outcome) in done {
+            outcomes[at] = Some(outcome.and_then(|offsets| synced.clone().map(|()| offsets)));
+        }
+        outcomes
+    }
+}
+
+/// Returns whether an error concerns only the batch that got it.
+pub(crate) fn is_of_file(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::TooLarge | ErrorKind::SequenceConflict
+    )
+}
+
+/// Returns an upper bound on the size of the headers that only some records have, in bytes.
+pub(crate) fn marks_bytes() -> usize {
+    MARK_HEADER.len() + mark::TEXT_BYTES + PIECE_HEADER.len() + "middle".len() + 24
+}
+
+fn append_one(
+    log: &dyn Engine,
+    settings: &Settings<'_>,
+    file: &FollowedFile,
+    batch: &Batch,
+    options: AppendOptions,
+) -> Result<Range<Offset>> {
+    let lines = &batch.lines.records;
+    let mut common = settings.record.headers.to_vec();
+    common.extend(
+        settings
+            .path_header
+            .iter()
+            .map(|name| Header::new(*name, path_text(&file.path))),
+    );
+    // Only the first line can be a piece.
+    let [first, last] = [0, lines.len() - 1].map(|at| {
+        let mut headers = common.clone();
+        headers.extend(
+            lines[at]
+                .piece
+                .map(|piece| Header::new(PIECE_HEADER, piece)),
+        );
+        headers.extend(
+            (at + 1 == lines.len()).then(|| Header::new(MARK_HEADER, batch.mark.to_text())),
+        );
+        headers
+    });
+    let records = lines.iter().enumerate().map(|(at, line)| {
+        let headers = match at {
+            0 => &first,
+            _ if at + 1 == lines.len() => &last,
+            _ => &common,
+        };
+        let mut record = settings.record.headers(headers);
+        record.value = batch.lines.value(line);
+        record.producer(&file.id, batch.sequence(line.end))
+    });
+    log.append_batch_with(&records.collect::<Vec<_>>(), options)
+}

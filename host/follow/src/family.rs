@@ -1,0 +1,517 @@
+//! The files that may be parts of a followed file. Finds the part that a mark belongs to, and the part after it.
+//!
+//! The marked part is found by its content. The name that it has now reveals the naming scheme, and files of that
+//! scheme are the later parts. A file of another scheme needs a typical name, and must have been created since the
+//! marked part was current.
+
+use std::{
+    collections::HashSet,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    listing::Listings,
+    mark::{Mark, WINDOW_BYTES, hash},
+    name::{self, Rotation, Style},
+    order::{self, is_in_series},
+    part::{OpenPart, Part},
+};
+
+/// The candidates for the parts of one file, at one moment.
+pub(crate) struct Family {
+    pub(crate) current: Option<Part>,
+    /// The others, sorted by path. Only the marked file may have an unrelated name.
+    pub(crate) parts: Vec<Part>,
+    /// The directories of the file, of its link's target, and of its former target.
+    directories: Vec<PathBuf>,
+    /// The subdirectories that have a file of the same name.
+    directories_of_others: Vec<PathBuf>,
+    pub(crate) is_deep: bool,
+    mark: Mark,
+    delimiter: u8,
+}
+
+/// Where to look for a family.
+pub(crate) struct Search<'a> {
+    pub(crate) path: &'a Path,
+    /// Where the path led when it was last read.
+    pub(crate) former: Option<&'a Path>,
+    pub(crate) mark: Mark,
+    pub(crate) delimiter: u8,
+    /// Files that are followed themselves.
+    pub(crate) followed: &'a HashSet<PathBuf>,
+    /// Whether to include subdirectories, as for logrotate's `olddir`.
+    pub(crate) is_deep: bool,
+}
+
+/// The part that has the marked content.
+pub(crate) struct Found {
+    pub(crate) part: OpenPart,
+    /// Whether the evidence also fits another part.
+    pub(crate) is_guess: bool,
+}
+
+impl Family {
+    pub(crate) fn list(search: &Search<'_>, listings: &mut Listings) -> io::Result<Self> {
+        let current = Part::at(search.path)?;
+        let own = in_real_directory(search.path);
+        let target = fs::read_link(&own)
+            .and_then(|_| fs::canonicalize(&own))
+            .ok();
+        let mut homes = vec![&*own];
+        for other in target.as_deref().into_iter().chain(search.former) {
+            if !homes.contains(&other) {
+                homes.push(other);
+            }
+        }
+        let (mut parts, mut directories_of_others) = (Vec::new(), Vec::new());
+        // A file may be renamed or removed meanwhile, or be a directory.
+        let mut add = |path: PathBuf, rotation| {
+            let found = Part::at(&path).ok().flatten();
+            let is_other = search.followed.contains(&path) && search.former != Some(&path);
+            let found = found.filter(|it| search.mark.is_of(it) || !is_other);
+            parts.extend(found.map(|part| Part { rotation, ..part }));
+        };
+        let is_current_marked = current.as_ref().is_some_and(|it| search.mark.is_of(it));
+        for &home in &homes {
+            let (Some(directory), Some(name)) = (home.parent(), home.file_name()) else {
+                continue;
+            };
+            let (name, has_siblings) = (name.to_string_lossy(), Some(home) == target.as_deref());
+            let stem = name.rsplit_once('.').map_or(&*name, |it| it.0);
+            let mut ends =
+                stem.split(|c: char| c == '\u{fffd}' || has_siblings && c.is_ascii_digit());
+            let prefix = ends.next().unwrap_or_default();
+            let mut directories = vec![directory.to_owned()];
+            if search.is_deep {
+                let listing = listings.of(directory).unwrap_or_default();
+                let below = listing.0.iter().filter(|it| it.is_directory);
+                directories.extend(below.map(|it| directory.join(&it.name)));
+            }
+            for (at, directory) in directories.iter().enumerate() {
+                let listing = match listings.of(directory) {
+                    Err(_) if at > 0 => continue,
+                    listing => listing?,
+                };
+                for entry in listing.starting_with(prefix) {
+                    let other = entry.name.to_string_lossy();
+                    directories_of_others
+                        .extend((at > 0 && other == name).then(|| directory.clone()));
+                    let sibling = || Rotation::beside(&other, &name).filter(|_| has_siblings);
+                    if let Some(rotation) = Rotation::of(&other, &name).or_else(sibling) {
+                        add(directory.join(&entry.name), Some(rotation));
+                    }
+                }
+                if Some(home) == search.former && at == 0 {
+                    add(home.to_owned(), Some(Rotation::FORMER));
+                }
+                let entries = listing.0.iter().filter(|_| !is_current_marked);
+                for entry in entries.filter(|it| it.inode == search.mark.inode() && it.inode != 0) {
+                    add(directory.join(&entry.name), None);
+                }
+            }
+        }
+        parts.retain(|it| {
+            current
+                .as_ref()
+                .is_none_or(|current| !current.is_same_file(it))
+        });
+        // A part exists twice while it is being compressed. Keep the uncompressed one.
+        let plain = |it: &Part| {
+            it.path
+                .with_file_name(name::without_compression(&it.name()))
+        };
+        parts.sort_by_cached_key(|it| (plain(it), it.is_compressed(), it.rotation.is_none()));
+        parts.dedup_by(|next, part| plain(next) == plain(part));
+        Ok(Self {
+            current,
+            parts,
+            directories: homes
+                .iter()
+                .filter_map(|it| Some(it.parent()?.to_owned()))
+                .collect(),
+            directories_of_others,
+            is_deep: search.is_deep,
+            mark: search.mark,
+            delimiter: search.delimiter,
+        })
+    }
+
+    /// Returns whether no file was added, removed or renamed between two listings.
+    pub(crate) fn has_files_of(&self, other: &Self) -> bool {
+        let [one, two] = [self, other].map(|it| {
+            let parts = it.current.iter().chain(&it.parts);
+            parts.map(|part| (&part.path, part.identity, part.created_ns))
+        });
+        one.eq(two)
+    }
+
+    fn open_if_marked(&self, part: &Part) -> io::Result<Option<OpenPart>> {
+        // Compare the start first, which needs little decompression.
+        if part.is_compressed() && !self.mark.has_head(&part.head(WINDOW_BYTES)?) {
+            return Ok(None);
+        }
+        let part = match part.open() {
+            // Without a reason to believe that it is a part, an unreadable file is none.
+            Err(error) if error.kind() != io::ErrorKind::Interrupted && self.is_stranger(part) => {
+                return Ok(None);
+            }
+            opened => opened?,
+        };
+        Ok(self.mark.window_in(&part, self.delimiter)?.map(|_| part))
+    }
+
+    fn is_stranger(&self, part: &Part) -> bool {
+        part.rotation.is_some() && !part.is_compressed() && !self.mark.is_of(part)
+    }
+
+    /// Finds the part with the marked content.
+    pub(crate) fn find(&self) -> io::Result<Option<Found>> {
+        let sure = |part| Found {
+            part,
+            is_guess: false,
+        };
+        let renamed = self.parts.iter().find(|it| self.mark.is_of(it));
+        let renamed = renamed.map_or(Ok(None), |it| self.open_if_marked(it))?;
+        if self.mark.position == 0 {
+            return Ok(renamed.map(sure));
+        }
+        let current = self.current.as_ref();
+        let current = current.map_or(Ok(None), |it| self.open_if_marked(it))?;
+        if let Some(current) = current.as_ref().filter(|it| self.mark.is_of(&it.part))
+            && let Some(copy) = self.find_copy_before_truncation(current, &mut None)?
+        {
+            return Ok(Some(sure(copy)));
+        }
+        if current.as_ref().is_some_and(|it| self.mark.is_of(&it.part)) {
+            return Ok(current.map(sure));
+        }
+        let found = match renamed {
+            Some(renamed) if renamed.part.rotation.is_some() => Some(sure(renamed)),
+            // An editor's backup has the inode, and its replacement may have been rotated since.
+            Some(renamed) => match self.find_copy(current.is_some())? {
+                Some(copy) if copy.part.begins_with(&renamed)? => Some(copy),
+                _ => Some(sure(renamed)),
+            },
+            None => self.find_copy(current.is_some())?,
+        };
+        Ok(match (found, current) {
+            (Some(found), Some(current)) if self.is_backup(&found.part, &current)? => {
+                Some(sure(current))
+            }
+            (found, current) => found.or(current.map(sure)),
+        })
+    }
+
+    /// Returns the files that may have been copied from the current one since the mark.
+    fn later_copies(&self) -> impl Iterator<Item = &Part> {
+        self.parts.iter().filter(|it| {
+            it.rotation.as_ref().is_some_and(Rotation::is_likely)
+                && self.is_near(it, None)
+                && it.is_created_since(self.mark.current_ns + 1)
+                && it.modified_ns > self.mark.modified_ns
+        })
+    }
+
+    /// Returns the files with the marked content that may be the marked part, or an earlier one that was compressed
+    /// late. They are not read.
+    pub(crate) fn undated_copies(&self) -> io::Result<Vec<PathBuf>> {
+        let mut found = Vec::new();
+        let is_open = !self.mark.is_short() && !self.mark.is_in_first_part();
+        for copy in self
+            .later_copies()
+            .filter(|it| is_open && !it.has_time_of_lines())
+        {
+            found.extend(self.open_if_marked(copy)?.map(|it| it.part.path));
+        }
+        Ok(found)
+    }
+
+    /// Returns the copy with the marked content if the current file was copied, truncated, and then got the same first
+    /// lines again. Sets `doubtful` to a copy whose lines are all in the current file, which may not have been truncated.
+    pub(crate) fn find_copy_before_truncation(
+        &self,
+        current: &OpenPart,
+        doubtful: &mut Option<Part>,
+    ) -> io::Result<Option<OpenPart>> {
+        let mut copies: Vec<_> = self.later_copies().collect();
+        if !self.drop_earlier(&mut copies)? {
+            copies.retain(|it| it.has_time_of_lines() || self.mark.is_in_first_part());
+        }
+        while let Some(copy) = order::take_earliest(&mut copies, &self.parts) {
+            if let Some(copy) = self.open_if_marked(copy)? {
+                // The copy may be newer than what is known of the current file.
+                let current = current.part.open().and_then(OpenPart::refreshed)?;
+                if !current.begins_with(&copy)? {
+                    return Ok(Some(copy));
+                }
+                *doubtful = Some(copy.part);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Finds a copy of the marked part, compressed or not. `is_in_current` says whether the current file has the marked
+    /// content too.
+    fn find_copy(&self, is_in_current: bool) -> io::Result<Option<Found>> {
+        let mark = &self.mark;
+        let may_be_copy = |part: &&Part| {
+            let Some(rotation) = part.rotation.as_ref().filter(|it| !it.is_too_high()) else {
+                return false;
+            };
+            // A few equal lines prove little: another program may have written them.
+            let is_named = !is_in_current
+                || self.is_expected(rotation)
+                || part.is_compressed()
+                || rotation.style == Style::Sibling;
+            // An earlier part may have the same long beginning as the current file.
+            let is_earlier =
+                is_in_current && !mark.is_short() && part.modified_ns < mark.modified_ns;
+            name::is_readable(&part.name())
+                && !is_earlier
+                && (!mark.is_short() || is_named && part.is_created_since(mark.current_ns))
+        };
+        let mut copies = Vec::new();
+        for part in self.parts.iter().filter(may_be_copy) {
+            if mark.has_head(&part.head(WINDOW_BYTES)?) {
+                copies.push(part);
+            }
+        }
+        self.drop_earlier(&mut copies)?;
+        // Prefer the files that can have the marked lines by their times, and among them those with a likely name.
+        let rank = |it: &Part| {
+            let is_likely = it.rotation.as_ref().is_some_and(|it| self.is_expected(it));
+            (it.modified_ns < mark.modified_ns, !is_likely)
+        };
+        while let Some(best) = copies.iter().map(|it| rank(it)).min() {
+            let mut equals: Vec<_> = copies.extract_if(.., |it| rank(it) == best).collect();
+            while let Some(copy) = order::take_earliest(&mut equals, &self.parts) {
+                if let Some(part) = self.open_if_marked(copy)? {
+                    let is_proven = !best.0 && copy.has_time_of_lines();
+                    let is_guess = mark.is_short() && !equals.is_empty() && !is_proven;
+                    return Ok(Some(Found { part, is_guess }));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Drops the parts that precede the marked one, which may begin with the same lines and have been compressed late.
+    /// Returns `false` unless exactly one file begins like the previous part.
+    fn drop_earlier(&self, copies: &mut Vec<&Part>) -> io::Result<bool> {
+        if !self.mark.is_short() || copies.is_empty() {
+            return Ok(false);
+        }
+        let mut found = Vec::new();
+        for part in self.parts.iter().filter(|it| it.rotation.is_some()) {
+            if self.mark.has_previous_head(&part.head(WINDOW_BYTES)?) {
+                found.push(part);
+            }
+        }
+        let [previous] = found[..] else {
+            return Ok(false);
+        };
+        if !self.mark.has_distinct_previous() {
+            return Ok(false);
+        }
+        copies.retain(|it| !it.is_same_file(previous) && order::follows(it, previous, &self.parts));
+        Ok(true)
+    }
+
+    fn is_expected(&self, rotation: &Rotation) -> bool {
+        rotation.is_likely() || self.is_of_known_scheme(rotation)
+    }
+
+    fn is_of_known_scheme(&self, rotation: &Rotation) -> bool {
+        hash(rotation.scheme().as_bytes()) == self.mark.scheme && !rotation.is_too_high()
+    }
+
+    /// Decides between two files with the marked content: returns whether the current one continues the other, as after
+    /// rsync or an editor, or merely begins with the same lines.
+    fn is_backup(&self, other: &OpenPart, current: &OpenPart) -> io::Result<bool> {
+        let is_backup = match &other.part.rotation {
+            None => true,
+            Some(rotation) if rotation.style == Style::Former => !self.mark.is_short(),
+            Some(_) if self.mark.is_of(&other.part) || other.is_decompressed => false,
+            Some(rotation) => !self.mark.is_short() || !self.is_expected(rotation),
+        };
+        Ok(is_backup && current.begins_with(other)?)
+    }
+
+    /// Returns the first part with content after `last`, which is the marked part if that still exists. Leaves out the
+    /// parts that were `passed`. Adds the files that look like later parts but are not taken to `skipped`.
+    pub(crate) fn after<'a>(
+        &'a self,
+        last: Option<&Part>,
+        passed: &[Part],
+        skipped: &mut Vec<&'a Part>,
+    ) -> io::Result<Option<&'a Part>> {
+        let last = last.and_then(|last| self.parts.iter().find(|it| it.is_same_file(last)));
+        let named = last.filter(|it| it.rotation.is_some());
+        let mut later = Vec::new();
+        for part in &self.parts {
+            // Without a creation time, only the modification time shows that an inode was not reused.
+            let is_it = |it: &Part| {
+                it.is_same_file(part) && (it.created_ns > 0 || it.modified_ns == part.modified_ns)
+            };
+            let is_passed = last.into_iter().chain(passed).any(is_it);
+            let Some(rotation) = part.rotation.as_ref() else {
+                continue;
+            };
+            if part.bytes == 0 || is_passed || !self.is_near(part, named) {
+                continue;
+            }
+            let is_later = match named {
+                Some(last) => order::follows(part, last, &self.parts),
+                None => self.mark.precedes(part),
+            };
+            let is_new = self.mark.may_precede(part)
+                && named.is_none_or(|it| part.modified_ns > it.modified_ns);
+            // Report a file that the order of the names contradicts.
+            let is_misplaced = is_new
+                && named.is_some_and(|it| {
+                    it.is_compressed() == part.is_compressed()
+                        && is_in_series(part, it, &self.parts)
+                });
+            let is_suspect =
+                is_later && is_new && (self.is_expected(rotation) || part.is_compressed());
+            if is_later && self.belongs(part, rotation, named) && name::is_readable(&part.name()) {
+                later.push(part);
+            } else if is_suspect || is_misplaced {
+                skipped.push(part);
+            }
+        }
+        while let Some(next) = order::take_earliest(&mut later, &self.parts) {
+            if self.is_start_of_lost_part(next, last)? {
+                continue;
+            }
+            if !self.is_copy(next, named)? {
+                skipped.retain(|it| order::follows(next, it, &self.parts));
+                return Ok(Some(next));
+            }
+            skipped.push(next);
+        }
+        Ok(self.current.as_ref())
+    }
+
+    /// Excludes the subdirectories that belong to other programs, or in which the marked part was not found.
+    fn is_near(&self, part: &Part, last: Option<&Part>) -> bool {
+        let shape = |it: &Part| {
+            it.path
+                .parent()
+                .map(|it| name::shape(&it.to_string_lossy()))
+        };
+        self.directories
+            .iter()
+            .any(|it| part.path.parent() == Some(it))
+            || match last {
+                Some(last) => shape(last) == shape(part),
+                None => !self
+                    .directories_of_others
+                    .iter()
+                    .any(|it| part.path.parent() == Some(it)),
+            }
+    }
+
+    /// Returns whether a file that is later than the marked part is a part too, and not another program's file.
+    fn belongs(&self, part: &Part, rotation: &Rotation, last: Option<&Part>) -> bool {
+        let is_new = self.mark.may_precede(part);
+        let Some((last, known)) = last.and_then(|it| Some((it, it.rotation.as_ref()?))) else {
+            // If the file was never moved, only a compressed copy of it may have another program's kind of name.
+            let is_unmoved = self.current.as_ref().is_some_and(|it| self.mark.is_of(it));
+            let is_archive = part.is_compressed()
+                && !rotation.is_too_high()
+                && (!is_unmoved || self.mark.position > 0);
+            let is_typical = is_archive
+                || rotation.is_typical() && !(is_unmoved && rotation.style == Style::Infix);
+            return is_new && (is_typical || self.is_of_known_scheme(rotation));
+        };
+        if rotation.has_scheme_of(known) {
+            if rotation.is_sortable() || rotation.style == Style::Sibling {
+                return true;
+            }
+            if is_in_series(part, last, &self.parts) {
+                return is_new;
+            }
+        }
+        let styles = [rotation.style, known.style];
+        let is_alike = styles[0] == styles[1] || styles.contains(&Style::Former);
+        is_new && is_alike && rotation.is_typical()
+    }
+
+    /// Returns whether `part` is a copy of the marked part that was made before the marked line was written.
+    fn is_start_of_lost_part(&self, part: &Part, last: Option<&Part>) -> io::Result<bool> {
+        if last.is_some() || self.mark.is_short() {
+            return Ok(false);
+        }
+        let head = part.head(WINDOW_BYTES)?;
+        Ok(self.mark.has_head(&head)
+            && head.first() != Some(&0)
+            && part.open()?.part.bytes < self.mark.position)
+    }
+
+    /// Returns whether another file begins with all the content of `part`. Then `part` is a backup, or the copy of a
+    /// file that is about to be truncated.
+    fn is_copy(&self, part: &Part, last: Option<&Part>) -> io::Result<bool> {
+        let is_named_like = |other: &Part| {
+            let both = part.rotation.as_ref().zip(other.rotation.as_ref());
+            both.is_some_and(|(one, two)| one.has_scheme_of(two))
+        };
+        let is_of_scheme = last.is_some_and(is_named_like);
+        let others = self
+            .parts
+            .iter()
+            .filter(|it| !is_of_scheme && !is_named_like(it));
+        // A copy is younger than its original. At equal times, the name decides.
+        let is_older = |it: &&Part| {
+            part.is_created_since(it.created_ns + u64::from(is_of_scheme))
+                && (part.modified_ns >= it.created_ns || it.has_copied_time())
+        };
+        let head = part.head(WINDOW_BYTES)?;
+        for other in self.current.iter().chain(others).filter(is_older) {
+            if !head.is_empty()
+                && other.head(WINDOW_BYTES)?.starts_with(&head)
+                && other.open()?.refreshed()?.begins_with(&part.open()?)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether a counter between those of two parts is unused.
+    pub(crate) fn lacks_part_between(&self, last: &Part, next: &Part) -> bool {
+        let counter = |it: &Part| it.rotation.as_ref()?.counter();
+        let Some((one, two)) = counter(last).zip(counter(next)) else {
+            return false;
+        };
+        let is_used = |number| {
+            let mut series = self
+                .parts
+                .iter()
+                .filter(|it| order::are_named_in_series(it, last));
+            series.any(|it| counter(it) == Some(number))
+        };
+        order::are_named_in_series(last, next) && !(one.min(two)..one.max(two)).all(is_used)
+    }
+
+    /// Returns a part with content that precedes `first`.
+    pub(crate) fn before(&self, first: &Part) -> Option<&Part> {
+        let is_typical = |it: &&Part| it.rotation.as_ref().is_some_and(Rotation::is_typical);
+        let parts = self
+            .parts
+            .iter()
+            .filter(is_typical)
+            .filter(|it| it.bytes > 0);
+        let is_older = |it: &&Part| !self.mark.may_precede(it) || !self.mark.precedes(it);
+        parts.filter(is_older).find(|it| !it.is_same_file(first))
+    }
+}
+
+/// Resolves the links to a file's directory, if that exists. The file itself may be a link whose target changes.
+pub(crate) fn in_real_directory(path: &Path) -> PathBuf {
+    let directory = path.parent().and_then(|it| fs::canonicalize(it).ok());
+    let resolved = directory.zip(path.file_name());
+    resolved.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name))
+}

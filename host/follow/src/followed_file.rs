@@ -1,0 +1,335 @@
+//! The position of one followed path. Only an acknowledged batch moves the position, so any step can be repeated.
+
+mod rotation;
+mod search;
+mod step;
+
+use std::{
+    collections::HashSet,
+    io,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use proglog::{Offset, ProducerLast};
+use proglog_server::positions::FilePosition;
+
+use self::step::Stamp;
+use crate::{
+    former::FormerTargets,
+    lines::{Format, Lines},
+    listing::Listings,
+    mark::Mark,
+    part::{OpenPart, Part, now_ns},
+    paths::{directory_of, path_text, real_path, target_of},
+};
+
+/// In a sequence, this many low bits hold the position in the part. The high bits count the parts.
+const POSITION_BITS: u32 = 44;
+
+/// The state that all followed files share.
+pub(crate) struct Context {
+    pub(crate) format: Format,
+    /// How long a rotated part must be unchanged to count as complete. A program writes to it until it reopens the file.
+    pub(crate) quiet: Duration,
+    /// The paths of all followed files, in their real directories.
+    pub(crate) followed: HashSet<PathBuf>,
+    pub(crate) listings: Listings,
+    /// The log may have had lines of files that were created before this time, and has no positions for them.
+    pub(crate) incomplete_ns: Option<u64>,
+}
+
+pub(crate) struct FollowedFile {
+    /// Absolute, but with its links.
+    pub(crate) path: PathBuf,
+    pub(crate) id: String,
+    /// Where the path led when it was last read, if that differs.
+    target: Option<PathBuf>,
+    pub(crate) former: FormerTargets,
+    /// Whether the position must be stored before the next append, because no record will have `former`.
+    pub(crate) must_store: bool,
+    /// The [identity](directory_of) of the directory then.
+    directory: u64,
+    part_number: u64,
+    pub(crate) mark: Mark,
+    /// `false` if only the log's lines can identify the part.
+    has_mark: bool,
+    has_tried_lines: bool,
+    /// The offset of the last record.
+    pub(crate) offset: Option<Offset>,
+    /// Whether the log may have had lines beyond the position.
+    pub(crate) is_in_doubt: bool,
+    /// Whether the stored position is outdated.
+    pub(crate) is_changed: bool,
+    /// The part that the position belongs to, while it is open.
+    pub(crate) part: Option<OpenPart>,
+    /// Whether that part was deleted, and read to its end.
+    pub(crate) is_drained: bool,
+    /// The rotated parts that were read since the current file last was. Misleading times must not lead back to them.
+    passed: Vec<Part>,
+    /// Whether `target` and `directory` come from the log and may be outdated.
+    is_restored: bool,
+    /// Whether the file was not read since then, so that it may have been rotated in any way.
+    is_unread: bool,
+    /// The [undated copies](super::family::Family::undated_copies) that the next batch must name.
+    undated: Vec<PathBuf>,
+    lost_since: Option<Instant>,
+    /// What the files looked like when everything was read.
+    ended: Option<Stamp>,
+    /// The files whose changes must wake the follower.
+    pub(crate) watched: Vec<Part>,
+    /// Limits that the log's refusals have revealed.
+    batch_bytes_max: usize,
+    line_bytes_max: usize,
+}
+
+/// The outcome of a step.
+pub(crate) enum Step {
+    Batch(Box<Batch>),
+    /// A later step may find lines even if no file changes.
+    Waits,
+    /// Everything was read. With `must_poll`, the file may change without an event.
+    Ended {
+        must_poll: bool,
+    },
+    /// Neither the file nor a part that could still grow exists.
+    Missing {
+        has_part: bool,
+    },
+}
+
+/// Lines to append, and the state of their file afterwards.
+pub(crate) struct Batch {
+    pub(crate) lines: Lines,
+    pub(crate) mark: Mark,
+    part_number: u64,
+    /// The part with the lines, if it is a new one.
+    pub(crate) part: Option<OpenPart>,
+    /// Its metadata, which stays if the part is closed.
+    first_of: Option<Part>,
+    is_of_current: bool,
+    /// Whether the lines continue a former target.
+    is_return: bool,
+    pub(crate) notes: Vec<String>,
+}
+
+/// The failure of a step: of the file, or of the log.
+pub(crate) enum Trouble {
+    File(io::Error),
+    Log(proglog_engine::Error),
+}
+
+impl From<io::Error> for Trouble {
+    fn from(error: io::Error) -> Self {
+        Self::File(error)
+    }
+}
+
+impl FollowedFile {
+    /// Returns a file without a position. `start` is its [mark at the start](Mark::at_start).
+    pub(crate) fn new(path: PathBuf, id: String, start: Mark) -> Self {
+        Self {
+            target: target_of(&path),
+            former: FormerTargets::default(),
+            must_store: false,
+            directory: directory_of(&path),
+            path,
+            id,
+            part_number: 0,
+            mark: start,
+            has_mark: true,
+            has_tried_lines: false,
+            offset: None,
+            is_in_doubt: false,
+            is_changed: true,
+            part: None,
+            is_drained: false,
+            passed: Vec::new(),
+            is_restored: false,
+            is_unread: false,
+            undated: Vec::new(),
+            lost_since: None,
+            ended: None,
+            watched: Vec::new(),
+            batch_bytes_max: usize::MAX,
+            line_bytes_max: usize::MAX,
+        }
+    }
+
+    /// Continues at a stored position.
+    pub(crate) fn at(mut self, stored: &FilePosition) -> Self {
+        self.restore(stored);
+        if stored.path == path_text(&self.path) {
+            self.directory = stored.directory;
+            self.target = Some(PathBuf::from(&stored.target)).filter(|_| !stored.target.is_empty());
+        }
+        self.former = FormerTargets(stored.former.clone());
+        self.is_in_doubt = stored.is_in_doubt;
+        self.is_changed = *stored != self.position(stored.origin.clone(), stored.is_open);
+        self
+    }
+
+    /// Takes over the position that the log has.
+    pub(crate) fn restore(&mut self, stored: &FilePosition) {
+        let position;
+        let was_started = self.sequence() > 0;
+        (self.part_number, position) = split_sequence(stored.sequence);
+        let mark = Mark::parse(&stored.mark, position);
+        self.has_mark = mark.is_some() || position == 0;
+        if mark.is_some() || was_started || position > 0 {
+            let current = Part::at(&self.path)
+                .ok()
+                .flatten()
+                .filter(|_| position == 0);
+            self.mark = mark.unwrap_or_else(|| Mark::at_start(current.as_ref(), now_ns()));
+            self.mark.position = position;
+        }
+        (self.offset, self.has_tried_lines, self.is_drained) = (stored.offset, false, false);
+        self.part.take_if(|it| !self.mark.is_of(&it.part));
+        (self.ended, self.is_restored, self.is_unread) = (None, true, true);
+        self.passed.clear();
+    }
+
+    pub(crate) fn position(&self, origin: Option<String>, is_open: bool) -> FilePosition {
+        FilePosition {
+            id: self.id.clone(),
+            sequence: self.sequence(),
+            offset: self.offset,
+            mark: if self.has_mark {
+                self.mark.to_text()
+            } else {
+                String::new()
+            },
+            origin,
+            path: path_text(&self.path),
+            target: self.target.as_deref().map(path_text).unwrap_or_default(),
+            directory: self.directory,
+            is_open,
+            is_in_doubt: self.is_in_doubt,
+            former: self.former.0.clone(),
+            ..FilePosition::default()
+        }
+    }
+
+    pub(crate) fn sequence(&self) -> u64 {
+        self.part_number << POSITION_BITS | self.mark.position
+    }
+
+    /// Continues under another path, to which the marked file was moved.
+    pub(crate) fn move_to(&mut self, path: PathBuf) {
+        self.path = path;
+        self.resolve();
+        (self.ended, self.is_changed) = (None, true);
+    }
+
+    fn resolve(&mut self) {
+        let (target, directory) = (target_of(&self.path), directory_of(&self.path));
+        self.is_changed |= (&target, directory) != (&self.target, self.directory);
+        (self.target, self.directory, self.is_restored) = (target, directory, false);
+        if self.sequence() > 0 {
+            self.is_changed |= self
+                .former
+                .remove(self.target.as_ref().unwrap_or(&self.path));
+        }
+    }
+
+    /// Returns where the path leads now, if a link was switched since it was last read.
+    pub(crate) fn new_target(&self) -> Option<PathBuf> {
+        let old = self.target.as_ref()?;
+        Some(real_path(&self.path)).filter(|it| it != old)
+    }
+
+    /// Moves the position past a batch that was acknowledged.
+    pub(crate) fn commit(&mut self, batch: Batch, last: Offset) {
+        let is_new_part = batch.part_number != self.part_number || self.mark.position == 0;
+        match batch.is_of_current {
+            true => self.passed.clear(),
+            false => self.passed.extend(batch.first_of),
+        }
+        if is_new_part {
+            self.part = batch
+                .part
+                .or(self.part.take().filter(|it| batch.mark.is_of(&it.part)));
+        }
+        (self.mark, self.part_number, self.offset) = (batch.mark, batch.part_number, Some(last));
+        if is_new_part && batch.is_of_current || batch.is_return {
+            self.resolve();
+        }
+        (self.has_mark, self.has_tried_lines, self.is_changed) = (true, false, true);
+        (self.is_in_doubt, self.is_drained, self.lost_since) = (false, false, None);
+        (self.is_unread, self.undated) = (false, Vec::new());
+        self.batch_bytes_max = self
+            .batch_bytes_max
+            .saturating_add(self.batch_bytes_max / 8 + 1);
+        if (batch.lines.records.last()).is_some_and(|it| matches!(it.piece, None | Some("last"))) {
+            self.line_bytes_max = usize::MAX;
+        }
+    }
+
+    /// Fits a batch to a log that has removed the file's last record, but still refuses its sequence. Returns the batch
+    /// unless the log has had all its lines.
+    pub(crate) fn continue_after(
+        &mut self,
+        last: ProducerLast,
+        mut batch: Box<Batch>,
+    ) -> Option<Box<Batch>> {
+        let (part_number, position) = split_sequence(last.sequence);
+        if self.sequence() >= last.sequence {
+            return Some(batch);
+        }
+        if batch.part_number != self.part_number || !self.is_in_doubt {
+            // No mark shows that this is the part which the log has had, so its lines come again.
+            batch.part_number = batch.part_number.max(part_number + 1);
+            return Some(batch);
+        }
+        let is_new = |end| (self.part_number, end) > (part_number, position);
+        batch.lines.records.retain(|it| is_new(it.end));
+        if !batch.lines.records.is_empty() {
+            return Some(batch);
+        }
+        self.commit(*batch, last.offset);
+        self.is_in_doubt = true;
+        None
+    }
+
+    /// Makes the next batch smaller than one that the log has refused. Returns `false` if that is impossible.
+    pub(crate) fn shrink(&mut self, refused: &Batch) -> bool {
+        let half = refused.lines.bytes() / 2;
+        match refused.lines.records.len() {
+            1 if half < 2 => return false,
+            1 => self.line_bytes_max = half.min(refused.lines.bytes() - 2),
+            _ => self.batch_bytes_max = half.min(self.batch_bytes_max / 2),
+        }
+        true
+    }
+
+    /// Continues at the same position in another file with the marked content.
+    fn switch_to(&mut self, part: OpenPart, is_current: bool) {
+        if is_current {
+            self.resolve();
+        }
+        self.is_changed |= !self.mark.is_of(&part.part);
+        self.mark = self.mark.moved_to(&part.part);
+        (self.part, self.is_drained, self.lost_since) = (Some(part), false, None);
+    }
+}
+
+impl Batch {
+    /// Returns whether the file had no further line when the batch was read.
+    pub(crate) fn is_last(&self) -> bool {
+        self.is_of_current && self.lines.are_last
+    }
+
+    /// Returns the sequence of the record that ends at a position.
+    pub(crate) fn sequence(&self, position: u64) -> u64 {
+        self.part_number << POSITION_BITS | position
+    }
+}
+
+/// Returns the number of the part, and the position in it.
+pub(crate) fn split_sequence(sequence: u64) -> (u64, u64) {
+    (
+        sequence >> POSITION_BITS,
+        sequence & ((1 << POSITION_BITS) - 1),
+    )
+}

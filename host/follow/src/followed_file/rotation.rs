@@ -1,0 +1,247 @@
+//! Moves on from the marked part to the next one, and explains where lines may be missing.
+
+use std::path::Path;
+
+use proglog_engine::Engine;
+
+use super::{
+    Context, FollowedFile, Step, Trouble,
+    step::{Read, Stamp},
+};
+use crate::{
+    family::{Family, Found, in_real_directory},
+    mark::{WINDOW_BYTES, hash},
+    name::Style,
+    notes,
+    part::Part,
+};
+
+/// For how many times [`Context::quiet`] a deleted part stays open.
+const DELETED_QUIETS: u32 = 5;
+
+impl FollowedFile {
+    /// Finds the marked part, and if that is read, the next one. `rest` is set if the open part is read, and says
+    /// whether it ends with an unfinished line.
+    pub(super) fn move_on(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+        rest: Option<bool>,
+        stamp: Option<Stamp>,
+    ) -> Result<Option<Step>, Trouble> {
+        let before = self.mark;
+        let open = self.part.as_ref().map(|it| it.part.clone());
+        let (mut family, mut last) = (self.family(context, false)?, None);
+        // Do not decompress a part a second time.
+        if let Some(open) = open.as_ref().filter(|it| it.is_compressed()) {
+            last = family
+                .parts
+                .iter()
+                .find(|it| it.is_same_file(open))
+                .cloned();
+        }
+        if last.is_none() {
+            let found;
+            (family, found) = self.find(log, context)?;
+            if let Some(Found { part, is_guess }) = found {
+                let is_it = |other: &Part| other.is_same_file(&part.part);
+                let is_current = family.current.as_ref().is_some_and(is_it);
+                if is_current || self.mark != before || !open.as_ref().is_some_and(is_it) {
+                    self.is_in_doubt |= is_guess;
+                    self.switch_to(part, is_current);
+                    return Ok(None);
+                }
+                last = Some(part.part);
+            }
+        }
+        let current = family.current.as_ref();
+        if last.is_none() && rest.is_none() && self.may_be_rewritten(current, context.quiet)? {
+            return Ok(Some(Step::Waits));
+        }
+        let is_at_home = |it: &Part| it.path.parent() == in_real_directory(&self.path).parent();
+        if self.is_restored && !self.path.is_symlink() && last.as_ref().is_some_and(is_at_home) {
+            self.resolve();
+        }
+        let watched = last.clone().or(open).filter(|it| !it.is_compressed());
+        self.watched.extend(watched);
+        self.read_next(&family, last.as_ref(), rest, stamp, context)
+    }
+
+    /// Reads the first lines of the part after `last`, which is the marked part if that still exists.
+    fn read_next(
+        &mut self,
+        family: &Family,
+        last: Option<&Part>,
+        rest: Option<bool>,
+        stamp: Option<Stamp>,
+        context: &mut Context,
+    ) -> Result<Option<Step>, Trouble> {
+        let (current, mut passed) = (family.current.as_ref(), self.passed.clone());
+        let mut former = self.find_former(context)?;
+        let is_known = former.is_some();
+        former.take_if(|(part, _)| last.is_some_and(|it| it.is_same_file(part)));
+        loop {
+            let mut skipped = Vec::new();
+            let next = family.after(last, &passed, &mut skipped)?;
+            let is_current = |part: &Part| current.is_some_and(|it| it.is_same_file(part));
+            // The parts of the old target come first.
+            let is_left = next.is_none_or(|it| is_current(it) || !self.is_beside_target(it));
+            let resumed = former.take_if(|_| is_left || self.sequence() == 0);
+            let next = resumed.as_ref().map(|it| &it.0).or(next);
+            // While the current file is empty, the writer may still use the old part.
+            let Some(next) = next.filter(|it| it.bytes > 0) else {
+                let stamp = stamp.filter(|_| passed.len() == self.passed.len());
+                return self
+                    .rest(family, last.is_some(), rest, stamp, context)
+                    .map(Some);
+            };
+            let part = next.open()?;
+            // The old part is complete, unless all that it has is the start of a line that its replacement continues.
+            if let (Some(true), Some(old)) = (rest, &self.part)
+                && (self.mark.position > 0 || !part.begins_with(old)?)
+            {
+                let mut read = self.read(old, self.mark, true, current, context)?;
+                if let Read::Batch(batch) = &mut read
+                    && current.is_some_and(|it| self.mark.was_current(it))
+                {
+                    batch.notes.push(notes::torn(&old.part.path, &self.path));
+                }
+                return Ok(read.into_step());
+            }
+            let is_current = is_current(next);
+            let is_quiet = next.is_quiet_for(context.quiet);
+            let is_final = !is_current && is_quiet && current.is_some_and(|it| it.bytes > 0);
+            let start = resumed.as_ref().map_or(self.mark.in_next_part(), |it| it.1);
+            let mut batch = match self.read(&part, start, is_final, current, context)? {
+                Read::Batch(batch) => batch,
+                Read::Changed => return Ok(None),
+                Read::End(end) if is_current => return Ok(Some(self.end(stamp, end.ends_in_hole))),
+                Read::End(end) if end.has_rest && is_quiet => {
+                    return Ok(Some(self.end(None, true)));
+                }
+                Read::End(end) if end.has_rest => return Ok(Some(Step::Waits)),
+                Read::End(_) => {
+                    passed.push(next.clone());
+                    continue;
+                }
+            };
+            // Confirm the choice, now that the lines are read: a rotation may have been under way.
+            let again = self.family(context, family.is_deep)?;
+            let confirmed = again.after(last, &passed, &mut Vec::new())?;
+            let is_confirmed =
+                resumed.is_some() || confirmed.is_some_and(|it| it.is_same_file(next));
+            if !again.has_files_of(family) || !is_confirmed {
+                return Ok(None);
+            }
+            let skipped = skipped
+                .iter()
+                .map(|it| notes::skipped(&it.path, &self.path));
+            let is_switched = self.new_target().is_some();
+            let is_forgotten = self.former.is_full() && is_switched && !self.mark.may_precede(next);
+            let explained = match resumed {
+                Some(_) if last.is_some() || self.mark.position == 0 => None,
+                _ => self.explain(family, last, next, rest.is_some(), context),
+            };
+            let is_unsure = is_left && !is_known && (is_forgotten || self.former_mark().is_some());
+            let explained =
+                explained.or(is_unsure.then(|| notes::replaced(&self.path, &next.path)));
+            let is_leaving = is_switched && last.is_some_and(|it| self.is_beside_target(it));
+            if let Some(old) = self
+                .target
+                .as_ref()
+                .filter(|_| is_leaving && self.mark.position > 0)
+            {
+                self.must_store |= self.former.insert(old, self.mark);
+                self.is_changed |= self.must_store;
+            }
+            batch.is_return = resumed.is_some();
+            let notes = explained
+                .into_iter()
+                .chain(skipped)
+                .chain(notes::encoding(&part)?);
+            batch.notes.splice(..0, notes);
+            if let Some(rotation) = last.and_then(|it| it.rotation.as_ref()) {
+                batch.mark.scheme = hash(rotation.scheme().as_bytes());
+            }
+            batch.part_number += u64::from(self.mark.position > 0);
+            (batch.first_of, batch.part) = (Some(next.clone()), Some(part));
+            return Ok(Some(Step::Batch(batch)));
+        }
+    }
+
+    /// Returns the step when no later part has content.
+    fn rest(
+        &mut self,
+        family: &Family,
+        is_found: bool,
+        rest: Option<bool>,
+        stamp: Option<Stamp>,
+        context: &Context,
+    ) -> Result<Step, Trouble> {
+        let current = family.current.as_ref();
+        if let Some(part) = self
+            .part
+            .as_ref()
+            .filter(|it| it.is_deleted && rest.is_some())
+        {
+            if !part.part.is_quiet_for(context.quiet * DELETED_QUIETS) {
+                return Ok(self.end(None, true));
+            }
+            if let Some(step) = self
+                .read(part, self.mark, true, current, context)?
+                .into_step()
+            {
+                return Ok(step);
+            }
+            // Let the file system free the space.
+            (self.part, self.is_drained) = (None, true);
+        }
+        if let Some(current) =
+            current.filter(|it| self.mark.position == 0 && !is_found && !self.mark.is_of(it))
+        {
+            (self.mark, self.part, self.is_changed) = (self.mark.moved_to(current), None, true);
+        }
+        self.part.take_if(|it| it.is_decompressed);
+        Ok(match (current, &self.part) {
+            (None, None) => Step::Missing { has_part: is_found },
+            _ => self.end(stamp, false),
+        })
+    }
+
+    fn is_beside_target(&self, part: &Part) -> bool {
+        let directory = self.target.as_deref().and_then(Path::parent);
+        directory.is_some_and(|it| part.path.starts_with(it))
+    }
+
+    /// Returns a note if lines may be missing or repeated between the marked part and `next`.
+    fn explain(
+        &self,
+        family: &Family,
+        last: Option<&Part>,
+        next: &Part,
+        is_read: bool,
+        context: &Context,
+    ) -> Option<String> {
+        let style = last.map(|it| it.rotation.as_ref().map(|it| it.style));
+        let is_alike = || {
+            next.head(WINDOW_BYTES)
+                .is_ok_and(|it| self.mark.has_head(&it))
+        };
+        match style {
+            _ if self.mark.position == 0 => match context.incomplete_ns {
+                Some(time) if next.created_ns < time => Some(notes::forgotten(&self.path)),
+                _ => family
+                    .before(next)
+                    .map(|it| notes::left_out(&self.path, &it.path)),
+            },
+            None if !is_read && !self.is_drained => Some(notes::lost(&self.path, Some(&next.path))),
+            None | Some(None) => Some(notes::replaced(&self.path, &next.path)),
+            Some(Some(Style::Former)) if is_alike() => {
+                Some(notes::replaced(&self.path, &next.path))
+            }
+            Some(Some(_)) => last
+                .filter(|it| family.lacks_part_between(it, next))
+                .map(|it| notes::lost_between(&it.path, &next.path)),
+        }
+    }
+}

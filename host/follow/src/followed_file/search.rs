@@ -1,0 +1,139 @@
+//! Finds the part that has the marked content.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use proglog_engine::{Engine, ErrorKind};
+
+use super::{Context, FollowedFile, Trouble};
+use crate::{
+    family::{Family, Found, Search},
+    last_lines::LastLines,
+    mark::{Mark, WINDOW_BYTES},
+    part::{OpenPart, Part},
+    paths::real_path,
+};
+
+/// For how many times [`Context::quiet`] a shortened part is expected to grow back.
+const REWRITTEN_QUIETS: u32 = 30;
+
+impl FollowedFile {
+    /// Returns whether a file with the marked content exists.
+    pub(crate) fn is_found(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<bool, Trouble> {
+        Ok(self.find(log, context)?.1.is_some())
+    }
+
+    pub(super) fn family(&self, context: &mut Context, is_deep: bool) -> io::Result<Family> {
+        let search = Search {
+            path: &self.path,
+            former: self.target.as_deref(),
+            mark: self.mark,
+            delimiter: context.format.delimiter,
+            followed: &context.followed,
+            is_deep,
+        };
+        Family::list(&search, &mut context.listings)
+    }
+
+    /// Finds the part with the marked content: beside the file, in subdirectories, and finally by the log's lines.
+    pub(super) fn find(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<(Family, Option<Found>), Trouble> {
+        let mut family = self.family(context, false)?;
+        let mut found = family.find()?;
+        // A replacement or an editor's backup may hide that the part was rotated into a subdirectory.
+        let is_unsure = |Found {
+                             part: OpenPart { part, .. },
+                             ..
+                         }: &Found| {
+            let is_current = family
+                .current
+                .as_ref()
+                .is_some_and(|it| it.is_same_file(part));
+            part.rotation.is_none() && !(is_current && self.mark.is_of(part))
+        };
+        let is_unmoved = family
+            .current
+            .as_ref()
+            .is_some_and(|it| self.mark.is_of(it));
+        if found.as_ref().is_none_or(is_unsure) && (self.mark.position > 0 || !is_unmoved) {
+            family = self.family(context, true)?;
+            found = family.find()?;
+        }
+        let is_retried = self.has_tried_lines && (self.has_mark || family.current.is_none());
+        if let Some(offset) = self.offset.filter(|_| found.is_none() && !is_retried) {
+            if !self.has_mark
+                || log
+                    .read(offset)
+                    .is_err_and(|it| it.kind() == ErrorKind::Gap)
+            {
+                let lines = LastLines::read(log, &self.id, self.part_number, offset);
+                let lines = lines.map_err(Trouble::Log)?;
+                if let Some(mark) = lines.find(&family, context.format.delimiter)? {
+                    // Sequences must increase.
+                    self.part_number += u64::from(mark.position != self.mark.position);
+                    (self.mark, self.has_mark, self.is_changed) = (mark, true, true);
+                } else if let Some(appended_ns) = lines.appended_ns.filter(|_| !self.has_mark) {
+                    (self.mark.modified_ns, self.mark.current_ns) = (appended_ns, 0);
+                }
+                family = self.family(context, true)?;
+                found = family.find()?;
+            }
+            self.has_tried_lines = true;
+        }
+        match self.family(context, family.is_deep)?.has_files_of(&family) {
+            true => Ok((family, found)),
+            false => Err(Trouble::File(io::ErrorKind::Interrupted.into())),
+        }
+    }
+
+    /// Returns the mark of the file that the path leads to, if that was read as a former target.
+    pub(super) fn former_mark(&self) -> Option<Mark> {
+        match self.sequence() {
+            _ if self.former.0.is_empty() => None,
+            0 => self.former.mark_of(&real_path(&self.path)),
+            _ => self.former.mark_of(&self.new_target()?),
+        }
+    }
+
+    /// Finds the part with the [former mark](Self::former_mark).
+    pub(super) fn find_former(&self, context: &mut Context) -> io::Result<Option<(Part, Mark)>> {
+        let Some(mark) = self.former_mark() else {
+            return Ok(None);
+        };
+        let search = Search {
+            path: &self.path,
+            former: None,
+            mark,
+            delimiter: context.format.delimiter,
+            followed: &context.followed,
+            is_deep: true,
+        };
+        let found = Family::list(&search, &mut context.listings)?.find()?;
+        Ok(found.map(|it| (it.part.part, mark)))
+    }
+
+    /// Returns whether the marked content may be about to return, because a program writes the whole file again.
+    pub(super) fn may_be_rewritten(
+        &mut self,
+        current: Option<&Part>,
+        quiet: Duration,
+    ) -> io::Result<bool> {
+        let is_short = |it: &&Part| it.bytes < self.mark.position && !it.is_quiet_for(quiet);
+        let Some(current) = current.filter(is_short).filter(|it| it.bytes > 0) else {
+            return Ok(false);
+        };
+        let waited = self.lost_since.get_or_insert_with(Instant::now).elapsed();
+        Ok(waited < quiet
+            || waited < quiet * REWRITTEN_QUIETS
+                && self.mark.has_head(&current.head(WINDOW_BYTES)?))
+    }
+}

@@ -1,0 +1,211 @@
+//! Reads the next lines of the part that has the position.
+
+use std::{fs, io, path::PathBuf};
+
+use proglog_engine::Engine;
+
+use super::{Batch, Context, FollowedFile, Step, Trouble};
+use crate::{
+    lines::{Lines, Start},
+    listing::{self, Version},
+    mark::{Mark, Window},
+    notes,
+    part::{Identity, OpenPart, Part, nanoseconds},
+};
+
+/// How often a step begins again at once because files were renamed or truncated during it.
+const ATTEMPTS: usize = 6;
+
+#[derive(PartialEq, Eq)]
+pub(super) struct Stamp {
+    files: [Option<(Identity, u64, u64)>; 2],
+    directory: Option<Version>,
+}
+
+pub(super) enum Read {
+    Batch(Box<Batch>),
+    End(Lines),
+    /// The part no longer has the marked content.
+    Changed,
+}
+
+impl FollowedFile {
+    /// Reads the next lines.
+    pub(crate) fn step(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<Step, Trouble> {
+        for _ in 0..ATTEMPTS {
+            match self.attempt(log, context) {
+                Ok(Some(Step::Batch(mut batch))) => {
+                    batch
+                        .notes
+                        .extend(self.is_in_doubt.then(|| notes::in_doubt(&self.path)));
+                    let undated = self.undated.iter();
+                    batch
+                        .notes
+                        .extend(undated.map(|it| notes::undated(it, &self.path)));
+                    return Ok(Step::Batch(batch));
+                }
+                Ok(Some(step)) => return Ok(step),
+                Ok(None) => {}
+                Err(Trouble::File(error)) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(trouble) => return Err(trouble),
+            }
+        }
+        Ok(Step::Waits)
+    }
+
+    /// Returns `None` if the step must begin again.
+    fn attempt(
+        &mut self,
+        log: &dyn Engine,
+        context: &mut Context,
+    ) -> Result<Option<Step>, Trouble> {
+        let current = Part::at(&self.path)?;
+        self.part.as_mut().map_or(Ok(()), OpenPart::refresh)?;
+        let is_marked = current.as_ref().is_some_and(|it| self.mark.is_of(it));
+        if is_marked && self.is_restored {
+            self.resolve();
+        }
+        let stamp = self.stamp(current.as_ref(), is_marked);
+        if stamp.is_some() && stamp == self.ended {
+            return Ok(Some(Step::Ended { must_poll: false }));
+        }
+        self.ended = None;
+        if let Some(current) = current
+            .as_ref()
+            .filter(|_| is_marked && self.part.is_none())
+        {
+            self.part = Some(current.open()?);
+        }
+        self.watched = current.iter().cloned().collect();
+        let mut rest = None;
+        // At position 0, the current file may have been copied and truncated unnoticed.
+        if let Some(part) = self
+            .part
+            .as_ref()
+            .filter(|_| !is_marked || self.mark.position > 0)
+        {
+            let mut read = self.read(part, self.mark, false, current.as_ref(), context)?;
+            if is_marked && !matches!(read, Read::Changed) && self.may_have_copy() {
+                let (family, mut doubtful) = (self.family(context, self.is_unread)?, None);
+                self.undated = family.undated_copies()?;
+                if let Some(copy) = family.find_copy_before_truncation(part, &mut doubtful)? {
+                    self.switch_to(copy, false);
+                    return Ok(None);
+                }
+                // The truncation may yet follow a fresh copy.
+                let doubtful = doubtful.filter(|it| it.is_quiet_for(context.quiet));
+                if let (Read::Batch(batch), Some(copy)) = (&mut read, doubtful) {
+                    batch
+                        .notes
+                        .push(notes::not_truncated(&self.path, &copy.path));
+                }
+            }
+            match read {
+                Read::Batch(batch) => return Ok(Some(Step::Batch(batch))),
+                Read::End(end) if is_marked => return Ok(Some(self.end(stamp, end.ends_in_hole))),
+                Read::End(_) if !part.is_decompressed && !part.part.is_quiet_for(context.quiet) => {
+                    return Ok(Some(Step::Waits));
+                }
+                Read::End(end) => rest = Some(end.has_rest),
+                Read::Changed => self.part = None,
+            }
+        }
+        self.move_on(log, context, rest, stamp)
+    }
+
+    /// Returns whether a copy of the file may have been made since the mark. Spares most batches a listing.
+    fn may_have_copy(&self) -> bool {
+        let has_changed = |path: &PathBuf| {
+            let time = path
+                .parent()
+                .and_then(|it| fs::metadata(it).ok()?.modified().ok());
+            time.is_none_or(|it| nanoseconds(it) >= self.mark.current_ns)
+        };
+        self.is_unread
+            || self.mark.is_short()
+            || has_changed(&self.path)
+            || self.target.iter().any(has_changed)
+    }
+
+    pub(super) fn end(&mut self, stamp: Option<Stamp>, must_poll: bool) -> Step {
+        self.part.take_if(|it| it.is_decompressed);
+        (self.ended, self.is_unread) = (stamp.filter(|_| !must_poll), false);
+        self.is_changed |= std::mem::take(&mut self.is_in_doubt);
+        Step::Ended { must_poll }
+    }
+
+    /// Returns `None` if a change could go unnoticed.
+    fn stamp(&self, current: Option<&Part>, is_marked: bool) -> Option<Stamp> {
+        let directory = match is_marked {
+            true => None,
+            false => Some(listing::version(self.path.parent()?)?),
+        };
+        let open = self.part.as_ref().map(|it| &it.part).filter(|_| !is_marked);
+        if !is_marked && self.part.as_ref().is_none_or(|it| it.is_deleted) {
+            return None;
+        }
+        let files = [current, open].map(|it| it.map(|it| (it.identity, it.bytes, it.modified_ns)));
+        Some(Stamp { files, directory })
+    }
+
+    /// Reads the lines after `mark`.
+    pub(super) fn read(
+        &self,
+        part: &OpenPart,
+        mark: Mark,
+        is_final: bool,
+        current: Option<&Part>,
+        context: &Context,
+    ) -> io::Result<Read> {
+        let mut format = context.format;
+        format.batch_bytes_max = format.batch_bytes_max.min(self.batch_bytes_max);
+        format.line_bytes_max = format.line_bytes_max.min(self.line_bytes_max);
+        let Some(before) = mark.window_in(part, format.delimiter)? else {
+            return Ok(Read::Changed);
+        };
+        let start = Start {
+            position: mark.position,
+            is_in_line: before.tail.last().is_some_and(|&it| it != format.delimiter),
+            is_final,
+        };
+        let lines = Lines::read(part, start, format)?;
+        if lines.records.is_empty() {
+            return Ok(Read::End(lines));
+        }
+        // The file may have been truncated and written again since the first comparison.
+        let window = Window::read(part, lines.end(), format.delimiter)?;
+        if !lines.agree_with(&window.tail) || mark.window_in(part, format.delimiter)?.is_none() {
+            return Ok(Read::Changed);
+        }
+        let name = current
+            .filter(|it| it.is_same_file(&part.part))
+            .unwrap_or(&part.part);
+        Ok(Read::Batch(Box::new(Batch {
+            mark: mark.advanced((&part.part, lines.end()), &window, current),
+            part_number: self.part_number,
+            part: None,
+            first_of: None,
+            is_return: false,
+            is_of_current: current.is_some_and(|it| it.is_same_file(&part.part)),
+            notes: lines
+                .changes
+                .iter()
+                .map(|it| notes::change(&name.path, it))
+                .collect(),
+            lines,
+        })))
+    }
+}
+
+impl Read {
+    pub(super) fn into_step(self) -> Option<Step> {
+        match self {
+            Self::Batch(batch) => Some(Step::Batch(batch)),
+            _ => None,
+        }
+    }
+}

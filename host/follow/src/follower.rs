@@ -1,0 +1,466 @@
+//! All followed files: takes turns among them, appends their batches, and stores their positions.
+
+mod discovery;
+
+use std::{
+    collections::{HashMap, HashSet},
+    ops::Range,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use proglog::Offset;
+use proglog_engine::{Error, ErrorKind, Result};
+use proglog_server::positions::{FilePosition, Request};
+
+use crate::{
+    destination::{Destination, Outcome, is_of_file},
+    followed_file::{Batch, Context, FollowedFile, Step, Trouble},
+    notes,
+    part::{Identity, Part, now_ns},
+    pattern::Argument,
+    settings::Settings,
+    stored::{Stored, host_name},
+    watcher::{Events, Watcher},
+};
+
+/// How long lines gather after a wake-up, so that a busy writer does not cause a sync for each.
+pub(crate) const GATHER: Duration = Duration::from_millis(20);
+/// How often files are polled that cannot be watched, and how much longer it takes for each further file.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL_PER_FILE: Duration = Duration::from_micros(100);
+const MISSING_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before retrying a file that was unreadable.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The limits of the batches that share a sync.
+const ROUND_BYTES_MAX: usize = 8 << 20;
+const ROUND_BATCHES_MAX: usize = 1024;
+/// How many decompressed parts may be open beyond the limit on open files.
+const DECOMPRESSED_MAX: usize = 2;
+/// How often a file's batches may be refused in a row because another follower is ahead.
+const CONFLICTS_MAX: u32 = 100;
+
+pub(crate) struct Follower<'a> {
+    settings: &'a Settings<'a>,
+    arguments: Vec<Argument>,
+    /// The time when the command started, and the files as they were then.
+    start_ns: u64,
+    at_start: HashMap<PathBuf, Part>,
+    pub(crate) context: Context,
+    stored: Stored,
+    /// With `--origin`, the positions that were stored without it, by path.
+    without_origin: HashMap<String, FilePosition>,
+    files: Vec<Turn>,
+    /// The index of the file whose turn is next.
+    next: usize,
+    /// How many more files may stay open between their turns.
+    descriptors_left: usize,
+    /// The positions of files that are no longer followed, until they are stored.
+    retired: Vec<FilePosition>,
+    /// Whether a file was found missing since the last discovery.
+    pub(crate) has_missing: bool,
+    /// Whether every file of the last round had more lines, so that the next round follows at once.
+    has_backlog: bool,
+    /// The troubles of arguments that were reported.
+    reported: HashSet<String>,
+    /// Notes that the caller must print before the next append.
+    pub(crate) notes: Vec<String>,
+    /// With `--resume`, the first failure of a file.
+    pub(crate) failure: Option<Error>,
+}
+
+/// A file, and when its next turn is.
+struct Turn {
+    file: FollowedFile,
+    /// Whether only a pattern names the file.
+    is_matched: bool,
+    due: Option<Instant>,
+    is_suspended: bool,
+    /// Set if the file was missing at its last turn. Says whether its last part was found.
+    missing: Option<bool>,
+    has_descriptor: bool,
+    /// Whether the stored position says that lines may follow.
+    is_open: bool,
+    /// Whether a batch was sent without an answer.
+    is_unanswered: bool,
+    conflicts: u32,
+    /// The notes of the last turn, which a retry must not repeat.
+    noted: Vec<String>,
+}
+
+/// The batches of one round, each with the index of its file.
+pub(crate) type Round = Vec<(usize, Box<Batch>)>;
+
+impl<'a> Follower<'a> {
+    pub(crate) fn new(settings: &'a Settings<'a>) -> Result<Self> {
+        let (origin, other_origin) = match (settings.origin, settings.is_remote) {
+            (Some(origin), _) => (origin.to_owned(), None),
+            (None, true) => (host_name(), Some(String::new())),
+            (None, false) => (String::new(), Some(host_name())),
+        };
+        let arguments = settings.files.iter().map(|it| Argument::new(it));
+        let mut this = Self {
+            settings,
+            arguments: arguments.collect::<Result<_>>()?,
+            start_ns: now_ns(),
+            at_start: HashMap::new(),
+            context: Context {
+                format: settings.format()?,
+                quiet: Duration::from_secs(1),
+                followed: HashSet::new(),
+                listings: Default::default(),
+                incomplete_ns: None,
+            },
+            stored: Stored::new(origin, other_origin),
+            without_origin: HashMap::new(),
+            files: Vec::new(),
+            next: 0,
+            descriptors_left: settings.descriptors,
+            retired: Vec::new(),
+            has_missing: false,
+            has_backlog: false,
+            reported: HashSet::new(),
+            notes: Vec::new(),
+            failure: None,
+        };
+        this.refuse_overlap()?;
+        this.note_start();
+        Ok(this)
+    }
+
+    /// Gets the positions from the log: at the start, and after a failure.
+    pub(crate) fn load(&mut self, to: &Destination) -> Result<()> {
+        let mut files = self.retired.clone();
+        files.extend(
+            self.files
+                .iter()
+                .map(|it| it.position(&self.stored, it.is_open)),
+        );
+        let origins = [&self.stored.origin]
+            .into_iter()
+            .chain(&self.stored.other_origin);
+        let mut origins: Vec<_> = origins.cloned().collect();
+        // A run without `--origin` may have appended the same files.
+        let defaults = [host_name(), String::new()].into_iter();
+        let defaults: Vec<_> = defaults.filter(|it| !origins.contains(it)).collect();
+        origins.extend(defaults.clone());
+        let response = to.exchange(Request {
+            files,
+            origins,
+            is_loading: true,
+        })?;
+        self.context.format.is_json = response.is_json;
+        let has_removals = to.log.lowest_offset()? > self.settings.initial_offset;
+        let incomplete_ms = response.incomplete_ms.filter(|_| has_removals);
+        self.context.incomplete_ns = incomplete_ms.map(|ms| ms.saturating_mul(1_000_000));
+        let is_default =
+            |it: &FilePosition| it.origin.as_ref().is_some_and(|it| defaults.contains(it));
+        let (others, files): (Vec<_>, _) = response.files.into_iter().partition(is_default);
+        self.without_origin = others.into_iter().map(|it| (it.path.clone(), it)).collect();
+        let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
+        for turn in &mut self.files {
+            let stored = by_id.remove(&turn.file.id).unwrap_or_default();
+            // Only this follower knows whether it has appended anything unseen.
+            turn.file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
+            if stored.sequence != turn.file.sequence() {
+                turn.file.restore(&stored);
+            }
+            turn.file.is_changed |= stored.is_in_doubt != turn.file.is_in_doubt;
+            (turn.is_open, turn.is_unanswered) = (stored.is_open, false);
+            turn.wake(Instant::now());
+        }
+        by_id.into_values().for_each(|it| self.stored.insert(it));
+        self.retired.clear();
+        Ok(())
+    }
+
+    pub(crate) fn has_unstored_positions(&self) -> bool {
+        !self.retired.is_empty() || self.files.iter().any(|it| it.file.is_changed)
+    }
+
+    /// Stores the positions that have changed. With `is_open`, also marks all files as open, or else as closed.
+    pub(crate) fn store(&mut self, to: &Destination, is_open: Option<bool>) -> Result<()> {
+        let wanted = |it: &Turn| is_open.unwrap_or(it.is_open) || it.is_unanswered;
+        let outdated = self
+            .files
+            .iter()
+            .filter(|it| it.file.is_changed || it.is_open != wanted(it));
+        let mut files = self.retired.clone();
+        files.extend(outdated.map(|it| it.position(&self.stored, wanted(it))));
+        if files.is_empty() {
+            return Ok(());
+        }
+        let ahead = to
+            .exchange(Request {
+                files,
+                ..Request::default()
+            })?
+            .files;
+        let ahead: HashMap<_, _> = ahead.iter().map(|it| (&it.id, it)).collect();
+        self.retired.clear();
+        for turn in &mut self.files {
+            (turn.is_open, turn.file.is_changed) = (wanted(turn), false);
+            turn.file.must_store = false;
+            if let Some(stored) = ahead.get(&turn.file.id) {
+                turn.file.restore(stored);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when the next turn is due.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.files.iter().filter_map(|it| it.due).min()
+    }
+
+    pub(crate) fn wake(&mut self, events: &Events) {
+        let now = Instant::now();
+        for turn in &mut self.files {
+            if turn
+                .file
+                .watched
+                .iter()
+                .any(|it| events.files.contains(&it.identity))
+            {
+                turn.wake(now);
+            }
+        }
+    }
+
+    pub(crate) fn watched(&self) -> HashSet<Identity> {
+        let parts = self.files.iter().flat_map(|it| &it.file.watched);
+        parts.map(|it| it.identity).collect()
+    }
+
+    /// Reads a batch of each file that is due, as far as they fit into a round. `watcher` is `None` for `--resume`.
+    pub(crate) fn read(
+        &mut self,
+        to: &Destination,
+        mut watcher: Option<&mut Watcher>,
+    ) -> Result<Round> {
+        let (mut round, mut bytes, now) = (Round::new(), 0, Instant::now());
+        let files = self.files.len();
+        let poll = now
+            + POLL_INTERVAL.max(POLL_INTERVAL_PER_FILE * u32::try_from(files).unwrap_or(u32::MAX));
+        let mut extra = self
+            .files
+            .iter()
+            .filter(|it| it.has_extra_descriptor())
+            .count();
+        for at in (self.next.min(files)..files).chain(0..self.next.min(files)) {
+            let turn = &mut self.files[at];
+            let had_extra = turn.has_extra_descriptor();
+            if turn.due.is_none_or(|due| due > now)
+                || extra >= DECOMPRESSED_MAX && !had_extra && !turn.has_descriptor
+            {
+                continue;
+            }
+            if !turn.has_descriptor && self.descriptors_left > 0 {
+                (turn.has_descriptor, self.descriptors_left) = (true, self.descriptors_left - 1);
+            }
+            let was_missing = turn.missing.take().is_some();
+            turn.is_suspended = false;
+            let mut batch = None;
+            let due = match turn.file.step(&*to.log, &mut self.context) {
+                Ok(Step::Batch(read)) => {
+                    batch = Some(read);
+                    Some(now)
+                }
+                Ok(Step::Waits) => Some(now + POLL_INTERVAL),
+                Ok(Step::Ended { must_poll }) => watcher.as_deref_mut().and_then(|watcher| {
+                    let parts = turn.file.watched.iter();
+                    let is_watched =
+                        parts.fold(!must_poll, |all, it| watcher.watch_file(it) && all);
+                    (!is_watched || turn.file.watched.is_empty()).then_some(poll)
+                }),
+                Ok(Step::Missing { has_part }) => {
+                    self.has_missing |= !was_missing;
+                    turn.missing = Some(has_part);
+                    // A deleted directory causes no event while another program has a file in it open.
+                    watcher.is_some().then(|| poll + MISSING_INTERVAL)
+                }
+                Err(Trouble::File(error)) => {
+                    let message = format!("could not read {}: {error}", turn.file.path.display());
+                    self.suspend(at, Error::new(ErrorKind::Io, message))
+                }
+                Err(Trouble::Log(error)) => return Err(error),
+            };
+            let turn = &mut self.files[at];
+            turn.due = due;
+            if !turn.has_descriptor {
+                // Decompressing a part again for each batch would take too long.
+                let is_kept = batch.is_some();
+                turn.file.part.take_if(|it| !is_kept || !it.is_decompressed);
+                let next = batch.as_mut().and_then(|it| {
+                    it.part.take_if(|it| !it.is_decompressed);
+                    it.part.as_ref()
+                });
+                extra = extra + usize::from(turn.has_extra_descriptor() || next.is_some())
+                    - usize::from(had_extra);
+            }
+            if let Some(mut batch) = batch {
+                let notes = std::mem::take(&mut batch.notes);
+                self.notes
+                    .extend(notes.iter().filter(|it| !turn.noted.contains(it)).cloned());
+                turn.noted = notes;
+                bytes += batch.lines.bytes();
+                round.push((at, batch));
+            }
+            if bytes >= ROUND_BYTES_MAX || round.len() >= ROUND_BATCHES_MAX {
+                self.next = at + 1;
+                break;
+            }
+        }
+        Ok(round)
+    }
+
+    /// Prepares the append of a round: a position that retention could outrun must be marked as open first, and
+    /// lines that were cut from the log must come again first.
+    pub(crate) fn open(&mut self, to: &Destination, round: &mut Round) -> Result<()> {
+        if round.is_empty() {
+            return Ok(());
+        }
+        let before: Vec<_> = self.files.iter().map(|it| it.file.sequence()).collect();
+        // Only a server lets another program change the log.
+        if self.settings.is_remote && !self.has_backlog && self.is_cut(to)? {
+            self.load(to)?;
+        }
+        let must_store = |turn: &Turn| !turn.is_open || turn.file.must_store;
+        if round.iter().any(|it| must_store(&self.files[it.0])) {
+            self.store(to, Some(true))?;
+        }
+        round.retain(|it| self.files[it.0].file.sequence() == before[it.0]);
+        for (at, batch) in std::mem::take(round) {
+            let Turn {
+                file, conflicts, ..
+            } = &mut self.files[at];
+            // Loading the positions resolves a conflict, unless its records are gone.
+            let last = (*conflicts > 0).then(|| to.log.producer_last(file.id.as_bytes()));
+            let batch = match last.transpose()?.flatten() {
+                Some(last) if last.offset < to.log.lowest_offset()? => {
+                    file.continue_after(last, batch)
+                }
+                _ => Some(batch),
+            };
+            round.extend(batch.map(|it| (at, it)));
+        }
+        self.has_backlog = round.iter().all(|it| !it.1.is_last());
+        Ok(())
+    }
+
+    /// Returns whether the last record of the followed files may have been cut from the log.
+    fn is_cut(&self, to: &Destination) -> Result<bool> {
+        let files = self.files.iter().map(|it| &it.file);
+        let Some((last, sequence)) = files
+            .filter_map(|it| Some((it.offset?, it.sequence())))
+            .max()
+        else {
+            return Ok(false);
+        };
+        if to.log.next_offset()? <= last {
+            return Ok(true);
+        }
+        // Other writers may have filled the log again. The record may also be removed, or the token may not read.
+        let record = to.log.read(last);
+        Ok(record.is_ok_and(|it| it.producer().is_none_or(|it| it.sequence != sequence)))
+    }
+
+    pub(crate) fn send(&self, to: &Destination, round: &Round) -> Vec<Outcome> {
+        let batches = round
+            .iter()
+            .map(|(at, batch)| (&self.files[*at].file, &**batch));
+        to.append_all(self.settings, &batches.collect::<Vec<_>>())
+    }
+
+    /// Moves the positions past the batches that were acknowledged. Adds their offsets to `acknowledged`.
+    pub(crate) fn commit(
+        &mut self,
+        to: &Destination,
+        round: Round,
+        outcomes: Vec<Outcome>,
+        acknowledged: &mut Vec<Range<Offset>>,
+    ) -> Result<()> {
+        let (mut failure, mut is_behind) = (None, false);
+        for ((at, batch), outcome) in round.into_iter().zip(outcomes) {
+            let turn = &mut self.files[at];
+            match outcome {
+                None => {}
+                Some(Ok(offsets)) => {
+                    let last = Offset(offsets.end.0.saturating_sub(1));
+                    if turn.file.offset >= Some(offsets.start) {
+                        self.notes.push(notes::cut(&turn.file.path));
+                        is_behind = true;
+                    }
+                    acknowledged.push(offsets);
+                    if batch.is_last() {
+                        turn.due = self.settings.is_following.then(|| Instant::now() + GATHER);
+                    }
+                    turn.file.commit(*batch, last);
+                    (turn.conflicts, turn.noted) = (0, Vec::new());
+                }
+                Some(Err(error)) if error.kind() == ErrorKind::TooLarge => {
+                    let is_smaller = turn.file.shrink(&batch);
+                    if !is_smaller {
+                        let file = turn.file.path.display();
+                        let message = format!("the log takes no record of {file}: {error}");
+                        self.files[at].due =
+                            self.suspend(at, Error::new(ErrorKind::TooLarge, message));
+                    }
+                }
+                // Another follower has appended these lines, or a request of a killed one has arrived late.
+                Some(Err(error)) if is_of_file(&error) && turn.conflicts < CONFLICTS_MAX => {
+                    (turn.conflicts, is_behind) = (turn.conflicts + 1, true);
+                }
+                Some(Err(error)) => {
+                    turn.is_unanswered |= !error.is_refusal();
+                    failure.get_or_insert(error);
+                }
+            }
+        }
+        acknowledged.sort_unstable_by_key(|it| it.end);
+        match failure {
+            Some(error) => Err(error),
+            None if is_behind => self.load(to),
+            None => Ok(()),
+        }
+    }
+
+    /// Sets a file aside after a failure. Returns when to try it again.
+    fn suspend(&mut self, at: usize, failure: Error) -> Option<Instant> {
+        let turn = &mut self.files[at];
+        turn.is_suspended = true;
+        if !self.settings.is_following {
+            self.fail(failure);
+            return None;
+        }
+        if turn.noted != [failure.to_string()] {
+            turn.noted = vec![failure.to_string()];
+            self.notes.push(failure.to_string());
+        }
+        Some(Instant::now() + RETRY_AFTER)
+    }
+
+    /// Keeps the first failure for the end of `--resume`, and notes the others.
+    fn fail(&mut self, failure: Error) {
+        match self.failure {
+            Some(_) => self.notes.push(failure.to_string()),
+            None => self.failure = Some(failure),
+        }
+    }
+}
+
+impl Turn {
+    fn position(&self, stored: &Stored, is_open: bool) -> FilePosition {
+        self.file.position(Some(stored.origin.clone()), is_open)
+    }
+
+    fn wake(&mut self, now: Instant) {
+        if !self.is_suspended {
+            self.due = Some(now);
+        }
+    }
+
+    fn has_extra_descriptor(&self) -> bool {
+        !self.has_descriptor && self.file.part.is_some()
+    }
+}

@@ -1,0 +1,504 @@
+//! Decides which files are followed: adds those that the arguments name now, and drops those that are gone.
+
+use std::{
+    collections::{HashMap, HashSet},
+    fs,
+    path::{Path, PathBuf},
+    time::Instant,
+};
+
+use proglog_engine::{Error, ErrorKind, Result};
+
+use super::{Follower, Turn};
+use crate::{
+    destination::Destination,
+    family::{Family, Search, in_real_directory},
+    followed_file::{FollowedFile, Trouble, split_sequence},
+    mark::{Mark, hash},
+    name::{Rotation, Style, originals, without_compression},
+    notes,
+    part::Part,
+    paths::path_text,
+    pattern::Trail,
+    stored::Likeness,
+};
+
+/// A path that is not followed yet, and whether only a pattern names it.
+type Candidate = (PathBuf, bool);
+/// The file that another one is named after, with the rotation, or `None` for a backup.
+type Whole = (PathBuf, Option<Rotation>);
+
+const BACKUP_ENDS: [&str; 3] = ["~", ".bak", ".orig"];
+
+impl Follower<'_> {
+    /// Fails if a file is listed twice or is named like a rotated part of another listed file, because its lines would
+    /// be appended twice. A shell's pattern such as `access.log*` can cause this.
+    pub(super) fn refuse_overlap(&self) -> Result<()> {
+        let files = self.arguments.iter().filter(|it| !it.is_pattern());
+        let files: Vec<_> = files.map(|it| in_real_directory(&it.path)).collect();
+        let (all, mut seen): (HashSet<_>, _) = (files.iter().collect(), HashSet::new());
+        for part in &files {
+            let whole = originals_of(part).find(|it| it.1.is_likely() && all.contains(&it.0));
+            let twice = Some(part.clone()).filter(|_| !seen.insert(part));
+            if let Some(file) = twice.or(whole.map(|it| it.0)) {
+                let (part, file) = (part.display(), file.display());
+                return Err(Error::new(
+                    ErrorKind::InvalidArgument,
+                    format!(
+                        "the lines of {part} would be appended twice; give only {file}: its rotated parts are found automatically"
+                    ),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Remembers the files as they are now, in case they are rotated before the log can be reached.
+    pub(super) fn note_start(&mut self) {
+        let paths = self.expand(&mut Trail::default()).into_iter();
+        let parts = paths.filter_map(|(path, _)| Part::at(&path).ok().flatten());
+        self.at_start = parts.map(|it| (it.path.clone(), it)).collect();
+    }
+
+    /// Returns all paths that the arguments name, in their order.
+    fn expand(&mut self, trail: &mut Trail) -> Vec<Candidate> {
+        let files = self.arguments.iter().filter(|it| !it.is_pattern());
+        let mut seen: HashSet<_> = files.map(|it| it.path.clone()).collect();
+        let (mut paths, mut errors) = (Vec::new(), Vec::new());
+        for argument in &self.arguments {
+            if argument.is_pattern() {
+                let matches = argument
+                    .expand(&mut self.context.listings, trail, &mut errors)
+                    .into_iter();
+                paths.extend(
+                    matches
+                        .filter(|it| seen.insert(it.clone()))
+                        .map(|it| (it, true)),
+                );
+            } else {
+                trail.add(&argument.path, 0);
+                paths.push((argument.path.clone(), false));
+            }
+        }
+        errors.into_iter().for_each(|it| self.report(it));
+        paths
+    }
+
+    /// Brings the set of files up to date, and gives each a turn. Returns the directory entries that lead to them.
+    pub(crate) fn discover(&mut self, to: &Destination, is_first: bool) -> Result<Trail> {
+        // A name such as `app[1].log` stays a name while its file is rotated away.
+        for argument in self
+            .arguments
+            .iter_mut()
+            .filter(|it| is_first && it.is_pattern())
+        {
+            if !self.stored.at_path(&argument.path).is_empty() {
+                argument.make_literal();
+            }
+        }
+        let mut trail = Trail::default();
+        let mut paths = self.expand(&mut trail);
+        let mut named: HashSet<_> = self.files.iter().map(|it| it.file.path.clone()).collect();
+        paths.retain(|it| !named.contains(&it.0));
+        paths.retain(|(path, is_matched)| {
+            !is_matched || fs::metadata(path).is_ok_and(|it| it.is_file())
+        });
+        named.extend(paths.iter().map(|it| it.0.clone()));
+        let has_new = !paths.is_empty();
+        let (mut unknown, mut left_out) = (Vec::new(), Vec::new());
+        for (path, is_matched) in paths {
+            let name = path.to_string_lossy();
+            if is_matched && without_compression(&name) != name {
+                continue;
+            }
+            let whole = is_matched
+                .then(|| self.whole_by_name(&path, &named))
+                .flatten();
+            if let Some(whole) = whole.filter(|_| !self.stored.has_position_in(&path)) {
+                left_out.push((path, whole));
+            } else if !self.continue_at_path(to, &path, is_matched)? {
+                unknown.push((path, is_matched));
+            }
+        }
+        self.add_unknown(unknown);
+        self.note_left_out(left_out);
+        self.recall_targets(to)?;
+        if is_first {
+            self.add_vanished(&named);
+        }
+        if self.retire() || has_new || is_first {
+            let paths = self.files.iter().map(|it| in_real_directory(&it.file.path));
+            self.context.followed = paths.collect();
+        }
+        let now = Instant::now();
+        for turn in &mut self.files {
+            trail.add(&turn.file.path, 0);
+            turn.wake(now);
+        }
+        Ok(trail)
+    }
+
+    /// Returns the file of which a pattern's match is a rotated part or a backup, going by its name.
+    fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
+        // During a rotation, the file itself may be missing.
+        let is_known =
+            |path: &PathBuf| named.contains(path) || self.stored.knows(path) && !path.exists();
+        let whole = originals_of(path).find(|it| it.1.is_likely() && is_known(&it.0));
+        whole.map(|(path, it)| (path, Some(it))).or_else(|| {
+            let name = BACKUP_ENDS
+                .iter()
+                .find_map(|it| path.to_str()?.strip_suffix(it))?;
+            Some((PathBuf::from(name), None)).filter(|it| is_known(&it.0))
+        })
+    }
+
+    /// Names each match that is not followed, unless it is certainly a rotated part.
+    fn note_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
+        let files = self.files.iter().filter(|_| !left_out.is_empty());
+        let marks: HashMap<_, _> = files.map(|it| (&it.file.path, it.file.mark)).collect();
+        for (path, (whole, rotation)) in left_out {
+            let is_part = |rotation: &Rotation| {
+                let is_shown_by = |mark: &Mark| {
+                    rotation.is_typical() && mark.scheme == hash(rotation.scheme().as_bytes())
+                        || Part::at(&path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it)))
+                };
+                rotation.style == Style::Suffix || marks.get(&whole).is_some_and(is_shown_by)
+            };
+            let note = match rotation {
+                Some(rotation) if is_part(&rotation) => continue,
+                Some(_) => notes::taken_for_part(&path, &whole),
+                None => notes::skipped(&path, &whole),
+            };
+            if self.reported.insert(note.clone()) {
+                self.notes.push(note);
+            }
+        }
+    }
+
+    /// Tells each file whose link was switched how far its new target was read under another name.
+    fn recall_targets(&mut self, to: &Destination) -> Result<()> {
+        for at in 0..self.files.len() {
+            let Some(target) = self.files[at].file.new_target() else {
+                continue;
+            };
+            let Some((position, _)) = self.stored.at_path(&target).into_iter().next() else {
+                continue;
+            };
+            let mut other = self.new_file(&target, position.id.clone()).at(&position);
+            let is_found = match other.is_found(&*to.log, &mut self.context) {
+                Err(Trouble::Log(error)) => return Err(error),
+                found => found.unwrap_or(false),
+            };
+            let (file, age) = (&mut self.files[at].file, |it: Mark| {
+                (it.modified_ns, it.position)
+            });
+            if is_found && file.former.mark_of(&target).map(age) < Some(age(other.mark)) {
+                file.is_changed |= file.former.insert(&target, other.mark);
+            }
+        }
+        Ok(())
+    }
+
+    fn new_file(&self, path: &Path, id: String) -> FollowedFile {
+        let start = Mark::at_start(self.at_start.get(path), self.start_ns);
+        FollowedFile::new(path.to_owned(), id, start)
+    }
+
+    fn add(&mut self, file: FollowedFile, is_matched: bool, is_open: bool) {
+        self.stored.remove(&file.id);
+        self.retired.retain(|it| it.id != file.id);
+        self.files.push(Turn {
+            file,
+            is_matched,
+            due: None,
+            is_suspended: false,
+            missing: None,
+            has_descriptor: false,
+            is_open,
+            is_unanswered: false,
+            conflicts: 0,
+            noted: Vec::new(),
+        });
+    }
+
+    /// Follows a path from its stored position. Returns `false` if it has none.
+    fn continue_at_path(
+        &mut self,
+        to: &Destination,
+        path: &Path,
+        is_matched: bool,
+    ) -> Result<bool> {
+        for (position, is_own) in self.stored.at_path(path) {
+            let mut file = self.new_file(path, position.id.clone()).at(&position);
+            // Another machine may have a file with the same path.
+            let is_found = is_own
+                || match file.is_found(&*to.log, &mut self.context) {
+                    Err(Trouble::Log(error)) => return Err(error),
+                    found => found.unwrap_or(true),
+                };
+            if is_found {
+                file.is_changed |= position.origin.as_ref() != Some(&self.stored.origin);
+                self.add(file, is_matched, position.is_open);
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Follows the paths without a position, unless they lead to files that are followed already.
+    fn add_unknown(&mut self, paths: Vec<Candidate>) {
+        if paths.is_empty() {
+            return;
+        }
+        let key = |it: &Part| (it.identity, it.created_ns);
+        let currents = self
+            .files
+            .iter()
+            .filter_map(|it| Part::at(&it.file.path).ok().flatten());
+        let mut followed: HashSet<_> = currents.map(|it| key(&it)).collect();
+        let files = self.files.iter().enumerate();
+        let by_inode: HashMap<_, _> = files.map(|(at, it)| (it.file.mark.inode(), at)).collect();
+        let files = self.files.iter();
+        let mut schemes: HashSet<_> = files
+            .map(|it| (it.file.path.clone(), it.file.mark.scheme))
+            .collect();
+        let mut parts = Vec::new();
+        for (path, is_matched) in paths {
+            match Part::at(&path) {
+                Ok(Some(part)) => parts.push((part, is_matched)),
+                Ok(None) if is_matched => {}
+                Ok(None) => self.report_missing(&path),
+                Err(_) if path.is_dir() => self.report(format!(
+                    "{} is a directory; give files, or a quoted pattern such as '{}'",
+                    path.display(),
+                    path.join("*.log").display()
+                )),
+                Err(error) => self.report(format!("could not read {}: {error}", path.display())),
+            }
+        }
+        // A file that is being read and has got another name reveals the naming scheme.
+        for (part, _) in &parts {
+            if let Some(file) = by_inode
+                .get(&part.identity.1)
+                .map(|&at| &self.files[at].file)
+                && file.mark.is_of(part)
+            {
+                let original = originals_of(&part.path).find(|it| it.0 == file.path);
+                schemes.extend(original.map(|(path, it)| (path, hash(it.scheme().as_bytes()))));
+            }
+        }
+        // So does a copy of a file that was then truncated.
+        let started = self.files.iter().filter(|it| it.file.mark.position > 0);
+        let marks: HashMap<_, _> = started.map(|it| (&it.file.path, it.file.mark)).collect();
+        let (delimiter, mut copies) = (self.context.format.delimiter, HashMap::new());
+        for (part, _) in parts.iter().filter(|it| it.1 && !marks.is_empty()) {
+            for (path, rotation) in originals_of(&part.path) {
+                let Some(mark) = marks.get(&path).filter(|it| !it.is_of(part)) else {
+                    continue;
+                };
+                if mark.is_in(part, delimiter) {
+                    let current = Part::at(&path).ok().flatten();
+                    if mark.may_precede(part)
+                        && !current.is_some_and(|it| mark.is_in(&it, delimiter))
+                    {
+                        schemes.insert((path.clone(), hash(rotation.scheme().as_bytes())));
+                    }
+                    copies.insert(part.path.clone(), path);
+                }
+            }
+        }
+        // The directory of a followed file may have been moved here.
+        let homeless = self
+            .files
+            .iter()
+            .filter(|it| it.is_matched && !it.file.path.parent().is_some_and(Path::exists));
+        let homeless: Vec<_> = homeless
+            .map(|it| it.position(&self.stored, it.is_open))
+            .collect();
+        homeless
+            .iter()
+            .for_each(|it| self.stored.insert(it.clone()));
+        let mut vacated = Vec::new();
+        for (part, is_matched) in parts {
+            let is_of_scheme = |(path, it): (_, Rotation)| {
+                !it.is_too_high() && schemes.contains(&(path, hash(it.scheme().as_bytes())))
+            };
+            let is_alias = !followed.insert(key(&part));
+            if is_matched && (is_alias || originals_of(&part.path).any(is_of_scheme)) {
+                continue;
+            }
+            let moved = by_inode
+                .get(&part.identity.1)
+                .map(|&at| &mut self.files[at]);
+            match moved.filter(|it| {
+                !is_alias && it.file.mark.is_of(&part) && it.file.mark.is_in(&part, delimiter)
+            }) {
+                Some(turn) => {
+                    vacated.push((turn.file.path.clone(), turn.is_matched));
+                    self.at_start.remove(&turn.file.path);
+                    self.stored.remove(&turn.file.id);
+                    self.context.followed.insert(in_real_directory(&part.path));
+                    turn.file.move_to(part.path);
+                    (turn.is_matched, turn.missing) = (is_matched, None);
+                }
+                None => {
+                    let original = copies.get(&part.path);
+                    self.notes
+                        .extend(original.map(|it| notes::maybe_copy(&part.path, it)));
+                    self.add_by_content(&part, is_matched);
+                }
+            }
+        }
+        if !homeless.is_empty() {
+            homeless.iter().for_each(|it| self.stored.remove(&it.id));
+            // Of two files with one id, keep the one that was added later.
+            let files = self
+                .files
+                .iter()
+                .map(|it| (it.file.id.clone(), it.file.path.clone()));
+            let paths: HashMap<_, _> = files.collect();
+            let moved = self
+                .files
+                .extract_if(.., |it| paths[&it.file.id] != it.file.path);
+            self.descriptors_left += moved.filter(|it| it.has_descriptor).count();
+        }
+        self.add_unknown(vacated);
+    }
+
+    /// Follows a file from the position that it had under another path, or from its start.
+    fn add_by_content(&mut self, current: &Part, is_matched: bool) {
+        let (path, context) = (&current.path, &mut self.context);
+        let delimiter = context.format.delimiter;
+        let parts = || {
+            let followed = &context.followed;
+            let search = Search {
+                path,
+                former: None,
+                mark: Mark::default(),
+                delimiter,
+                followed,
+                is_deep: false,
+            };
+            Family::list(&search, &mut context.listings).map_or(Vec::new(), |it| it.parts)
+        };
+        match self.stored.by_content(current, delimiter, parts) {
+            Some((position, likeness)) if likeness > Likeness::Doubtful => {
+                let mut file = self.new_file(path, position.id.clone()).at(&position);
+                if likeness == Likeness::Copy {
+                    self.notes.push(notes::copied(path, &position.path));
+                }
+                file.is_changed = true;
+                self.add(file, is_matched, position.is_open);
+            }
+            doubtful => {
+                self.notes
+                    .extend(doubtful.map(|it| notes::maybe_moved(path, &it.0.path)));
+                let other = self.without_origin.get(&path_text(path));
+                let other =
+                    other.and_then(|it| Mark::parse(&it.mark, split_sequence(it.sequence).1));
+                if other.is_some_and(|it| it.position > 0 && it.is_in(current, delimiter)) {
+                    self.notes.push(notes::of_other_origin(path));
+                }
+                let id = self.stored.new_id(path);
+                let mut file = self.new_file(path, id);
+                if let Some((target, mark)) = self.stored.former_mark(path) {
+                    file.former.insert(&target, mark);
+                }
+                self.add(file, is_matched, false);
+            }
+        }
+    }
+
+    /// Follows the files that matched a pattern earlier and have vanished, because their parts may have more lines.
+    fn add_vanished(&mut self, named: &HashSet<PathBuf>) {
+        let mut unmatched = Vec::new();
+        let positions = self
+            .stored
+            .own()
+            .filter(|it| !it.is_gone && !named.contains(Path::new(&it.path)));
+        let mut positions: Vec<_> = positions.cloned().collect();
+        positions.sort_by_key(|it| it.offset);
+        for argument in self.arguments.iter().filter(|it| it.is_pattern()) {
+            unmatched.extend(
+                (!named.iter().any(|it| argument.matches(it))).then(|| argument.path.clone()),
+            );
+        }
+        let vanished = self.files.len();
+        for position in positions {
+            let path = Path::new(&position.path);
+            if self.arguments.iter().any(|it| it.matches(path)) {
+                self.add(
+                    self.new_file(path, position.id.clone()).at(&position),
+                    true,
+                    position.is_open,
+                );
+            }
+        }
+        // Their lines are older than those of the files that exist.
+        let vanished = self.files.len() - vanished;
+        self.files.rotate_right(vanished);
+        for pattern in unmatched {
+            let pattern = pattern.display();
+            self.report(match self.settings.is_following {
+                false => format!("no file matches {pattern}; correct the pattern, or use --follow to wait for files"),
+                true => format!("waiting for {pattern}, which matches no file yet"),
+            });
+        }
+    }
+
+    /// Drops the files that a pattern matched and that are gone. Returns whether there are any.
+    fn retire(&mut self) -> bool {
+        self.has_missing = false;
+        let is_missing = |it: &&Turn| !it.is_matched && it.missing == Some(false);
+        let missing: Vec<_> = self
+            .files
+            .iter()
+            .filter(is_missing)
+            .map(|it| it.file.path.clone())
+            .collect();
+        missing
+            .iter()
+            .filter(|it| !it.exists())
+            .for_each(|it| self.report_missing(it));
+        let is_gone =
+            |it: &mut Turn| it.is_matched && it.missing.is_some() && !it.file.path.exists();
+        let gone: Vec<_> = self.files.extract_if(.., is_gone).collect();
+        for turn in &gone {
+            let is_lost =
+                turn.missing == Some(false) && !turn.file.is_drained && turn.file.sequence() > 0;
+            self.notes
+                .extend(is_lost.then(|| notes::lost(&turn.file.path, None)));
+            let mut position = turn.position(&self.stored, false);
+            position.is_gone = true;
+            self.stored.insert(position.clone());
+            self.retired.push(position);
+            self.at_start.remove(&turn.file.path);
+            self.descriptors_left += usize::from(turn.has_descriptor);
+        }
+        !gone.is_empty()
+    }
+
+    fn report_missing(&mut self, path: &Path) {
+        let path = path.display();
+        self.report(match self.settings.is_following {
+            false => format!("there is no file {path}; give an existing one"),
+            true => format!("waiting for {path}, which does not exist yet"),
+        });
+    }
+
+    /// Reports the trouble of an argument once.
+    fn report(&mut self, message: String) {
+        match self.reported.insert(message.clone()) {
+            true if !self.settings.is_following => self.fail(Error::new(ErrorKind::Io, message)),
+            true => self.notes.push(message),
+            false => {}
+        }
+    }
+}
+
+/// Returns the paths of which `path` could be a rotated part.
+fn originals_of(path: &Path) -> impl Iterator<Item = (PathBuf, Rotation)> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let originals = originals(&name).map(|(name, rotation)| (path.with_file_name(name), rotation));
+    originals.collect::<Vec<_>>().into_iter()
+}

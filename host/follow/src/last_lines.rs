@@ -1,0 +1,100 @@
+//! Finds a position by the last lines in the log, where no mark can: in logs of the first release, and after a file's
+//! last line was redacted and removed from the file too.
+
+use std::io;
+
+use proglog::Offset;
+use proglog_engine::{Engine, Result};
+use proglog_server::sound_records;
+
+use crate::{
+    family::Family,
+    followed_file::split_sequence,
+    mark::{Mark, Window},
+    part::{OpenPart, Part},
+};
+
+/// How many offsets before a file's last record are searched for its lines.
+const SEARCHED: u64 = 1000;
+
+/// The lines that were last appended from a part.
+pub(crate) struct LastLines {
+    /// Each line, with the position after it.
+    lines: Vec<(u64, Vec<u8>)>,
+    /// When the last one was appended, in nanoseconds since 1970.
+    pub(crate) appended_ns: Option<u64>,
+}
+
+impl LastLines {
+    pub(crate) fn read(log: &dyn Engine, id: &str, part_number: u64, last: Offset) -> Result<Self> {
+        let (mut lines, mut appended_ns) = (Vec::new(), None);
+        let id = log.stored_producer_id(id.as_bytes())?;
+        let first = Offset(last.0.saturating_sub(SEARCHED));
+        sound_records(log, first..last.next(), |record| {
+            let producer = record.producer().filter(|it| it.id == id);
+            if let Some((number, end)) = producer.map(|it| split_sequence(it.sequence))
+                && number == part_number
+            {
+                lines.push((end, record.value().to_vec()));
+                appended_ns = record.appended_ms().map(|ms| ms.saturating_mul(1_000_000));
+            }
+        })?;
+        Ok(Self { lines, appended_ns })
+    }
+
+    /// Returns the mark after the lines, in the part that has them.
+    pub(crate) fn find(&self, family: &Family, delimiter: u8) -> io::Result<Option<Mark>> {
+        let Some(&(end, _)) = self.lines.last() else {
+            return Ok(None);
+        };
+        // Prefer the newest file that existed when the lines were appended, then the oldest copy.
+        let appended_ns = self.appended_ns.unwrap_or_default();
+        let is_copy = |it: &Part| it.created_ns > appended_ns + 1_000_000;
+        let mut parts: Vec<_> = family.parts.iter().chain(&family.current).collect();
+        parts.sort_by_key(|it| match is_copy(it) {
+            false => (0, it.rotation.is_some(), !it.modified_ns),
+            true => (1, it.rotation.is_none(), it.modified_ns),
+        });
+        for part in parts {
+            let opened = match part.open() {
+                Err(error)
+                    if error.kind() != io::ErrorKind::Interrupted && part.rotation.is_some() =>
+                {
+                    continue;
+                }
+                opened => opened?,
+            };
+            if self.are_in(&opened, delimiter)? {
+                let window = Window::read(&opened, end, delimiter)?;
+                let mut mark = Mark::default().advanced((part, end), &window, None);
+                mark.modified_ns = mark.modified_ns.min(appended_ns);
+                mark.current_ns = if is_copy(part) || part.is_compressed() {
+                    0
+                } else {
+                    part.created_ns
+                };
+                return Ok(Some(mark));
+            }
+        }
+        Ok(None)
+    }
+
+    fn are_in(&self, part: &OpenPart, delimiter: u8) -> io::Result<bool> {
+        for (end, line) in self.lines.iter().rev() {
+            let bytes = line.len() as u64 + 1;
+            // The last line may have ended without a delimiter.
+            let Some(start) = end
+                .checked_sub(bytes)
+                .filter(|_| *end <= part.part.bytes + 1)
+            else {
+                return Ok(false);
+            };
+            let found = part.read(start, bytes)?;
+            let rest = found.strip_prefix(&line[..]);
+            if !rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

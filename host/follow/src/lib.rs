@@ -1,0 +1,79 @@
+//! Appends each line of growing files to a log once: `proglog append --follow` and `--resume`. This crate is internal
+//! to the command line. It does not parse, join or filter lines, and is not meant to learn that.
+//!
+//! # The promise
+//!
+//! Every line of a file is in the log once and in order, whenever the follower or the log's server is killed, and
+//! however the file is rotated meanwhile. Where the files do not allow that, a *note* names the file and says that lines
+//! may be missing or repeated. `docs/command-line.md` lists the few losses that leave no trace.
+//!
+//! # Positions
+//!
+//! A followed path is a sequence of *parts*, one for each rotation. Its records have a producer, whose sequence is the
+//! number of the part and the byte after the line. So a position is atomic with its lines, the log refuses lines that
+//! it has, and the machine with the files keeps no state. Only an acknowledged batch moves a position, so every step can
+//! be repeated.
+//!
+//! The last record of a batch has a *mark*: hashes of the part's first kilobyte and of the kilobyte before the position,
+//! its inode, and its times. A position is used only in a file whose content fits the mark.
+//! [`proglog_server::positions`] keeps a checkpoint of sequences and marks, which outlives retention. Sequences, marks
+//! and producer ids are stored formats.
+//!
+//! # A step of one file
+//!
+//! 1. If the open part still has the marked content, read the lines after the position.
+//! 2. At its end, stop if it is still the file at the path. Otherwise wait until it is quiet: its writer may not have
+//!    reopened the path yet.
+//! 3. Find the marked part: by its inode under any name, then by its content among the files that are named like
+//!    rotations, also compressed and in subdirectories.
+//! 4. Choose the next part. The marked part's name reveals the naming scheme; names and times give the order. A name
+//!    only makes a file a candidate: it may be a backup, or another program's file.
+//! 5. Account for the way from one part to the other. No list of names is complete, so whatever does not fit gets a
+//!    note: a marked part that is gone, an unused counter, a time in which another file had the path, or a file of any
+//!    name that was written between the two.
+//! 6. Read the lines, and list the directory again. If it has changed, a rotation was under way: begin again.
+//!
+//! # The modules
+//!
+//! | layer | modules |
+//! |---|---|
+//! | the loop | `session`, `settings`; `watcher` sleeps until a file changes |
+//! | all files | `follower` takes turns and shares a sync; `pattern` finds the files; `stored` gives them their positions |
+//! | one file | `followed_file` takes the steps above; `former` remembers a link's earlier targets; `notes` |
+//! | its parts | `family` (steps 3 and 4), `name`, `order`, `mark`; `last_lines` finds a position that has no mark |
+//! | bytes | `lines`, `part`, `listing`, `paths`, `coded`; `destination` is the log |
+//!
+//! # Tests
+//!
+//! `model.rs` rotates real files by many schemes and kills the follower between any two steps. `planted/` has bugs
+//! that it must find, as patches, which `.ci/planted` applies one by one. `make logrotate` runs the real logrotate.
+
+mod coded;
+mod destination;
+mod family;
+mod followed_file;
+mod follower;
+mod former;
+mod last_lines;
+mod lines;
+mod listing;
+mod mark;
+#[cfg(all(test, unix))]
+mod model;
+mod name;
+mod notes;
+mod order;
+mod part;
+mod paths;
+mod pattern;
+mod session;
+mod settings;
+mod stored;
+mod watcher;
+
+pub use coded::{Coding, recognize};
+pub use destination::Destination;
+pub use part::{Identity, identity};
+pub use session::{Caller, Session};
+pub use settings::Settings;
+pub use watcher::Waker;

@@ -1,0 +1,96 @@
+//! Lists directories, once for all the files in them.
+
+use std::{
+    collections::HashMap,
+    ffi::OsString,
+    fs, io,
+    path::{Path, PathBuf},
+    rc::Rc,
+};
+
+use crate::part::{Identity, identity, nanoseconds, now_ns};
+
+/// The listings that were read since the follower last slept.
+#[derive(Default)]
+pub(crate) struct Listings(HashMap<PathBuf, (Version, Rc<Listing>)>);
+
+/// A directory's identity and modification time.
+pub(crate) type Version = (Identity, u64);
+
+/// The entries of a directory, sorted by name.
+#[derive(Default)]
+pub(crate) struct Listing(pub(crate) Vec<Entry>);
+
+pub(crate) struct Entry {
+    pub(crate) name: OsString,
+    /// 0 if the platform does not list it.
+    pub(crate) inode: u64,
+    /// `false` for a link.
+    pub(crate) is_directory: bool,
+}
+
+impl Listings {
+    /// Returns the present entries of a directory. A missing directory has none.
+    pub(crate) fn of(&mut self, directory: &Path) -> io::Result<Rc<Listing>> {
+        let version = version(directory);
+        if let Some((_, listing)) = self.0.get(directory).filter(|it| Some(it.0) == version) {
+            return Ok(Rc::clone(listing));
+        }
+        let listing = match read(directory) {
+            Err(error) if is_absent(&error) => Rc::default(),
+            listing => Rc::new(listing?),
+        };
+        if let Some(version) = version {
+            self.0
+                .insert(directory.to_owned(), (version, Rc::clone(&listing)));
+        }
+        Ok(listing)
+    }
+}
+
+impl Listing {
+    pub(crate) fn starting_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Entry> {
+        let prefix = prefix.as_bytes();
+        let first = self
+            .0
+            .partition_point(|it| it.name.as_encoded_bytes() < prefix);
+        let rest = self.0[first..].iter();
+        rest.take_while(move |it| it.name.as_encoded_bytes().starts_with(prefix))
+    }
+}
+
+/// Returns `None` if the directory is missing, or has changed so recently that the next change may get the same time.
+pub(crate) fn version(directory: &Path) -> Option<Version> {
+    const SECOND_NS: u64 = 1_000_000_000;
+    let found = fs::metadata(directory).ok()?;
+    let modified_ns = nanoseconds(found.modified().ok()?);
+    let tick_ns = match modified_ns % SECOND_NS {
+        0 => 2 * SECOND_NS,
+        _ => SECOND_NS / 50,
+    };
+    (now_ns() > modified_ns.saturating_add(tick_ns)).then(|| (identity(&found), modified_ns))
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+    )
+}
+
+fn read(directory: &Path) -> io::Result<Listing> {
+    let mut entries = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        entries.push(Entry {
+            name: entry.file_name(),
+            #[cfg(unix)]
+            inode: std::os::unix::fs::DirEntryExt::ino(&entry),
+            #[cfg(not(unix))]
+            inode: 0,
+            is_directory: entry.file_type().is_ok_and(|it| it.is_dir()),
+        });
+    }
+    entries.sort_by(|a, b| a.name.as_encoded_bytes().cmp(b.name.as_encoded_bytes()));
+    Ok(Listing(entries))
+}

@@ -1,0 +1,252 @@
+//! Recognizes the part to which a position belongs.
+
+use std::io;
+
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use sha2::{Digest, Sha256};
+
+use crate::part::{OpenPart, Part, now_ns};
+
+/// How many bytes at the start of a part, and before the position, are hashed.
+pub(crate) const WINDOW_BYTES: u64 = 1024;
+const PREVIOUS_BYTES: u64 = 2 * WINDOW_BYTES - 1;
+/// The length of a mark as text.
+pub(crate) const TEXT_BYTES: usize = 96;
+
+/// A position in a part, with the evidence that finds the part again.
+///
+/// The hashes decide whether the position may be used in a file. The other fields choose among files with equal
+/// beginnings, and among the candidates for the next part.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Mark {
+    /// Not in the text: the record's sequence has it.
+    pub(crate) position: u64,
+    head: u64,
+    tail: u64,
+    /// Without the device, whose number may change at a reboot.
+    inode: u64,
+    created_ns: u64,
+    /// A time at or before which the last line was written.
+    pub(crate) modified_ns: u64,
+    /// A time at which this part or an earlier one was the current file. All later parts were created since then,
+    /// except that file itself, which may have been truncated.
+    pub(crate) current_ns: u64,
+    current_created_ns: u64,
+    /// The hash of the naming scheme under which a part was last found, or 0.
+    pub(crate) scheme: u64,
+    /// The `head` of the previous part, with the number of bytes that it covers in the bits of [`PREVIOUS_BYTES`].
+    previous: u64,
+}
+
+/// The bytes that a mark covers.
+pub(crate) struct Window {
+    head: Vec<u8>,
+    pub(crate) tail: Vec<u8>,
+}
+
+impl Mark {
+    /// Returns the mark of a file that has no lines in the log. `current` is the file as it was at `since_ns`.
+    pub(crate) fn at_start(current: Option<&Part>, since_ns: u64) -> Self {
+        let written = current.filter(|it| it.bytes > 0);
+        let mark = Self {
+            modified_ns: written.map_or(since_ns, |it| it.modified_ns.saturating_sub(1)),
+            current_ns: since_ns,
+            current_created_ns: current.map_or(0, |it| it.created_ns),
+            ..Self::default()
+        };
+        current.map_or(mark, |current| mark.moved_to(current))
+    }
+
+    pub(crate) fn parse(text: &str, position: u64) -> Option<Self> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+        let fields: [_; 9] = *bytes.as_chunks().0.first_chunk()?;
+        let [
+            head,
+            tail,
+            inode,
+            created_ns,
+            modified_ns,
+            current_ns,
+            current_created_ns,
+            scheme,
+            previous,
+        ] = fields.map(u64::from_be_bytes);
+        Some(Self {
+            position,
+            head,
+            tail,
+            inode,
+            created_ns,
+            modified_ns,
+            current_ns,
+            current_created_ns,
+            scheme,
+            previous,
+        })
+    }
+
+    pub(crate) fn to_text(self) -> String {
+        let fields = [
+            self.head,
+            self.tail,
+            self.inode,
+            self.created_ns,
+            self.modified_ns,
+            self.current_ns,
+            self.current_created_ns,
+            self.scheme,
+            self.previous,
+        ];
+        BASE64_URL_SAFE_NO_PAD.encode(fields.map(u64::to_be_bytes).as_flattened())
+    }
+
+    /// Returns this mark for another file with the same content.
+    pub(crate) fn moved_to(self, part: &Part) -> Self {
+        Self {
+            inode: part.identity.1,
+            created_ns: part.created_ns,
+            ..self
+        }
+    }
+
+    /// Returns the mark at the start of the next part.
+    pub(crate) fn in_next_part(self) -> Self {
+        let previous = self.head & !PREVIOUS_BYTES | self.position.min(WINDOW_BYTES);
+        Self {
+            position: 0,
+            previous,
+            ..self
+        }
+    }
+
+    /// Returns whether a file with these first bytes may be the part before the marked one.
+    pub(crate) fn has_previous_head(&self, head: &[u8]) -> bool {
+        let bytes = usize::try_from(self.previous & PREVIOUS_BYTES).unwrap_or_default();
+        let head = head.get(..bytes).filter(|it| !it.is_empty());
+        head.is_some_and(|it| (hash(it) ^ self.previous) & !PREVIOUS_BYTES == 0)
+    }
+
+    pub(crate) fn is_in_first_part(&self) -> bool {
+        self.previous & PREVIOUS_BYTES == 0
+    }
+
+    /// Returns whether the marked part cannot be taken for the previous one, as far as both were read.
+    pub(crate) fn has_distinct_previous(&self) -> bool {
+        (self.head ^ self.previous) & !PREVIOUS_BYTES != 0
+    }
+
+    /// Returns the mark of a later position. `current` is the file at the followed path.
+    pub(crate) fn advanced(
+        self,
+        (part, position): (&Part, u64),
+        window: &Window,
+        current: Option<&Part>,
+    ) -> Self {
+        let current = current.filter(|it| it.is_same_file(part));
+        let written = Some(part.modified_ns).filter(|_| part.has_time_of_lines());
+        Self {
+            position,
+            head: hash(&window.head),
+            tail: hash(&window.tail),
+            modified_ns: written.map_or(self.modified_ns, |it| it.min(now_ns())),
+            current_ns: current.map_or(self.current_ns, |it| {
+                it.modified_ns.max(it.created_ns).min(now_ns())
+            }),
+            current_created_ns: current.map_or(self.current_created_ns, |it| it.created_ns),
+            ..self.moved_to(part)
+        }
+    }
+
+    /// Returns whether so little precedes the position that another part may well begin with the same lines.
+    pub(crate) fn is_short(&self) -> bool {
+        self.position <= 2 * WINDOW_BYTES
+    }
+
+    /// Returns whether the mark was taken from this very file, whose content may have changed since.
+    pub(crate) fn is_of(&self, part: &Part) -> bool {
+        (self.inode, self.created_ns) == (part.identity.1, part.created_ns)
+    }
+
+    /// Returns whether a file is young enough to be a later part.
+    pub(crate) fn may_precede(&self, part: &Part) -> bool {
+        part.is_created_since(self.current_ns) || self.was_current(part)
+    }
+
+    /// Returns whether a file was already at the followed path when that was last read.
+    pub(crate) fn was_current(&self, part: &Part) -> bool {
+        part.created_ns == self.current_created_ns
+    }
+
+    pub(crate) fn inode(&self) -> u64 {
+        self.inode
+    }
+
+    /// Returns whether a part was modified after the marked lines were.
+    pub(crate) fn precedes(&self, part: &Part) -> bool {
+        (part.modified_ns, part.created_ns) > (self.modified_ns, self.created_ns)
+    }
+
+    /// Returns whether the first bytes of a file, at least [`WINDOW_BYTES`] if it has so many, are the marked ones.
+    pub(crate) fn has_head(&self, head: &[u8]) -> bool {
+        let bytes = usize::try_from(self.position.min(WINDOW_BYTES)).unwrap_or_default();
+        // As in `Window::read`, the last delimiter may be missing.
+        let is_with = |delimiter| hash(&[head, &[delimiter]].concat()) == self.head;
+        match head.get(..bytes) {
+            Some(head) => hash(head) == self.head,
+            None => head.len() + 1 == bytes && (is_with(b'\n') || is_with(0)),
+        }
+    }
+
+    /// Returns whether a file can be read and has the marked content.
+    pub(crate) fn is_in(&self, part: &Part, delimiter: u8) -> bool {
+        let window = part.open().and_then(|it| self.window_in(&it, delimiter));
+        matches!(window, Ok(Some(_)))
+    }
+
+    /// Returns the bytes before the position if the part has the marked ones.
+    pub(crate) fn window_in(&self, part: &OpenPart, delimiter: u8) -> io::Result<Option<Window>> {
+        let window = Window::read(part, self.position, delimiter)?;
+        let is_same = (hash(&window.head), hash(&window.tail)) == (self.head, self.tail);
+        Ok((self.position == 0 || is_same).then_some(window))
+    }
+}
+
+impl Window {
+    pub(crate) fn read(part: &OpenPart, position: u64, delimiter: u8) -> io::Result<Self> {
+        let bytes = position.min(WINDOW_BYTES);
+        let read = |from: u64| {
+            let mut read = part.read(from, bytes)?;
+            // The first release counted a delimiter after a last line that has none.
+            if from + bytes == part.part.bytes + 1 {
+                read.push(delimiter);
+            }
+            io::Result::Ok(read)
+        };
+        let (head, tail) = (read(0)?, read(position - bytes)?);
+        Ok(Self { head, tail })
+    }
+}
+
+pub(crate) fn hash(bytes: &[u8]) -> u64 {
+    let digest = Sha256::digest(bytes);
+    u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Mark, TEXT_BYTES, hash};
+
+    #[test]
+    fn the_stored_form_stays() {
+        let text = "AAAAAAAAAAEAAAAAAAAAAgAAAAAAAAADAAAAAAAAAAQAAAAAAAAABQAAAAAAAAAGAAAAAAAAAAcAAAAAAAAACAAAAAAAAAAJ";
+        let mark = Mark::parse(text, 9).unwrap();
+        assert_eq!(
+            (mark.head, mark.tail, mark.inode, mark.created_ns),
+            (1, 2, 3, 4)
+        );
+        assert_eq!((mark.modified_ns, mark.current_ns, mark.scheme), (5, 6, 8));
+        assert_eq!((&*mark.to_text(), text.len()), (text, TEXT_BYTES));
+        assert_eq!(hash(b""), 0xe3b0_c442_98fc_1c14);
+        assert_eq!(Mark::parse("", 9), None);
+    }
+}

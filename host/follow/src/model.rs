@@ -1,0 +1,336 @@
+//! A seeded test of following against a model.
+//!
+//! Writers rotate real files by many schemes, while the files are moved and replaced, the log loses old records, and
+//! the follower or the log's server is killed between any two steps. Every line must then be in the log once and in
+//! order, unless an action has made that impossible and a note names the file.
+//!
+//! PROGLOG_FOLLOW_MODEL_SEED is the first seed, PROGLOG_FOLLOW_MODEL_ROUNDS the number of seeds.
+
+mod writer;
+
+use std::{
+    env, fs,
+    panic::{AssertUnwindSafe, catch_unwind},
+    path::Path,
+    thread,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use proglog::{Durability, NewRecord, Offset, Options};
+use proglog_engine::{Error, ErrorKind, Mode};
+use proglog_server::{EngineKind, Home};
+
+use self::writer::Writer;
+use crate::{Destination, Settings, follower::Follower};
+
+const STEPS: usize = 50;
+const RECORD_BYTES_MAX: u64 = 2000;
+const SEGMENT_BYTES_MAX: u64 = 3000;
+
+/// Where a round of appends is interrupted.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Stop {
+    Nowhere,
+    BeforeOpening,
+    /// After a part of the batches was appended, and before any answer.
+    Unanswered,
+}
+
+struct World<'a> {
+    random: Rng,
+    root: &'a Path,
+    /// Each start takes one of these.
+    settings: &'a [Settings<'a>; 3],
+    writers: Vec<Writer>,
+    follower: Option<(Follower<'a>, Destination)>,
+    /// Whether lines were appended whose positions the checkpoint lacks, by a follower that does not know them.
+    has_orphans: bool,
+    /// Whether retention has removed lines whose positions only the running follower has.
+    is_exposed: bool,
+    /// Whether retention has removed such lines, and no follower knows of them.
+    may_repeat: bool,
+    /// The records below this offset are in the writers' lists.
+    seen: Offset,
+    notes: Vec<String>,
+    history: Vec<String>,
+}
+
+impl<'a> World<'a> {
+    fn open_log(&self) -> Destination {
+        let home = Home::directory(EngineKind::Native, self.root.join("log"));
+        let options = Options::new()
+            .record_bytes_max(RECORD_BYTES_MAX)
+            .segment_bytes_max(SEGMENT_BYTES_MAX)
+            .durability(Durability::Written);
+        let log = home.open(Mode::Write, options).unwrap();
+        Destination {
+            log,
+            home: Some(home),
+        }
+    }
+
+    fn start(&mut self) {
+        if self.follower.is_none() {
+            let mut follower = Follower::new(&self.settings[self.random.usize(..3)]).unwrap();
+            follower.context.quiet = Duration::ZERO;
+            let to = self.open_log();
+            follower.load(&to).unwrap();
+            follower.discover(&to, true).unwrap();
+            self.follower = Some((follower, to));
+            self.has_orphans = false;
+        }
+    }
+
+    /// Runs one round of the follower. Returns whether it had anything to append.
+    fn round(&mut self, stop: Stop) -> bool {
+        self.start();
+        let (follower, to) = self.follower.as_mut().unwrap();
+        follower.discover(to, false).unwrap();
+        let mut round = follower.read(to, None).unwrap();
+        let is_busy = !round.is_empty();
+        self.notes.append(&mut follower.notes);
+        if stop != Stop::BeforeOpening {
+            follower.open(to, &mut round).unwrap();
+            if stop == Stop::Unanswered {
+                round.retain(|_| self.random.u8(..4) > 0);
+            }
+            let mut outcomes = follower.send(to, &round);
+            if stop == Stop::Unanswered {
+                outcomes.fill(Some(Err(Error::new(ErrorKind::Io, "killed"))));
+            }
+            let committed = follower.commit(to, round, outcomes, &mut Vec::new());
+            assert!(
+                committed.is_ok() || stop == Stop::Unanswered,
+                "{committed:?}"
+            );
+        }
+        self.read_log();
+        is_busy
+    }
+
+    fn catch_up(&mut self) {
+        assert!(
+            (0..2000).any(|_| !self.round(Stop::Nowhere)),
+            "the follower does not end"
+        );
+    }
+
+    fn read_log(&mut self) {
+        let log = &self.follower.as_ref().unwrap().1.log;
+        for record in log.scan(self.seen) {
+            let record = record.unwrap();
+            let header = |name| record.headers().find(|it| it.0 == name).map(|it| it.1);
+            let path = String::from_utf8(header("file").unwrap().to_vec()).unwrap();
+            let writer = self.writers.iter_mut().find(|it| it.owns(&path)).unwrap();
+            let (piece, value) = (header("line-piece"), record.value());
+            let end = record.producer().unwrap().sequence;
+            let mut line = match piece {
+                Some(b"middle") => writer.pieces[&(end - value.len() as u64)].clone(),
+                Some(b"last") => writer.pieces[&(end - value.len() as u64 - 1)].clone(),
+                _ => String::new(),
+            };
+            line += str::from_utf8(value).unwrap();
+            match piece {
+                None | Some(b"last") => writer.appended.push(line),
+                Some(_) => drop(writer.pieces.insert(end, line)),
+            }
+            self.seen = record.offset().next();
+        }
+    }
+
+    /// Ends the follower, which first stores its positions if `is_clean`.
+    fn stop(&mut self, is_clean: bool) {
+        if let Some((mut follower, to)) = self.follower.take() {
+            self.notes.append(&mut follower.notes);
+            if is_clean {
+                follower.store(&to, Some(false)).unwrap();
+            }
+            self.has_orphans = !is_clean;
+            self.may_repeat |= std::mem::take(&mut self.is_exposed) && !is_clean;
+            to.log.close().unwrap();
+        }
+    }
+
+    fn store(&mut self) {
+        if let Some((follower, to)) = &mut self.follower {
+            follower.store(to, None).unwrap();
+            self.is_exposed = false;
+        }
+    }
+
+    /// Removes all records.
+    fn retain(&mut self) {
+        let to = self.follower.is_none().then(|| self.open_log());
+        let log = &to
+            .as_ref()
+            .or(self.follower.as_ref().map(|it| &it.1))
+            .unwrap()
+            .log;
+        log.truncate_before(log.next_offset().unwrap()).unwrap();
+        self.may_repeat |= self.has_orphans;
+        self.is_exposed |= self
+            .follower
+            .as_ref()
+            .is_some_and(|it| it.0.has_unstored_positions());
+    }
+
+    fn step(&mut self) {
+        let (action, at) = (
+            self.random.u8(..100),
+            self.random.usize(..self.writers.len()),
+        );
+        let (random, writer) = (&mut self.random, &mut self.writers[at]);
+        let name = match action {
+            0..30 => writer.write(random),
+            30..48 => writer.rotate(random),
+            48..53 => writer.replace(random),
+            53..55 => writer.destroy(random),
+            55..58 if writer.can_move() => {
+                // Only the stored position says where a file was.
+                self.catch_up();
+                match self.random.bool() {
+                    true => self.stop(true),
+                    false => self.store(),
+                }
+                self.writers[at].move_directory(&mut self.random)
+            }
+            55..74 => {
+                self.round(Stop::Nowhere);
+                "round"
+            }
+            74..79 => {
+                self.catch_up();
+                "catch up"
+            }
+            79..86 => {
+                let stop =
+                    [Stop::Nowhere, Stop::BeforeOpening, Stop::Unanswered][random.usize(..3)];
+                self.round(stop);
+                self.stop(false);
+                "kill the follower"
+            }
+            86..90 => {
+                self.round(Stop::Unanswered);
+                let (mut follower, to) = self.follower.take().unwrap();
+                to.log.close().unwrap();
+                let to = self.open_log();
+                follower.load(&to).unwrap();
+                self.follower = Some((follower, to));
+                "kill the server"
+            }
+            90..93 => {
+                self.stop(true);
+                "stop"
+            }
+            93..95 => {
+                self.store();
+                "store"
+            }
+            _ => {
+                self.retain();
+                "retention"
+            }
+        };
+        self.history
+            .push(format!("{name} ({at}: {})", self.writers[at].progress()));
+    }
+
+    fn check(&self) {
+        for writer in &self.writers {
+            let is_noted = |what: &str| {
+                self.notes
+                    .iter()
+                    .any(|it| writer.owns(it) && it.contains(what))
+            };
+            let is_lost = writer.was_destroyed && (is_noted("missing") || is_noted("was replaced"));
+            let may_repeat = is_lost || self.may_repeat && is_noted("appended again");
+            writer.check(may_repeat, is_lost);
+        }
+    }
+}
+
+fn run(seed: u64) {
+    let mut random = Rng::with_seed(seed);
+    let directory = tempfile::tempdir().unwrap();
+    let root = fs::canonicalize(directory.path()).unwrap();
+    let is_pattern = random.bool();
+    let writers: Vec<_> = (0..2)
+        .map(|number| Writer::new(&root, number, is_pattern, &mut random))
+        .collect();
+    let files = match is_pattern {
+        true => vec![root.join("w*/app.log")],
+        false => writers.iter().map(Writer::path).collect(),
+    };
+    let settings = [0, 1, 2].map(|descriptors| Settings {
+        files: &files,
+        is_following: true,
+        origin: None,
+        is_remote: false,
+        initial_offset: Offset(0),
+        descriptors,
+        record: NewRecord::new(""),
+        path_header: Some("file"),
+        delimiter: b'\n',
+        overhead_bytes: 48,
+        record_bytes_max: RECORD_BYTES_MAX,
+        batch_max: (SEGMENT_BYTES_MAX, 8192),
+    });
+    let mut world = World {
+        random,
+        root: &root,
+        settings: &settings,
+        writers,
+        follower: None,
+        has_orphans: false,
+        is_exposed: false,
+        may_repeat: false,
+        seen: Offset(0),
+        notes: Vec::new(),
+        history: Vec::new(),
+    };
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        // Parts from before the first run are left out.
+        world.round(Stop::Nowhere);
+        world.stop(true);
+        writer::tick();
+        (0..STEPS).for_each(|_| world.step());
+        world.writers.iter_mut().for_each(Writer::finish);
+        world.catch_up();
+        world.check();
+    }));
+    if let Err(panic) = result {
+        let writers: Vec<_> = world.writers.iter().map(Writer::describe).collect();
+        eprintln!(
+            "{}\n{}\n{}",
+            writers.join("\n"),
+            world.history.join(", "),
+            world.notes.join("\n")
+        );
+        eprintln!(
+            "run it again with PROGLOG_FOLLOW_MODEL_SEED={seed} PROGLOG_FOLLOW_MODEL_ROUNDS=1"
+        );
+        std::panic::resume_unwind(panic);
+    }
+}
+
+fn variable(name: &str, default: u64) -> u64 {
+    let text = env::var(format!("PROGLOG_FOLLOW_MODEL_{name}"));
+    text.map_or(default, |text| text.parse().unwrap())
+}
+
+#[test]
+fn every_line_is_appended_once_or_a_note_says_why_not() {
+    const THREADS: usize = 10;
+    let (first, rounds) = (variable("SEED", 0), variable("ROUNDS", 100));
+    thread::scope(|scope| {
+        for thread in 0..THREADS {
+            scope.spawn(move || {
+                (first..first + rounds)
+                    .skip(thread)
+                    .step_by(THREADS)
+                    .for_each(run)
+            });
+        }
+    });
+}

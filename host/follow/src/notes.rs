@@ -1,0 +1,175 @@
+//! The notes about followed files. Each names the file, and says which lines may be missing, repeated or changed.
+
+use std::{io, path::Path};
+
+use crate::{coded::recognize, lines::Change, part::OpenPart};
+
+const RECODED: &str = "any bytes that are not UTF-8 are read as Latin-1";
+
+pub(crate) fn change(file: &Path, change: &Change) -> String {
+    let file = file.display();
+    match change {
+        Change::Skipped(hole) => format!(
+            "skipped {} bytes of zeros at byte {} of {file}; such a hole arises if a file is truncated and its writer does \
+             not use O_APPEND",
+            hole.end - hole.start,
+            hole.start
+        ),
+        Change::Split { position } => format!(
+            "the line at byte {position} of {file} does not fit into one record, and becomes several with the header \
+             line-piece"
+        ),
+        Change::Quoted { position, lines: 1 } => {
+            format!(
+                "the line at byte {position} of {file} is not JSON, and is appended as a JSON string; {RECODED}"
+            )
+        }
+        Change::Quoted { position, lines } => format!(
+            "the line at byte {position} of {file} and {} after it are not JSON, and are appended as JSON strings; \
+             {RECODED}",
+            lines - 1
+        ),
+    }
+}
+
+pub(crate) fn encoding(part: &OpenPart) -> io::Result<Option<String>> {
+    let (coding, _) = recognize(&part.read(0, 16)?[..])?;
+    Ok(coding.map(|coding| {
+        let (file, what) = (part.part.path.display(), coding.describe());
+        format!("{file} is {what}, and its bytes are appended as they are; convert it to UTF-8 to follow its lines")
+    }))
+}
+
+pub(crate) fn lost(file: &Path, next: Option<&Path>) -> String {
+    let next = next.map_or(String::new(), |next| {
+        format!(
+            "; continuing at the start of {}, which may repeat lines",
+            next.display()
+        )
+    });
+    format!(
+        "the last part of {} that was read was not found beside the file or in a subdirectory, so any later lines in it are missing{next}",
+        file.display()
+    )
+}
+
+pub(crate) fn lost_between(last: &Path, next: &Path) -> String {
+    format!(
+        "no part was found between {} and {}; if there was one, its lines are missing",
+        last.display(),
+        next.display()
+    )
+}
+
+pub(crate) fn not_truncated(file: &Path, copy: &Path) -> String {
+    format!(
+        "{} begins with all the lines of its copy {}, and is continued; if it was emptied and got the same lines again, \
+         those are left out",
+        file.display(),
+        copy.display()
+    )
+}
+
+pub(crate) fn undated(copy: &Path, file: &Path) -> String {
+    format!(
+        "{} begins like {}, and its time does not show whether it was read; its later lines may be left out",
+        copy.display(),
+        file.display()
+    )
+}
+
+pub(crate) fn torn(copy: &Path, file: &Path) -> String {
+    format!(
+        "{} ends within a line; if that goes on in {}, it becomes two records",
+        copy.display(),
+        file.display()
+    )
+}
+
+pub(crate) fn of_other_origin(file: &Path) -> String {
+    format!(
+        "the log has lines of {} from a run without --origin; the file is appended from its start, which repeats them \
+         unless they came from another machine",
+        file.display()
+    )
+}
+
+pub(crate) fn cut(file: &Path) -> String {
+    format!(
+        "the log was cut while {} was being appended; the lines that were cut are missing, and are not appended again",
+        file.display()
+    )
+}
+
+pub(crate) fn maybe_copy(file: &Path, other: &Path) -> String {
+    format!(
+        "{} begins with the lines of {}, and is appended from its start; if it is a copy, these lines are repeated",
+        file.display(),
+        other.display()
+    )
+}
+
+pub(crate) fn replaced(file: &Path, next: &Path) -> String {
+    format!(
+        "{} was replaced by another file; continuing at the start of {}, which may repeat lines",
+        file.display(),
+        next.display()
+    )
+}
+
+pub(crate) fn in_doubt(file: &Path) -> String {
+    format!(
+        "the log's last line of {} is not known for certain, so lines may be appended again, even redacted ones",
+        file.display()
+    )
+}
+
+pub(crate) fn forgotten(file: &Path) -> String {
+    format!(
+        "the log has no position in {}, so the file is appended from its start; any lines that the log has or had \
+         are appended again",
+        file.display()
+    )
+}
+
+pub(crate) fn left_out(file: &Path, older: &Path) -> String {
+    format!(
+        "the log has no position in {} yet, so older parts such as {} are left out; to add them, run `proglog append \
+         --decompress` on them, oldest first, without --follow or --resume",
+        file.display(),
+        older.display()
+    )
+}
+
+pub(crate) fn skipped(other: &Path, file: &Path) -> String {
+    format!(
+        "{} was not appended: it looks like a backup of {} or another program's file, or its compression is not \
+         supported; if you need its lines, append it separately",
+        other.display(),
+        file.display()
+    )
+}
+
+pub(crate) fn taken_for_part(other: &Path, file: &Path) -> String {
+    format!(
+        "{} is named like a rotated part of {}, and is not followed itself; if another program writes it, follow it \
+         with another command",
+        other.display(),
+        file.display()
+    )
+}
+
+pub(crate) fn maybe_moved(file: &Path, old: &str) -> String {
+    format!(
+        "{} begins like {old}, which is gone, but may be another file; it is appended from its start, which may repeat \
+         lines",
+        file.display()
+    )
+}
+
+pub(crate) fn copied(file: &Path, old: &str) -> String {
+    format!(
+        "{} has the lines of {old}, which is gone; continuing after them",
+        file.display()
+    )
+}

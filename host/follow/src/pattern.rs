@@ -1,0 +1,185 @@
+//! Finds the files that the arguments name, and the directory entries whose changes can alter that.
+
+use std::{
+    collections::HashSet,
+    ffi::OsString,
+    fs,
+    path::{self, Component, Path, PathBuf},
+};
+
+use proglog_engine::{Error, ErrorKind, Result};
+
+use crate::listing::Listings;
+
+/// How many links in a row are followed.
+const LINKS_MAX: u32 = 8;
+const OPTIONS: glob::MatchOptions = glob::MatchOptions {
+    case_sensitive: true,
+    require_literal_separator: true,
+    require_literal_leading_dot: true,
+};
+
+/// A file or a pattern on the command line.
+pub(crate) struct Argument {
+    /// Absolute.
+    pub(crate) path: PathBuf,
+    /// The directory before the first wildcard, and the components from there on. `None` for a file.
+    pattern: Option<(PathBuf, Vec<Wildcard>)>,
+}
+
+struct Wildcard {
+    text: OsString,
+    /// `None` for a plain name.
+    pattern: Option<glob::Pattern>,
+}
+
+/// The directory entries that lead to the files.
+#[derive(Default)]
+pub(crate) struct Trail {
+    /// Each directory, with the name that matters, or `None` for all names. An empty name means the directory itself.
+    pub(crate) entries: Vec<(PathBuf, Option<OsString>)>,
+    seen: HashSet<PathBuf>,
+}
+
+impl Argument {
+    pub(crate) fn new(given: &Path) -> Result<Self> {
+        let path = path::absolute(given).map_err(|error| {
+            Error::new(
+                ErrorKind::Io,
+                format!("could not open {}: {error}", given.display()),
+            )
+        })?;
+        let (mut base, mut rest) = (PathBuf::new(), Vec::new());
+        for component in path.components() {
+            let text = component.as_os_str();
+            let is_name = matches!(component, Component::Normal(_));
+            // A name that exists is no pattern, even if it has such characters.
+            let wildcard = text
+                .to_str()
+                .filter(|it| is_name && it.contains(['*', '?', '[']));
+            let wildcard = wildcard
+                .filter(|_| !rest.is_empty() || base.join(text).symlink_metadata().is_err());
+            match wildcard.and_then(|it| glob::Pattern::new(it).ok()) {
+                None if rest.is_empty() => base.push(text),
+                pattern => rest.push(Wildcard {
+                    text: text.to_owned(),
+                    pattern,
+                }),
+            }
+        }
+        let pattern = (!rest.is_empty()).then_some((base, rest));
+        Ok(Self { path, pattern })
+    }
+
+    /// Takes the argument as the name of one file, whatever characters it has.
+    pub(crate) fn make_literal(&mut self) {
+        self.pattern = None;
+    }
+
+    pub(crate) fn is_pattern(&self) -> bool {
+        self.pattern.is_some()
+    }
+
+    pub(crate) fn matches(&self, path: &Path) -> bool {
+        let rest = self
+            .pattern
+            .as_ref()
+            .and_then(|(base, rest)| Some((path.strip_prefix(base).ok()?, rest)));
+        rest.is_some_and(|(path, rest)| {
+            matches(&path.iter().map(OsString::from).collect::<Vec<_>>(), rest)
+        })
+    }
+
+    /// Returns the paths that match the pattern, sorted. Adds the reasons why directories could not be read to `errors`.
+    pub(crate) fn expand(
+        &self,
+        listings: &mut Listings,
+        trail: &mut Trail,
+        errors: &mut Vec<String>,
+    ) -> Vec<PathBuf> {
+        let mut found = Vec::new();
+        let mut open: Vec<_> = self
+            .pattern
+            .iter()
+            .map(|(base, rest)| (base.clone(), &rest[..]))
+            .collect();
+        while let Some((path, rest)) = open.pop() {
+            trail.add(&path, 0);
+            let Some((wildcard, after)) = rest.split_first() else {
+                found.push(path);
+                continue;
+            };
+            if wildcard.pattern.is_none() {
+                open.push((path.join(&wildcard.text), after));
+                continue;
+            }
+            let listing = listings.of(&path).unwrap_or_else(|error| {
+                errors.push(format!("could not read {}: {error}", path.display()));
+                Default::default()
+            });
+            for entry in listing.0.iter().filter(|it| wildcard.matches(&it.name)) {
+                match wildcard.is_recursive() {
+                    true if entry.is_directory => open.push((path.join(&entry.name), rest)),
+                    true if !after.is_empty() => {}
+                    _ => open.push((path.join(&entry.name), after)),
+                }
+            }
+            if wildcard.is_recursive() && !after.is_empty() {
+                open.push((path.clone(), after));
+            }
+            trail.entries.push((path, None));
+        }
+        found.sort();
+        found
+    }
+}
+
+impl Wildcard {
+    fn is_recursive(&self) -> bool {
+        self.text == "**"
+    }
+
+    fn matches(&self, name: &OsString) -> bool {
+        let is_match = |it: &glob::Pattern| it.matches_with(&name.to_string_lossy(), OPTIONS);
+        *name == self.text || self.pattern.as_ref().is_some_and(is_match)
+    }
+}
+
+fn matches(names: &[OsString], wildcards: &[Wildcard]) -> bool {
+    match (names, wildcards) {
+        ([_, names @ ..], [first, ..])
+            if first.is_recursive() && (matches(names, wildcards) || wildcards.len() == 1) =>
+        {
+            true
+        }
+        (_, [first, rest @ ..]) if first.is_recursive() => matches(names, rest),
+        ([name, names @ ..], [first, rest @ ..]) => first.matches(name) && matches(names, rest),
+        _ => names.is_empty() && wildcards.is_empty(),
+    }
+}
+
+impl Trail {
+    /// Adds the entries on the way to a path, also through links. `links` were followed to get to the path.
+    pub(crate) fn add(&mut self, path: &Path, links: u32) {
+        for path in path.ancestors() {
+            let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+                continue;
+            };
+            if !self.seen.insert(path.to_owned()) {
+                return;
+            }
+            // A directory reports its own move, which spares the events of its neighbours.
+            let kind = path.symlink_metadata().map(|it| it.file_type()).ok();
+            self.entries.push(match kind.is_some_and(|it| it.is_dir()) {
+                true => (path.to_owned(), Some(OsString::new())),
+                false => (directory.to_owned(), Some(name.to_owned())),
+            });
+            if kind.is_some_and(|it| it.is_symlink())
+                && links < LINKS_MAX
+                && let Ok(target) = fs::read_link(path)
+            {
+                self.add(&directory.join(target), links + 1);
+            }
+        }
+    }
+}

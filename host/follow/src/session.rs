@@ -1,0 +1,151 @@
+//! The follower's loop: searches for files, appends a round, stores positions, and sleeps.
+
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
+
+use proglog::Offset;
+use proglog_engine::{Error, ErrorKind, Result};
+
+use crate::{
+    destination::Destination,
+    follower::{Follower, GATHER},
+    settings::Settings,
+    watcher::{Waker, Watcher},
+};
+
+/// How soon changed positions are stored, unless that would take more than a share of the time.
+const STORE_AFTER: Duration = Duration::from_secs(2);
+const STORE_SHARE: u32 = 50;
+/// How often files are searched where directories cannot be watched, and otherwise: a mount causes no event.
+const SEARCH_UNWATCHED: Duration = Duration::from_millis(500);
+const SEARCH_WATCHED: Duration = Duration::from_secs(300);
+const SEARCH_SHARE: u32 = 5;
+
+/// The program that runs a [`Session`].
+pub trait Caller {
+    /// A failure of the caller, or of the log.
+    type Error: From<Error>;
+    /// Reports lines that may be missing, repeated or changed, before the lines after them are appended.
+    fn note(&self, text: &str);
+    /// Takes the offsets of the batches that a round has appended. `is_whole` is false if the round has failed.
+    fn acknowledge(&mut self, batches: &[Range<Offset>], is_whole: bool)
+    -> Result<(), Self::Error>;
+    /// Returns whether the session must end. Drop its [`Waker`] to have it ask at once.
+    fn is_stopped(&self) -> bool;
+}
+
+/// The followed files. They stay open while a failed log is opened again.
+pub struct Session<'a> {
+    follower: Follower<'a>,
+    watcher: Watcher,
+    is_following: bool,
+}
+
+impl<'a> Session<'a> {
+    /// Notes which files exist now. Fails with `InvalidArgument` if the settings would lose or repeat lines.
+    pub fn new(settings: &'a Settings<'a>) -> Result<(Self, Waker)> {
+        let unwatched =
+            |error| Error::new(ErrorKind::Io, format!("could not watch files: {error}"));
+        let (watcher, waker) = Watcher::new().map_err(unwatched)?;
+        let this = Self {
+            follower: Follower::new(settings)?,
+            watcher,
+            is_following: settings.is_following,
+        };
+        Ok((this, waker))
+    }
+
+    /// Appends lines until the files end or the caller stops, then closes the log. After an error, call it again with
+    /// a log that was opened again.
+    pub fn run<C: Caller>(&mut self, to: Destination, caller: &mut C) -> Result<(), C::Error> {
+        let loaded = self.follower.load(&to).map_err(C::Error::from);
+        let done = loaded.and_then(|()| self.append_all(&to, caller));
+        self.pass_notes(caller);
+        let stored = done.and_then(|()| Ok(self.follower.store(&to, Some(false))?));
+        stored.and(to.log.close().map_err(C::Error::from))
+    }
+
+    /// Sleeps for a time, or until the [`Waker`] is dropped.
+    pub fn sleep(&self, time: Duration) {
+        self.watcher.sleep(time);
+    }
+
+    /// Returns why the first file was left out that `--resume` could not append. The others got notes.
+    pub fn failure(&self) -> Option<&Error> {
+        self.follower.failure.as_ref()
+    }
+
+    fn pass_notes(&mut self, caller: &impl Caller) {
+        self.follower
+            .notes
+            .drain(..)
+            .for_each(|it| caller.note(&it));
+    }
+
+    fn append_all<C: Caller>(&mut self, to: &Destination, caller: &mut C) -> Result<(), C::Error> {
+        // When the next search for files is due, and the earliest time for it.
+        let (mut search, mut search_earliest) = (Some(Instant::now()), Instant::now());
+        let (mut store, mut store_after, mut is_first) = (None, STORE_AFTER, true);
+        while !caller.is_stopped() {
+            let now = Instant::now();
+            if search.is_some_and(|it| it <= now) {
+                let trail = self.follower.discover(to, std::mem::take(&mut is_first))?;
+                let is_watched =
+                    self.is_following && self.watcher.watch_only(trail, &self.follower.watched());
+                search_earliest = Instant::now() + now.elapsed() * SEARCH_SHARE;
+                let after = if is_watched {
+                    SEARCH_WATCHED
+                } else {
+                    SEARCH_UNWATCHED
+                };
+                search = self.is_following.then(|| search_earliest.max(now + after));
+            }
+            self.append_round(to, caller)?;
+            let now = Instant::now();
+            if store.is_some_and(|it| it <= now) {
+                self.follower.store(to, None)?;
+                (store, store_after) = (None, STORE_AFTER.max(now.elapsed() * STORE_SHARE));
+            }
+            store = store.or(self
+                .follower
+                .has_unstored_positions()
+                .then(|| now + store_after));
+            if self.follower.has_missing {
+                search = Some(search_earliest);
+            }
+            let due = self.follower.due().into_iter().chain(search).min();
+            let Some(due) = due else { return Ok(()) };
+            let time = due
+                .min(store.unwrap_or(due))
+                .saturating_duration_since(Instant::now());
+            if !time.is_zero() {
+                self.follower.context.listings = Default::default();
+                self.watcher.sleep(time.min(GATHER));
+            }
+            let events = self.watcher.wait(time.saturating_sub(GATHER));
+            self.follower.wake(&events);
+            if events.has_moves {
+                search = Some(search_earliest);
+            }
+        }
+        Ok(())
+    }
+
+    fn append_round<C: Caller>(
+        &mut self,
+        to: &Destination,
+        caller: &mut C,
+    ) -> Result<(), C::Error> {
+        let watcher = Some(&mut self.watcher).filter(|_| self.is_following);
+        let mut round = self.follower.read(to, watcher)?;
+        self.pass_notes(caller);
+        self.follower.open(to, &mut round)?;
+        let (outcomes, mut acknowledged) = (self.follower.send(to, &round), Vec::new());
+        let committed = self.follower.commit(to, round, outcomes, &mut acknowledged);
+        self.pass_notes(caller);
+        caller.acknowledge(&acknowledged, committed.is_ok())?;
+        Ok(committed?)
+    }
+}

@@ -1,0 +1,220 @@
+//! Assigns stored positions to files: by path, and by content if a file was moved.
+
+use std::{
+    collections::{HashMap, HashSet},
+    path::{Path, PathBuf},
+};
+
+use proglog_server::positions::FilePosition;
+use sha2::{Digest, Sha256};
+
+use crate::{
+    family::in_real_directory,
+    followed_file::split_sequence,
+    former::FormerTargets,
+    mark::{Mark, WINDOW_BYTES},
+    part::Part,
+    paths::{directory_of, path_text, real_path, target_of},
+};
+
+/// The positions that belong to no followed file.
+#[derive(Default)]
+pub(crate) struct Stored {
+    /// The machine's name in the log.
+    pub(crate) origin: String,
+    /// Its name if the log were opened the other way: by URL instead of by directory, or vice versa.
+    pub(crate) other_origin: Option<String>,
+    by_id: HashMap<String, (FilePosition, Option<Mark>)>,
+    ids_by_path: HashMap<String, Vec<String>>,
+    /// Includes those of followed files.
+    ids: HashSet<String>,
+}
+
+/// How a position was matched with a file at another path.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Likeness {
+    /// The file merely begins with the same few lines.
+    Doubtful,
+    Copy,
+    Same,
+}
+
+impl Stored {
+    pub(crate) fn new(origin: String, other_origin: Option<String>) -> Self {
+        Self {
+            origin,
+            other_origin,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn insert(&mut self, position: FilePosition) {
+        for path in [&position.path, &position.target]
+            .into_iter()
+            .filter(|it| !it.is_empty())
+        {
+            let ids = self.ids_by_path.entry(path.clone()).or_default();
+            if !ids.contains(&position.id) {
+                ids.push(position.id.clone());
+            }
+        }
+        let mark = Mark::parse(&position.mark, split_sequence(position.sequence).1);
+        self.ids.insert(position.id.clone());
+        self.by_id.insert(position.id.clone(), (position, mark));
+    }
+
+    pub(crate) fn remove(&mut self, id: &str) {
+        self.by_id.remove(id);
+    }
+
+    pub(crate) fn knows(&self, path: &Path) -> bool {
+        self.ids_by_path.contains_key(&path_text(path))
+    }
+
+    pub(crate) fn own(&self) -> impl Iterator<Item = &FilePosition> {
+        let all = self.by_id.values().map(|it| &it.0);
+        all.filter(|it| it.origin.as_ref() == Some(&self.origin))
+    }
+
+    /// Returns the positions for a path, the newest first. With each comes whether it is certainly this machine's.
+    pub(crate) fn at_path(&self, path: &Path) -> Vec<(FilePosition, bool)> {
+        let real = in_real_directory(path);
+        let paths =
+            [Some(path), Some(&real), target_of(path).as_deref()].map(|it| it.map(path_text));
+        let paths: Vec<_> = paths.into_iter().flatten().collect();
+        let ids = paths
+            .iter()
+            .filter_map(|it| self.ids_by_path.get(it))
+            .flatten();
+        let named = ids.filter_map(|id| self.by_id.get(id)).map(|it| &it.0);
+        let named = named.filter(|it| paths.contains(&it.path) || paths.contains(&it.target));
+        let mut found: Vec<_> = named
+            .map(|it| (it.clone(), it.origin.as_ref() == Some(&self.origin)))
+            .collect();
+        // Where only records mention a file, its id reveals the path.
+        for origin in [&self.origin].into_iter().chain(&self.other_origin) {
+            let position = self
+                .by_id
+                .get(&producer_id(origin, &real, 0))
+                .map(|it| &it.0);
+            let position = position.filter(|it| it.origin.is_none());
+            found.extend(position.map(|it| (it.clone(), *origin == self.origin)));
+        }
+        found.sort_by_key(|it| std::cmp::Reverse(it.0.offset));
+        found
+    }
+
+    /// Returns whether the file at a path has a position of its own.
+    pub(crate) fn has_position_in(&self, path: &Path) -> bool {
+        let is_of_file = |(position, _): &(FilePosition, bool)| match &self.by_id[&position.id].1 {
+            Some(mark) => Part::at(path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it))),
+            None => position.sequence > 0,
+        };
+        self.at_path(path).iter().any(is_of_file)
+    }
+
+    /// Returns how far a file was read as the former target of a link.
+    pub(crate) fn former_mark(&self, path: &Path) -> Option<(PathBuf, Mark)> {
+        let links = self.own().filter(|it| !it.former.is_empty());
+        let mut links = links.peekable();
+        let real = links.peek().map(|_| real_path(path))?;
+        let marks = links.filter_map(|it| FormerTargets(it.former.clone()).mark_of(&real));
+        let mark = marks.max_by_key(|it| (it.modified_ns, it.position))?;
+        Some((real, mark))
+    }
+
+    /// Returns the position of a file that had another path. `parts` lists the file's rotated parts.
+    pub(crate) fn by_content(
+        &self,
+        current: &Part,
+        delimiter: u8,
+        parts: impl FnOnce() -> Vec<Part>,
+    ) -> Option<(FilePosition, Likeness)> {
+        let name = current.path.file_name();
+        let marked = self
+            .by_id
+            .values()
+            .filter_map(|(position, mark)| Some((position, mark.as_ref()?)));
+        let is_namesake =
+            |it: &FilePosition| !it.is_gone && Path::new(&it.path).file_name() == name;
+        // Without a creation time, an inode may belong to another file by now.
+        let is_same = |mark: &Mark, part: &Part| {
+            mark.is_of(part) && (part.created_ns > 0 || !mark.is_short())
+        };
+        let directory = Some(directory_of(&current.path)).filter(|&it| it != 0);
+        let is_moved = |it: &&FilePosition| {
+            Some(it.directory) == directory && Path::new(&it.path).file_name() == name
+        };
+        let positions = self.by_id.values().map(|it| &it.0);
+        if let Some(position) = positions.filter(is_moved).max_by_key(|it| it.offset) {
+            return Some((position.clone(), Likeness::Same));
+        }
+        let marked = marked.filter(|it| it.1.position > 0);
+        if let Some((position, _)) = marked
+            .clone()
+            .find(|(_, it)| is_same(it, current) && it.is_in(current, delimiter))
+        {
+            return Some((position.clone(), Likeness::Same));
+        }
+        let namesakes: Vec<_> = marked.filter(|it| is_namesake(it.0)).collect();
+        let parts = if namesakes.is_empty() {
+            Vec::new()
+        } else {
+            [vec![current.clone()], parts()].concat()
+        };
+        let mut best = None;
+        for part in &parts {
+            let head = part.head(WINDOW_BYTES).unwrap_or_default();
+            for &(position, mark) in namesakes.iter().filter(|it| it.1.has_head(&head)) {
+                let has_time = part.has_copied_time() && part.modified_ns == mark.modified_ns;
+                let likeness = match is_same(mark, part) {
+                    true => Likeness::Same,
+                    // Two files with equal beginnings are two.
+                    false if Path::new(&position.path).exists() => continue,
+                    false if has_time || !mark.is_short() => Likeness::Copy,
+                    false => Likeness::Doubtful,
+                };
+                let rank = (likeness, position.offset);
+                if best.is_none_or(|(best, _)| rank > best) && mark.is_in(part, delimiter) {
+                    best = Some((rank, position));
+                }
+            }
+        }
+        best.map(|((likeness, _), position)| (position.clone(), likeness))
+    }
+
+    /// Returns an id that no file has had.
+    pub(crate) fn new_id(&mut self, path: &Path) -> String {
+        let real = in_real_directory(path);
+        let mut ids = (0..).map(|attempt| producer_id(&self.origin, &real, attempt));
+        let id = ids.find(|it| !self.ids.contains(it)).unwrap_or_default();
+        self.ids.insert(id.clone());
+        id
+    }
+}
+
+/// Builds a producer id from the end of the file name and a hash of the machine's name and the path. A file keeps its id
+/// when it moves, so a later file at that path needs another `attempt`.
+pub(crate) fn producer_id(origin: &str, path: &Path, attempt: usize) -> String {
+    let hash = Sha256::new()
+        .chain_update(origin)
+        .chain_update([0])
+        .chain_update(path.as_os_str().as_encoded_bytes())
+        .chain_update(vec![0; attempt])
+        .finalize();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let start = name.ceil_char_boundary(name.len().saturating_sub(19));
+    let hash: String = hash[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{}#{hash}", &name[start..])
+}
+
+#[cfg(unix)]
+pub(crate) fn host_name() -> String {
+    let system = rustix::system::uname();
+    system.nodename().to_string_lossy().into_owned()
+}
+
+#[cfg(not(unix))]
+pub(crate) fn host_name() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_default()
+}
