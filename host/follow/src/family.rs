@@ -4,6 +4,8 @@
 //! scheme are the later parts. A file of another scheme needs a typical name, and must have been created since the
 //! marked part was current.
 
+mod account;
+
 use std::{
     collections::HashSet,
     fs, io,
@@ -436,7 +438,8 @@ impl Family {
             }
         }
         let styles = [rotation.style, known.style];
-        let is_alike = styles[0] == styles[1] || styles.contains(&Style::Former);
+        let is_alike =
+            styles[0] == styles[1] || styles.contains(&Style::Former) || part.is_temporary();
         is_new && is_alike && rotation.is_typical()
     }
 
@@ -462,7 +465,7 @@ impl Family {
         let others = self
             .parts
             .iter()
-            .filter(|it| !is_of_scheme && !is_named_like(it));
+            .filter(|it| (!is_of_scheme || it.is_temporary()) && !is_named_like(it));
         // A copy is younger than its original. At equal times, the name decides.
         let is_older = |it: &&Part| {
             part.is_created_since(it.created_ns + u64::from(is_of_scheme))
@@ -478,22 +481,6 @@ impl Family {
             }
         }
         Ok(false)
-    }
-
-    /// Returns whether a counter between those of two parts is unused.
-    pub(crate) fn lacks_part_between(&self, last: &Part, next: &Part) -> bool {
-        let counter = |it: &Part| it.rotation.as_ref()?.counter();
-        let Some((one, two)) = counter(last).zip(counter(next)) else {
-            return false;
-        };
-        let is_used = |number| {
-            let mut series = self
-                .parts
-                .iter()
-                .filter(|it| order::are_named_in_series(it, last));
-            series.any(|it| counter(it) == Some(number))
-        };
-        order::are_named_in_series(last, next) && !(one.min(two)..one.max(two)).all(is_used)
     }
 
     /// Returns a part with content that precedes `first`.

@@ -73,6 +73,8 @@ pub(crate) struct FollowedFile {
     is_unread: bool,
     /// The [undated copies](super::family::Family::undated_copies) that the next batch must name.
     undated: Vec<PathBuf>,
+    /// The notes that the next line will bring, while the current file is empty.
+    pub(crate) pending_notes: Vec<String>,
     lost_since: Option<Instant>,
     /// What the files looked like when everything was read.
     ended: Option<Stamp>,
@@ -148,6 +150,7 @@ impl FollowedFile {
             is_restored: false,
             is_unread: false,
             undated: Vec::new(),
+            pending_notes: Vec::new(),
             lost_since: None,
             ended: None,
             watched: Vec::new(),

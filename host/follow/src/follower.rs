@@ -287,6 +287,10 @@ impl<'a> Follower<'a> {
             };
             let turn = &mut self.files[at];
             turn.due = due;
+            // `--resume` does not stay for the next line.
+            let pending = turn.file.pending_notes.drain(..);
+            self.notes
+                .extend(pending.filter(|_| due.is_none() && !self.settings.is_following));
             if !turn.has_descriptor {
                 // Decompressing a part again for each batch would take too long.
                 let is_kept = batch.is_some();

@@ -1,6 +1,7 @@
 //! Lists directories, once for all the files in them.
 
 use std::{
+    cell::OnceCell,
     collections::HashMap,
     ffi::OsString,
     fs, io,
@@ -8,7 +9,7 @@ use std::{
     rc::Rc,
 };
 
-use crate::part::{Identity, identity, nanoseconds, now_ns};
+use crate::part::{Identity, Part, identity, nanoseconds, now_ns};
 
 /// The listings that were read since the follower last slept.
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub(crate) type Version = (Identity, u64);
 
 /// The entries of a directory, sorted by name.
 #[derive(Default)]
-pub(crate) struct Listing(pub(crate) Vec<Entry>);
+pub(crate) struct Listing(pub(crate) Vec<Entry>, OnceCell<Vec<Part>>);
 
 pub(crate) struct Entry {
     pub(crate) name: OsString,
@@ -49,6 +50,13 @@ impl Listings {
 }
 
 impl Listing {
+    /// Returns the regular files, as they were at the first call.
+    pub(crate) fn files(&self, directory: &Path) -> &[Part] {
+        let file = |it: &Entry| Part::at(&directory.join(&it.name)).ok().flatten();
+        self.1
+            .get_or_init(|| self.0.iter().filter_map(file).collect())
+    }
+
     pub(crate) fn starting_with<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Entry> {
         let prefix = prefix.as_bytes();
         let first = self
@@ -92,5 +100,5 @@ fn read(directory: &Path) -> io::Result<Listing> {
         });
     }
     entries.sort_by(|a, b| a.name.as_encoded_bytes().cmp(b.name.as_encoded_bytes()));
-    Ok(Listing(entries))
+    Ok(Listing(entries, OnceCell::new()))
 }

@@ -243,7 +243,10 @@ impl<'a> World<'a> {
                     .iter()
                     .any(|it| writer.owns(it) && it.contains(what))
             };
-            let is_lost = writer.was_destroyed && (is_noted("missing") || is_noted("was replaced"));
+            let is_lost = writer.was_destroyed
+                && ["was not found", "no part was found", "was replaced"]
+                    .into_iter()
+                    .any(is_noted);
             let may_repeat = is_lost || self.may_repeat && is_noted("appended again");
             writer.check(may_repeat, is_lost);
         }

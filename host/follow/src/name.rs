@@ -5,6 +5,7 @@ use std::{cmp::Ordering, net::Ipv4Addr, str::FromStr};
 /// File extensions of the supported and the unsupported compression formats.
 const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
+pub(crate) const TEMPORARY: &str = ".tmp";
 const SEPARATORS: [char; 3] = ['.', '-', '_'];
 /// A higher number is rather a port or a process id.
 const COUNTER_MAX: u64 = 999;
@@ -71,7 +72,7 @@ impl Rotation {
         let rotation = Self::new(style, added);
         let is_of_time = |c: char| c.is_ascii_digit() || "-_.:+TZ ".contains(c);
         let is_valid = match rotation.kind {
-            Kind::Plain => style == Style::Suffix && matches!(added, "" | ".old"),
+            Kind::Plain => style == Style::Suffix && matches!(added, "" | ".old" | TEMPORARY),
             Kind::Sortable => added.chars().all(is_of_time),
             _ => added.chars().all(is_of_time) && added.starts_with(SEPARATORS),
         };
@@ -135,6 +136,10 @@ impl Rotation {
 
     pub(crate) fn is_sortable(&self) -> bool {
         self.kind == Kind::Sortable
+    }
+
+    pub(crate) fn is_dated(&self) -> bool {
+        matches!(self.kind, Kind::Sortable | Kind::Date)
     }
 
     /// Identifies the naming scheme. Marks store its hash, so add new styles and kinds at the end.

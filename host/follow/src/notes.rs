@@ -111,7 +111,8 @@ pub(crate) fn maybe_copy(file: &Path, other: &Path) -> String {
 
 pub(crate) fn replaced(file: &Path, next: &Path) -> String {
     format!(
-        "{} was replaced by another file; continuing at the start of {}, which may repeat lines",
+        "{} was replaced by another file; continuing at the start of {}, which may repeat lines; if \
+         there was a file between the two, its lines are missing",
         file.display(),
         next.display()
     )
@@ -143,8 +144,8 @@ pub(crate) fn left_out(file: &Path, older: &Path) -> String {
 
 pub(crate) fn skipped(other: &Path, file: &Path) -> String {
     format!(
-        "{} was not appended: it looks like a backup of {} or another program's file, or its compression is not \
-         supported; if you need its lines, append it separately",
+        "{} was not appended: it looks like a backup of {} or another program's file, or its name or compression \
+         is unknown; if it is a part, its lines are missing, so append it separately",
         other.display(),
         file.display()
     )

@@ -3,7 +3,10 @@
 
 use std::cmp::Ordering;
 
-use crate::{name::Style, part::Part};
+use crate::{
+    name::{Rotation, Style},
+    part::Part,
+};
 
 /// Compression times that are closer than this may be in any order, and some programs round times by as much.
 const SLACK_NS: u64 = 2_000_000_000;
@@ -15,6 +18,9 @@ pub(crate) fn follows(part: &Part, other: &Part, all: &[Part]) -> bool {
     let (Some(one), Some(two)) = (&part.rotation, &other.rotation) else {
         return by_time(part, other).is_gt();
     };
+    if part.is_temporary() != other.is_temporary() {
+        return part.is_temporary();
+    }
     if is_in_series(part, other, all) {
         return one.by_numbers(two).is_gt() == counts_up(&series(other, all));
     }
@@ -41,9 +47,28 @@ pub(crate) fn is_in_series(part: &Part, other: &Part, all: &[Part]) -> bool {
     are_named_in_series(part, other) && series(other, all).iter().any(|it| it.1.path == part.path)
 }
 
-pub(crate) fn are_named_in_series(part: &Part, other: &Part) -> bool {
+fn are_named_in_series(part: &Part, other: &Part) -> bool {
     let both = part.rotation.as_ref().zip(other.rotation.as_ref());
     both.is_some_and(|(one, two)| one.is_in_series_with(two)) && part.is_beside(other)
+}
+
+/// Returns whether a counter between those of two parts is unused. If `next` is the current file, the counters must
+/// run down to 1, unless they count up.
+pub(crate) fn lacks_counter_between(last: &Part, next: &Part, all: &[Part]) -> bool {
+    let counter = |it: &Part| it.rotation.as_ref()?.counter();
+    let named = all.iter().filter(|it| are_named_in_series(it, last));
+    let is_used = |number| named.clone().any(|it| counter(it) == Some(number));
+    let is_dated = last.rotation.as_ref().is_some_and(Rotation::is_dated);
+    let (one, two) = match (counter(last), counter(next)) {
+        (Some(one), Some(two)) if are_named_in_series(last, next) => (one, two),
+        (Some(one), _)
+            if next.rotation.is_none() && !is_dated && !counts_up(&series(last, all)) =>
+        {
+            (one.max(1), 1)
+        }
+        _ => return false,
+    };
+    !(one.min(two)..one.max(two)).all(is_used)
 }
 
 /// Returns the series of a part, sorted by counter.

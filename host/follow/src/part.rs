@@ -25,6 +25,8 @@ pub(crate) struct Part {
     pub(crate) modified_ns: u64,
     /// 0 if the file system does not record it.
     pub(crate) created_ns: u64,
+    /// When the file was last written or renamed.
+    pub(crate) changed_ns: u64,
     /// `None` for the followed file itself, and for a file whose name is unrelated to it.
     pub(crate) rotation: Option<Rotation>,
 }
@@ -49,6 +51,7 @@ impl Part {
                 bytes: found.len(),
                 modified_ns: nanoseconds(found.modified()?),
                 created_ns: found.created().map_or(0, nanoseconds),
+                changed_ns: changed_ns(&found),
                 rotation: None,
             })),
             Ok(_) => Err(io::Error::other("it is not a regular file")),
@@ -71,6 +74,11 @@ impl Part {
 
     pub(crate) fn is_compressed(&self) -> bool {
         name::without_compression(&self.name()) != self.name()
+    }
+
+    /// Returns whether logrotate's `renamecopy` is about to copy this part, the newest, to its lasting name.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.rotation.is_some() && self.name().ends_with(name::TEMPORARY)
     }
 
     /// Returns whether the modification time was copied from another file, as gzip and `cp -p` do it.
@@ -222,6 +230,22 @@ pub fn identity(found: &fs::Metadata) -> Identity {
     since.map_or((0, 0), |since| {
         (since.as_secs(), since.subsec_nanos().into())
     })
+}
+
+#[cfg(unix)]
+fn changed_ns(found: &fs::Metadata) -> u64 {
+    use std::os::unix::fs::MetadataExt;
+    let (seconds, ns) = (
+        found.ctime().cast_unsigned(),
+        found.ctime_nsec().cast_unsigned(),
+    );
+    seconds.saturating_mul(1_000_000_000).saturating_add(ns)
+}
+
+/// Other systems do not record a renaming, so it may have been just now.
+#[cfg(not(unix))]
+fn changed_ns(_: &fs::Metadata) -> u64 {
+    now_ns()
 }
 
 pub(crate) fn nanoseconds(time: SystemTime) -> u64 {

@@ -1,6 +1,6 @@
 //! Moves on from the marked part to the next one, and explains where lines may be missing.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use proglog_engine::Engine;
 
@@ -90,6 +90,12 @@ impl FollowedFile {
             let next = resumed.as_ref().map(|it| &it.0).or(next);
             // While the current file is empty, the writer may still use the old part.
             let Some(next) = next.filter(|it| it.bytes > 0) else {
+                if let Some(empty) = next.filter(|_| self.mark.position > 0) {
+                    let explained = self.explain(family, last, empty, rest.is_some(), context);
+                    let unread =
+                        self.name_unread(family, (last, empty), &passed, &skipped, context);
+                    self.pending_notes = explained.into_iter().chain(unread).collect();
+                }
                 let stamp = stamp.filter(|_| passed.len() == self.passed.len());
                 return self
                     .rest(family, last.is_some(), rest, stamp, context)
@@ -133,9 +139,7 @@ impl FollowedFile {
             if !again.has_files_of(family) || !is_confirmed {
                 return Ok(None);
             }
-            let skipped = skipped
-                .iter()
-                .map(|it| notes::skipped(&it.path, &self.path));
+            let skipped = self.name_unread(family, (last, next), &passed, &skipped, context);
             let is_switched = self.new_target().is_some();
             let is_forgotten = self.former.is_full() && is_switched && !self.mark.may_precede(next);
             let explained = match resumed {
@@ -213,6 +217,27 @@ impl FollowedFile {
         directory.is_some_and(|it| part.path.starts_with(it))
     }
 
+    /// Returns a note for each file that may be a part between two others, and is not read.
+    fn name_unread(
+        &self,
+        family: &Family,
+        between: (Option<&Part>, &Part),
+        passed: &[Part],
+        skipped: &[&Part],
+        context: &mut Context,
+    ) -> BTreeSet<String> {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        let strays = family.strays(
+            &name,
+            between,
+            passed,
+            &context.followed,
+            &mut context.listings,
+        );
+        let unread = skipped.iter().map(|it| &it.path).chain(&strays);
+        unread.map(|it| notes::skipped(it, &self.path)).collect()
+    }
+
     /// Returns a note if lines may be missing or repeated between the marked part and `next`.
     fn explain(
         &self,
@@ -230,6 +255,9 @@ impl FollowedFile {
         match style {
             _ if self.mark.position == 0 => match context.incomplete_ns {
                 Some(time) if next.created_ns < time => Some(notes::forgotten(&self.path)),
+                _ if last.is_none() && family.lacks_empty_part() => {
+                    Some(notes::lost(&self.path, None))
+                }
                 _ => family
                     .before(next)
                     .map(|it| notes::left_out(&self.path, &it.path)),
