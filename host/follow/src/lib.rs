@@ -74,6 +74,7 @@ mod watcher;
 pub use coded::{Coding, recognize};
 pub use destination::Destination;
 pub use part::{Identity, identity};
+pub use paths::is_of_log;
 pub use session::{Caller, Session};
 pub use settings::Settings;
 pub use watcher::Waker;

@@ -79,7 +79,7 @@ pub(crate) fn version(directory: &Path) -> Option<Version> {
     (now_ns() > modified_ns.saturating_add(tick_ns)).then(|| (identity(&found), modified_ns))
 }
 
-fn is_absent(error: &io::Error) -> bool {
+pub(crate) fn is_absent(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory

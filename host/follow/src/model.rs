@@ -272,6 +272,7 @@ fn run(seed: u64) {
         is_remote: false,
         initial_offset: Offset(0),
         descriptors,
+        outputs: Vec::new(),
         record: NewRecord::new(""),
         path_header: Some("file"),
         delimiter: b'\n',

@@ -174,3 +174,22 @@ pub(crate) fn copied(file: &Path, old: &str) -> String {
         file.display()
     )
 }
+
+pub(crate) fn compressed(file: &Path) -> String {
+    let file = file.display();
+    format!(
+        "{file} was not appended: it is compressed, and no part of a followed file; use `proglog append --decompress`"
+    )
+}
+
+pub(crate) fn own_output(file: &Path) -> String {
+    format!(
+        "{} is not followed: this command writes to it",
+        file.display()
+    )
+}
+
+pub(crate) fn of_log(directory: &Path) -> String {
+    let directory = directory.display();
+    format!("the files of the log in {directory} are not followed; `proglog export` copies a log")
+}

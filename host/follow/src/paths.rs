@@ -1,6 +1,7 @@
 //! Resolves the links and directories of followed paths.
 
 use std::{
+    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
 };
@@ -36,4 +37,40 @@ pub(crate) fn path_text(path: &Path) -> String {
             .to_string()
     };
     path.to_str().map_or_else(escaped, str::to_owned)
+}
+
+/// Returns whether a path leads into a log's directory, and to a name that the log uses there.
+pub fn is_of_log(path: &Path) -> bool {
+    const METADATA: [&str; 6] = [
+        "clock",
+        "positions",
+        "producers",
+        "readers",
+        "state",
+        "stream",
+    ];
+    let is_used = |name: &OsStr, kinds: &[&str]| {
+        let mut pieces = name.to_str().unwrap_or_default().split('.');
+        let (stem, kind) = (
+            pieces.next().unwrap_or_default(),
+            pieces.next().unwrap_or_default(),
+        );
+        kinds.contains(&kind)
+            && if kind == "json" {
+                METADATA.contains(&stem)
+            } else {
+                stem.parse::<u64>().is_ok()
+            }
+    };
+    let path = real_path(&std::path::absolute(path).unwrap_or_default());
+    let entries = || {
+        path.parent()
+            .and_then(|it| fs::read_dir(it).ok())
+            .into_iter()
+            .flatten()
+            .flatten()
+    };
+    path.file_name()
+        .is_some_and(|it| is_used(it, &["store", "index", "json"]))
+        && entries().any(|it| is_used(&it.file_name(), &["store"]))
 }

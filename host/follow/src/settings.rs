@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use proglog::{NewRecord, Offset, Producer};
 use proglog_engine::{Error, ErrorKind, Result};
 
-use crate::{destination::marks_bytes, lines::Format};
+use crate::{destination::marks_bytes, lines::Format, part::Identity};
 
 /// The options of `proglog append` that concern followed files.
 pub struct Settings<'a> {
@@ -21,6 +21,8 @@ pub struct Settings<'a> {
     pub initial_offset: Offset,
     /// How many files may stay open. An open file can be read to its end after it is deleted.
     pub descriptors: usize,
+    /// The files that this process prints to. They are not followed.
+    pub outputs: Vec<Identity>,
     /// The key, the headers and the timestamp of every record.
     pub record: NewRecord<'a>,
     /// The name of a header for the file's path.

@@ -1,7 +1,8 @@
 //! Reads the input of `proglog append` and `proglog import`, and splits it into records.
 
 use std::{
-    fs::File,
+    collections::HashMap,
+    fs::{self, File},
     io::{self, IsTerminal, Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
@@ -10,11 +11,15 @@ use std::{
     time::Duration,
 };
 
-use proglog_follow::{Coding, recognize};
+use proglog_follow::{Coding, Identity, identity, is_of_log, recognize};
 
 use crate::cli::{
     failure::Failure,
-    output::{note, progress::Progress},
+    output::{
+        files::{file_of, printed_files},
+        note,
+        progress::Progress,
+    },
     signals::Stopped,
 };
 
@@ -55,13 +60,15 @@ pub(crate) enum Piece {
 
 impl Input {
     /// Opens files. `-` or an empty list means standard input. With `decode`, decompresses the files and converts
-    /// UTF-16. Without `decode`, only prints a note if a file is compressed or UTF-16.
-    pub(crate) fn open(paths: &[PathBuf], decode: bool) -> Result<Self, Failure> {
+    /// UTF-16. Without `decode`, only prints a note if a file is compressed or UTF-16. Refuses the files
+    /// that the command writes: its output, and those of the log in the directory `log`.
+    pub(crate) fn open(paths: &[PathBuf], decode: bool, log: &Path) -> Result<Self, Failure> {
         let stdin = [PathBuf::from(STDIN)];
         let paths = if paths.is_empty() { &stdin } else { paths };
         // Check that all files exist before anything is appended.
         let sources = paths.iter().map(|path| Source::open(path));
         let sources: Vec<Source> = sources.collect::<Result<_, _>>()?;
+        refuse_outputs(&sources, log)?;
         let bytes = sources.iter().map(|source| source.bytes).sum();
         let is_terminal = paths.contains(&stdin[0]) && io::stdin().is_terminal();
         let (sender, pieces) = sync_channel(BLOCKS_WAITING);
@@ -122,16 +129,25 @@ struct Source {
     reader: Option<Box<dyn Read + Send>>,
     /// The number of bytes to read. `None` unless the source is a regular file.
     bytes: Option<u64>,
+    identity: Option<Identity>,
 }
 
 impl Source {
     fn open(path: &Path) -> Result<Self, Failure> {
         if path == Path::new(STDIN) {
-            let stdin = io::stdin();
+            let file = file_of(&io::stdin()).ok();
+            let found = file
+                .as_ref()
+                .and_then(|it| it.metadata().ok())
+                .filter(|it| it.is_file());
+            let position = file
+                .and_then(|mut it| it.stream_position().ok())
+                .unwrap_or(0);
             return Ok(Self {
                 path: "standard input".into(),
-                bytes: file_bytes_left(&stdin),
-                reader: Some(Box::new(stdin)),
+                bytes: found.as_ref().map(|it| it.len().saturating_sub(position)),
+                identity: found.as_ref().map(identity),
+                reader: Some(Box::new(io::stdin())),
             });
         }
         let failed = |error| Failure::io("open", path, &error);
@@ -153,6 +169,7 @@ impl Source {
         Ok(Self {
             path: path.to_owned(),
             bytes,
+            identity: bytes.map(|_| identity(&found)),
             reader: bytes.is_none().then(|| Box::new(file) as _),
         })
     }
@@ -161,6 +178,10 @@ impl Source {
     fn decoded(&mut self, decode: bool, decoded: &Decoded) -> io::Result<Box<dyn Read + Send>> {
         let reader = match self.reader.take() {
             Some(reader) => reader,
+            // The file may be that of the server to which its bytes go, and grow without end.
+            None if is_of_log(&self.path) => {
+                Box::new(File::open(&self.path)?.take(self.bytes.unwrap_or(0)))
+            }
             None => Box::new(File::open(&self.path)?),
         };
         let (coding, reader) = recognize(reader)?;
@@ -187,6 +208,28 @@ impl Source {
             }
         })
     }
+}
+
+fn refuse_outputs(sources: &[Source], log: &Path) -> Result<(), Failure> {
+    let mut written = printed_files();
+    let by_identity: HashMap<_, _> = sources
+        .iter()
+        .filter_map(|it| Some((it.identity?, &it.path)))
+        .collect();
+    let entries = fs::read_dir(log).into_iter().flatten().flatten();
+    for entry in entries.filter(|_| !by_identity.is_empty()) {
+        let found = entry.metadata().ok().as_ref().map(identity);
+        written.extend(found.filter(|it| by_identity.contains_key(it) && is_of_log(&entry.path())));
+    }
+    written
+        .iter()
+        .find_map(|it| by_identity.get(it))
+        .map_or(Ok(()), |path| {
+            let name = path.display();
+            Err(Failure::usage(format!(
+                "{name} is a file that this command writes; give another input"
+            )))
+        })
 }
 
 fn send_files(sources: Vec<Source>, decode: bool, decoded: &Decoded, sender: &SyncSender<Piece>) {
@@ -223,21 +266,6 @@ fn send_blocks(mut source: impl Read, sender: &SyncSender<Piece>) -> io::Result<
             Err(error) => return Err(error),
         }
     }
-}
-
-/// Returns how many bytes are left to read if standard input is a regular file (`< file`).
-#[cfg(unix)]
-fn file_bytes_left(stdin: &impl std::os::fd::AsFd) -> Option<u64> {
-    // Duplicate the descriptor, so that dropping `file` does not close standard input. Both share one file position.
-    let mut file = File::from(stdin.as_fd().try_clone_to_owned().ok()?);
-    let found = file.metadata().ok()?;
-    let read = file.stream_position();
-    (found.is_file()).then(|| found.len().saturating_sub(read.unwrap_or(0)))
-}
-
-#[cfg(not(unix))]
-fn file_bytes_left<T>(_stdin: &T) -> Option<u64> {
-    None
 }
 
 /// Reads up to `bytes_max` bytes at a position. Returns fewer at the end of the file.

@@ -1,5 +1,6 @@
 //! Prints notes and reports.
 
+pub(crate) mod files;
 pub(crate) mod findings;
 pub(crate) mod progress;
 pub(crate) mod records;

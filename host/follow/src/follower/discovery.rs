@@ -14,11 +14,12 @@ use crate::{
     destination::Destination,
     family::{Family, Search, in_real_directory},
     followed_file::{FollowedFile, Trouble, split_sequence},
+    listing::is_absent,
     mark::{Mark, hash},
     name::{Rotation, Style, originals, without_compression},
     notes,
-    part::Part,
-    paths::path_text,
+    part::{Part, identity},
+    paths::{is_of_log, path_text},
     pattern::Trail,
     stored::Likeness,
 };
@@ -101,14 +102,21 @@ impl Follower<'_> {
         let mut named: HashSet<_> = self.files.iter().map(|it| it.file.path.clone()).collect();
         paths.retain(|it| !named.contains(&it.0));
         paths.retain(|(path, is_matched)| {
-            !is_matched || fs::metadata(path).is_ok_and(|it| it.is_file())
+            !is_matched || fs::metadata(path).map_or_else(|it| !is_absent(&it), |it| it.is_file())
         });
         named.extend(paths.iter().map(|it| it.0.clone()));
         let has_new = !paths.is_empty();
         let (mut unknown, mut left_out) = (Vec::new(), Vec::new());
         for (path, is_matched) in paths {
             let name = path.to_string_lossy();
+            if self.refuse_output(&path, is_matched) {
+                continue;
+            }
             if is_matched && without_compression(&name) != name {
+                if !originals_of(&path).any(|it| named.contains(&it.0) || self.stored.knows(&it.0))
+                {
+                    self.note_once(notes::compressed(&path));
+                }
                 continue;
             }
             let whole = is_matched
@@ -155,7 +163,9 @@ impl Follower<'_> {
     /// Names each match that is not followed, unless it is certainly a rotated part.
     fn note_left_out(&mut self, left_out: Vec<(PathBuf, Whole)>) {
         let files = self.files.iter().filter(|_| !left_out.is_empty());
-        let marks: HashMap<_, _> = files.map(|it| (&it.file.path, it.file.mark)).collect();
+        let marks: HashMap<_, _> = files
+            .map(|it| (it.file.path.clone(), it.file.mark))
+            .collect();
         for (path, (whole, rotation)) in left_out {
             let is_part = |rotation: &Rotation| {
                 let is_shown_by = |mark: &Mark| {
@@ -169,10 +179,30 @@ impl Follower<'_> {
                 Some(_) => notes::taken_for_part(&path, &whole),
                 None => notes::skipped(&path, &whole),
             };
-            if self.reported.insert(note.clone()) {
-                self.notes.push(note);
-            }
+            self.note_once(note);
         }
+    }
+
+    fn note_once(&mut self, note: String) {
+        if self.reported.insert(note.clone()) {
+            self.notes.push(note);
+        }
+    }
+
+    /// Reports a file that would grow with its own lines: a log's file, or the output of this process. Returns whether
+    /// the path leads to one.
+    fn refuse_output(&mut self, path: &Path, is_matched: bool) -> bool {
+        let is_output = |it: fs::Metadata| self.settings.outputs.contains(&identity(&it));
+        let note = match path.parent() {
+            _ if fs::metadata(path).is_ok_and(is_output) => notes::own_output(path),
+            Some(directory) if is_of_log(path) => notes::of_log(directory),
+            _ => return false,
+        };
+        match is_matched {
+            true => self.note_once(note),
+            false => self.report(note),
+        }
+        true
     }
 
     /// Tells each file whose link was switched how far its new target was read under another name.

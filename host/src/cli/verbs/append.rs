@@ -24,7 +24,7 @@ impl Append {
                 "--producer-id numbers the lines of one input; give one file, or use --resume",
             ));
         }
-        let input = Input::open(&self.files, self.decompress)?;
+        let input = Input::open(&self.files, self.decompress, &self.dir)?;
         let rollback = Rollback::before(&self.dir);
         let log = open_to_write(&self.engine, &self.dir, self.storage.options())?;
         input.prompt("type one record per line; Ctrl-D ends the input");

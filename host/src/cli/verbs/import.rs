@@ -41,7 +41,7 @@ impl Import {
         // Check the options before reading anything, because the decoder uses the limit on the size of records.
         let options = self.options(Offset(0)).validate();
         options.map_err(|error| Failure::of_options(error.into()))?;
-        let input = Input::open(self.file.as_slice(), true)?;
+        let input = Input::open(self.file.as_slice(), true, &self.dir)?;
         input.prompt("type lines as `proglog export` writes them; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let rollback = Rollback::before(&self.dir);

@@ -12,7 +12,7 @@ use crate::cli::{
     offsets::Appended,
     open::{Rollback, note_if_new, open_in_home, open_to_write},
     options::url_in,
-    output::note,
+    output::{files::printed_files, note},
     signals::Stopped,
 };
 
@@ -59,7 +59,8 @@ pub(super) fn run(append: &Append) -> Done {
         rollback.restore();
     }
     append.print_summary(run.appended, done.is_ok())?;
-    done.map(|()| ExitCode::SUCCESS)
+    let interrupted = run.stopped.exit().filter(|_| append.resume);
+    done.map(|()| interrupted.unwrap_or(ExitCode::SUCCESS))
 }
 
 fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
@@ -70,6 +71,7 @@ fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
         is_remote: append.engine.is_remote(&append.dir),
         initial_offset: append.storage.initial_offset,
         descriptors: descriptors(),
+        outputs: printed_files(),
         record: append.new_record(&[], 0)?,
         path_header: append.path_header.as_deref(),
         delimiter: append.delimiter(),

@@ -1,0 +1,44 @@
+//! The files that a command writes: new ones, and those behind its standard streams.
+
+#[cfg(unix)]
+use std::os::fd::AsFd as Standard;
+#[cfg(windows)]
+use std::os::windows::io::AsHandle as Standard;
+use std::{fs::File, io, path::Path};
+
+use proglog::FsBackend;
+use proglog_follow::{Identity, identity};
+use tempfile::{Builder, NamedTempFile};
+
+/// Creates a file beside `path`, to be renamed once it is complete. Dropping it removes it.
+pub(crate) fn unfinished_file(path: &Path) -> io::Result<NamedTempFile> {
+    let create = |it: &Path| FsBackend::create_file(it, 0o666);
+    Builder::new()
+        .prefix("proglog-")
+        .suffix(".unfinished")
+        .make_in(directory_of(path), create)
+}
+
+pub(crate) fn directory_of(path: &Path) -> &Path {
+    path.parent()
+        .filter(|it| *it != Path::new(""))
+        .unwrap_or(Path::new("."))
+}
+
+/// Returns a second handle of a standard stream. Both share one position.
+pub(crate) fn file_of(stream: &impl Standard) -> io::Result<File> {
+    #[cfg(unix)]
+    return stream.as_fd().try_clone_to_owned().map(File::from);
+    #[cfg(windows)]
+    return stream.as_handle().try_clone_to_owned().map(File::from);
+}
+
+/// Returns the regular files to which standard output and standard error go.
+pub(crate) fn printed_files() -> Vec<Identity> {
+    let files = [file_of(&io::stdout()), file_of(&io::stderr())].into_iter();
+    let found = files.filter_map(|it| it.ok()?.metadata().ok());
+    found
+        .filter(|it| it.is_file())
+        .map(|it| identity(&it))
+        .collect()
+}
