@@ -238,6 +238,7 @@ mod tests {
         for record in log().scan(..) {
             encoder.write_record(&mut out, &record.unwrap()).unwrap();
         }
+        encoder.finish(&mut out).unwrap();
         out
     }
 

@@ -23,8 +23,8 @@ pub(crate) enum Marker {
 /// Writes records and gaps in the chosen format.
 ///
 /// In JSON, the first line has an additional key, `export_end`: the offset after the last exported offset. An import
-/// uses this key to detect an incomplete export. The binary format has no such key. If a binary export fails, it ends
-/// in the middle of a frame instead, which an import rejects.
+/// uses this key to detect an incomplete export. The binary format has no such key. Instead, no write but the last ends
+/// where a frame does, so an import rejects an export that has failed or was killed.
 pub(crate) struct Encoder {
     format: Format,
     /// The value of `export_end`. `None` once the first line is written.
@@ -32,6 +32,8 @@ pub(crate) struct Encoder {
     /// JSON for the first line's `removed_effects` key: how a stream's removed records changed its producers and closed
     /// state.
     effects: Option<String>,
+    /// The last byte of the last frame, which is written together with the first byte of the next.
+    held: Option<u8>,
 }
 
 impl Encoder {
@@ -41,20 +43,21 @@ impl Encoder {
             format,
             end: Some(end),
             effects,
+            held: None,
         }
     }
 
     pub(crate) fn write_record(&mut self, out: &mut impl Write, record: &Record) -> io::Result<()> {
         match self.format {
             Format::Ndjson => self.write_line(out, &RecordView::exported(record)),
-            Format::Binary => out.write_all(record.frame()),
+            Format::Binary => self.write_frame(out, record.frame()),
         }
     }
 
     pub(crate) fn write_marker(&mut self, out: &mut impl Write, marker: Marker) -> io::Result<()> {
         match (self.format, marker) {
             (Format::Ndjson, _) => self.write_line(out, &marker),
-            (Format::Binary, Marker::Gap(gap)) => out.write_all(&gap.to_frame()),
+            (Format::Binary, Marker::Gap(gap)) => self.write_frame(out, &gap.to_frame()),
             (Format::Binary, _) => Ok(()),
         }
     }
@@ -66,8 +69,29 @@ impl Encoder {
             // The first line already says where the export should end.
             Format::Ndjson => Ok(()),
             // Write the first byte of another frame. An import fails at this incomplete frame.
-            Format::Binary => out.write_all(&[0]),
+            Format::Binary => self.begin_frame(out, 0),
         }
+    }
+
+    /// Ends a complete export.
+    pub(crate) fn finish(&mut self, out: &mut impl Write) -> io::Result<()> {
+        out.write_all(self.held.take().as_slice())
+    }
+
+    fn begin_frame(&mut self, out: &mut impl Write, first: u8) -> io::Result<()> {
+        match self.held.take() {
+            Some(last) => out.write_all(&[last, first]),
+            None => out.write_all(&[first]),
+        }
+    }
+
+    fn write_frame(&mut self, out: &mut impl Write, frame: &[u8]) -> io::Result<()> {
+        if let [first, middle @ .., last] = frame {
+            self.begin_frame(out, *first)?;
+            out.write_all(middle)?;
+            self.held = Some(*last);
+        }
+        Ok(())
     }
 
     fn write_line(&mut self, out: &mut impl Write, line: &impl Serialize) -> io::Result<()> {

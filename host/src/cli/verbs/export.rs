@@ -1,9 +1,10 @@
 //! `proglog export`
 
+mod output;
+
 use std::{
-    fs::File,
-    io::{self, BufWriter, Write},
-    path::{Path, PathBuf},
+    io::{self, Write},
+    path::PathBuf,
     process::ExitCode,
 };
 
@@ -12,6 +13,7 @@ use proglog::{Gap, Location, Offset, Report};
 use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
+use self::output::Output;
 use crate::cli::{
     exchange::{Encoder, Format, Marker},
     failure::{Done, Failure},
@@ -19,11 +21,9 @@ use crate::cli::{
     open::{engine::EngineArgs, open_without_waiting, while_in_place},
     options::parse_offset,
     output::{note, progress::Progress, records::with_advice},
+    signals::Stopped,
     text::count,
 };
-
-/// The size of the write buffer, in bytes.
-const WRITE_BYTES: usize = 256 << 10;
 
 /// Write the records of a log to a file or to standard output, for `proglog import`
 ///
@@ -41,8 +41,8 @@ const WRITE_BYTES: usize = 256 << 10;
 /// {"gap":{"first":3,"last":4,"cause":"compacted"}}
 ///
 /// The first line also has the key export_end, the offset after the last exported offset. `proglog import` uses this
-/// key to detect an export that failed or was cut short. A failed binary export ends with one extra byte, which an
-/// import rejects.
+/// key to detect an export that failed or was cut short. A binary export that fails or is stopped ends within a frame,
+/// which an import rejects. FILE gets its name only when the export is complete.
 ///
 /// If the log is empty because its records were removed, the only line is {"export_begin":42,"export_end":42}, so that
 /// the copy continues at the same offset, 42. A binary export is empty in this case.
@@ -125,12 +125,15 @@ impl Export {
                  state; give the stream's URL instead",
             );
         }
-        let out = Output::open(self.file.as_deref())?;
+        let out = Output::open(self.file.as_deref(), self.format)?;
+        // With a pipe, whose reader may be stalled, a signal ends the process at once.
+        let stopped = out.is_file.then(|| Stopped::listen(|| ())).transpose()?;
         let mut exporter = Exporter {
             export: self,
             log: &*log,
-            progress: Progress::of_log(out.path.is_none(), || frame_bytes(&*log, from, end)),
+            progress: Progress::of_log(out.names.is_none(), || frame_bytes(&*log, from, end)),
             out,
+            stopped,
             encoder: Encoder::new(self.format, end, effects),
             next: from,
             records: 0,
@@ -144,23 +147,25 @@ impl Export {
             true => exporter.write_marker(Marker::ExportBegin(next)),
             false => exporter.export(end),
         };
+        let done = done.map(|()| exporter.signal().unwrap_or(ExitCode::SUCCESS));
         exporter.progress.clear();
 
-        if done.is_err() {
-            // The export has failed already, so a second failure does not matter.
+        let exit = done.map_err(|failure| with_advice(failure, &self.dir));
+        if !exit.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS) {
+            // The export has failed already, so a second failure does not matter. Dropping the output removes a file.
             let _ = exporter.encoder.break_off(&mut exporter.out.writer);
+            return exit;
         }
-        // Write what was exported, even after a failure.
-        let finished = exporter.out.finish();
-        let summary = exporter.summary(from);
-        done.map_err(|failure| with_advice(failure, &self.dir))?;
-        finished?;
+        let (summary, is_printed) = (exporter.summary(from), exporter.out.names.is_none());
+        let ended = exporter.encoder.finish(&mut exporter.out.writer);
+        ended.map_err(|error| exporter.out.failed(&error))?;
+        exporter.out.finish()?;
         if exporter.last_remaining > 0 {
             note(
                 "the last record is not the last of its batch; import this export with --cut-batch",
             );
         }
-        if exporter.out.path.is_none() {
+        if is_printed {
             // The records are written, so a failure to print the summary does not matter.
             let _ = writeln!(io::stderr(), "{summary}");
         } else {
@@ -176,6 +181,7 @@ struct Exporter<'a> {
     log: &'a dyn Engine,
     progress: Progress,
     out: Output<'a>,
+    stopped: Option<Stopped>,
     encoder: Encoder,
     next: Offset,
     records: u64,
@@ -193,7 +199,7 @@ impl Exporter<'_> {
         while self.next < end {
             let mut records = self.log.scan(self.next);
             let met_damage = loop {
-                if self.next >= end {
+                if self.next >= end || self.signal().is_some() {
                     return Ok(());
                 }
                 match records.next() {
@@ -203,7 +209,7 @@ impl Exporter<'_> {
                             return Ok(());
                         }
                         let written = self.encoder.write_record(&mut self.out.writer, &record);
-                        written.map_err(|error| self.out.failed("write", &error))?;
+                        written.map_err(|error| self.out.failed(&error))?;
                         self.last_remaining = record.batch_remaining();
                         self.records += 1;
                         self.progress.advance(record.frame().len() as u64);
@@ -225,6 +231,19 @@ impl Exporter<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the exit code of the signal that stops the export.
+    fn signal(&self) -> Option<ExitCode> {
+        self.stopped.as_ref()?.exit()
+    }
+
+    /// Says what a failed export leaves.
+    fn exported(&self) -> String {
+        match self.records == 0 || self.out.names.is_some() {
+            true => "nothing was exported".to_owned(),
+            false => format!("the records before {} were exported", self.next),
+        }
     }
 
     /// Returns whether the export can continue at `offset`. False if another process has removed records that were not
@@ -267,10 +286,7 @@ impl Exporter<'_> {
     /// Skips the damage at the next offset. Without `--skip-damaged`, returns `failure`.
     fn skip(&mut self, failure: Failure, end: Offset) -> Result<(), Failure> {
         if !self.export.skip_damaged {
-            let exported = match self.records {
-                0 => "nothing was exported".to_owned(),
-                _ => format!("the records before {} were exported", self.next),
-            };
+            let exported = self.exported();
             let advice = format!("{exported}; --skip-damaged leaves out damaged records");
             return Err(failure.context(&advice));
         }
@@ -321,15 +337,14 @@ impl Exporter<'_> {
 
     fn write_marker(&mut self, marker: Marker) -> Result<(), Failure> {
         let written = self.encoder.write_marker(&mut self.out.writer, marker);
-        written.map_err(|error| self.out.failed("write", &error))
+        written.map_err(|error| self.out.failed(&error))
     }
 
     /// Returns the failure to report if another process removed the next record before it was exported.
     fn removed(&self) -> Failure {
-        let next = self.next;
+        let (next, exported) = (self.next, self.exported());
         Failure::out_of_range(format!(
-            "record {next} was removed before it was exported; the records before it were exported, so export the \
-             rest separately"
+            "record {next} was removed before it was exported; {exported}, so export the rest separately"
         ))
     }
 
@@ -383,54 +398,4 @@ fn frame_bytes(log: &dyn Engine, from: Offset, end: Offset) -> Option<u64> {
         Some(whole.map(|found| found.store_bytes).sum::<u64>() + position)
     };
     before(end)?.checked_sub(before(from)?)
-}
-
-/// The file that an export is written to, or standard output.
-struct Output<'a> {
-    writer: BufWriter<Box<dyn Write>>,
-    /// The path of the file, and a second handle to sync it. `None` for standard output.
-    path: Option<(&'a Path, File)>,
-}
-
-impl<'a> Output<'a> {
-    fn open(path: Option<&'a Path>) -> Result<Self, Failure> {
-        let Some(path) = path.filter(|path| *path != Path::new("-")) else {
-            return Ok(Self {
-                writer: BufWriter::with_capacity(WRITE_BYTES, Box::new(io::stdout())),
-                path: None,
-            });
-        };
-        let name = path.display();
-        let opened = proglog::FsBackend::create_file(path, 0o666)
-            .and_then(|file| Ok((file.try_clone()?, file)));
-        let (file, to_sync) = opened.map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => Failure::new(
-                "exists",
-                format!("{name} already exists; give another name, or remove it"),
-            ),
-            _ => Failure::io("create", path, &error),
-        })?;
-        Ok(Self {
-            writer: BufWriter::with_capacity(WRITE_BYTES, Box::new(file)),
-            path: Some((path, to_sync)),
-        })
-    }
-
-    /// Writes the rest of the buffer. If the output is a file, also syncs it to stable storage.
-    fn finish(&mut self) -> Result<(), Failure> {
-        let flushed = self.writer.flush();
-        flushed.map_err(|error| self.failed("write", &error))?;
-        if let Some((_, file)) = &self.path {
-            let synced = file.sync_all();
-            synced.map_err(|error| self.failed("sync", &error))?;
-        }
-        Ok(())
-    }
-
-    fn failed(&self, action: &str, error: &io::Error) -> Failure {
-        match self.path {
-            Some((path, _)) => Failure::io(action, path, error),
-            None => Failure::of_output(error),
-        }
-    }
 }

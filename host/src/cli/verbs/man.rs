@@ -1,7 +1,6 @@
 //! `proglog man`
 
 use std::{
-    fs,
     io::{self, Write},
     path::{Path, PathBuf},
     process::ExitCode,
@@ -17,6 +16,7 @@ use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
+    output::files::unfinished_file,
     text::count,
     usage::{ERRORS, EXAMPLE, EXIT_CODES},
 };
@@ -72,10 +72,12 @@ impl Man {
         for command in [whole].into_iter().chain(whole.get_subcommands()) {
             let name = Page::new(command.clone()).get_filename();
             let path = dir.join(&name);
-            // Ignore errors: the file may exist, and the write reports any other.
-            let _ = FsBackend::create_file(&path, 0o666);
-            fs::write(&path, page(command)?)
-                .map_err(|error| Failure::io("write", &path, &error))?;
+            let write = |page: Vec<u8>| {
+                let mut file = unfinished_file(&path)?;
+                file.as_file_mut().write_all(&page)?;
+                file.persist(&path).map_err(|it| it.error)
+            };
+            write(page(command)?).map_err(|error| Failure::io("write", &path, &error))?;
             names.push(name);
         }
         let mut out = io::stdout();
