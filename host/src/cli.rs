@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`,
-//! `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`.
+//! `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`.
 
 mod exchange;
 mod failure;
@@ -10,6 +10,7 @@ mod offsets;
 mod open;
 mod options;
 mod output;
+mod read_ahead;
 mod signals;
 mod skip_damaged;
 mod stderr;

@@ -10,6 +10,7 @@ use proglog_host::Engine;
 use crate::cli::{
     failure::Failure,
     output::{findings::verify_advice, note, write_json},
+    read_ahead::ReadAhead,
     skip_damaged::SkipDamaged,
     text::{preview, time, visible},
 };
@@ -83,13 +84,13 @@ impl RecordWriter {
         next: &mut Offset,
         mut records_left: u64,
     ) -> Result<(), Failure> {
-        let mut records = log.scan(*next);
+        let (mut records, mut gaps) = (log.scan(*next), ReadAhead::default());
         while records_left > 0
             && let Some(record) = records.next()
         {
             let record = record?;
             // Report records that a concurrent truncation removed, but not ordinary gaps.
-            if record.offset() > *next && log.lowest_offset()? > *next {
+            if record.offset() > *next && gaps.is_removed(log, *next)? {
                 note_removed(*next, record.offset());
             }
             self.write(&record)?;

@@ -21,6 +21,7 @@ use crate::cli::{
     open::{engine::EngineArgs, open_without_waiting, while_in_place},
     options::parse_offset,
     output::{note, progress::Progress, records::with_advice},
+    read_ahead::ReadAhead,
     signals::Stopped,
     text::count,
 };
@@ -134,6 +135,7 @@ impl Export {
             progress: Progress::of_log(out.names.is_none(), || frame_bytes(&*log, from, end)),
             out,
             stopped,
+            gaps: ReadAhead::default(),
             encoder: Encoder::new(self.format, end, effects),
             next: from,
             records: 0,
@@ -182,6 +184,7 @@ struct Exporter<'a> {
     progress: Progress,
     out: Output<'a>,
     stopped: Option<Stopped>,
+    gaps: ReadAhead,
     encoder: Encoder,
     next: Offset,
     records: u64,
@@ -248,16 +251,16 @@ impl Exporter<'_> {
 
     /// Returns whether the export can continue at `offset`. False if another process has removed records that were not
     /// exported yet.
-    fn follows(&self, offset: Offset) -> Result<bool, Failure> {
+    fn follows(&mut self, offset: Offset) -> Result<bool, Failure> {
         let is_next = offset == self.next;
-        Ok(is_next || (offset > self.next && self.log.lowest_offset()? <= self.next))
+        Ok(is_next || (offset > self.next && !self.gaps.is_removed(self.log, self.next)?))
     }
 
     /// Exports the gaps between the next offset and `end`. Fails if some of these offsets are not in a gap, because
     /// another process has removed their records.
     fn export_gaps(&mut self, end: Offset) -> Result<(), Failure> {
         while self.next < end {
-            let gap = self.log.locate(self.next)?.gap;
+            let gap = self.gaps.gap(self.log, self.next)?;
             self.export_gap(gap.ok_or_else(|| self.removed())?, end)?;
         }
         Ok(())

@@ -8,6 +8,7 @@ use crate::cli::{
     exchange::{CopiedRecord, continues},
     failure::Failure,
     offsets::Stretch,
+    read_ahead::ReadAhead,
 };
 
 /// The comparison of the input with the log, up to the offset where the log ended when the import began.
@@ -19,6 +20,7 @@ pub(super) struct Overlap {
     end: Offset,
     /// Whether one input batch may match several batches in the log, as after an import with `--cut-batch`.
     takes_parts: bool,
+    stored: ReadAhead,
     /// The current batch of the input.
     batch: Option<Batch>,
     /// How many records of the input were skipped.
@@ -87,10 +89,10 @@ impl Overlap {
         record: &CopiedRecord,
     ) -> Result<Option<(u32, u32)>, Mismatch> {
         let offset = record.offset;
-        let found = match log.read(offset) {
+        let found = match self.stored.read(log, offset) {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::Gap => {
-                return match log.locate(offset)?.gap {
+                return match self.stored.gap(log, offset)? {
                     // The gap has disappeared since the read, so skip the comparison.
                     None => Ok(None),
                     Some(gap) if gap.cause == GapCause::Compacted => Ok(None),
@@ -116,7 +118,7 @@ impl Overlap {
         self.begins_below |= gap.first < self.lowest;
         let mut at = gap.first.max(self.lowest);
         while at <= gap.last && at < self.end {
-            let Some(found) = log.locate(at)?.gap else {
+            let Some(found) = self.stored.gap(log, at)? else {
                 // Read the record first, so that damage is reported as damage and not as a mismatch.
                 log.read(at)?;
                 let was = was(gap.cause);
@@ -145,10 +147,13 @@ impl Overlap {
         self.end_batch()?;
         let (mut at, to) = (from.max(self.lowest), to.min(self.end));
         while at < to {
-            match log.read(at) {
+            match self.stored.read(log, at) {
                 Ok(_) => return Ok(Some(Stretch::of(at..to))),
                 Err(error) if error.kind() == ErrorKind::Gap => {
-                    at = log.locate(at)?.gap.map_or(at.next(), |gap| gap.next());
+                    at = self
+                        .stored
+                        .gap(log, at)?
+                        .map_or(at.next(), |gap| gap.next());
                 }
                 // Treat a damaged record as missing from the log too.
                 Err(error) if error.kind() == ErrorKind::Corrupt => at = at.next(),

@@ -1,0 +1,57 @@
+//! Looks up records and gaps at rising offsets, with one read for many. On a server, each read is a request.
+
+use proglog::{Frame, Frames, Gap, Offset, Record};
+use proglog_engine::{gap_error, scan::READ_BYTES};
+use proglog_host::{Engine, Result};
+
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    frame: Option<Frame>,
+    later: Frames,
+}
+
+impl ReadAhead {
+    /// Like [`Engine::read`].
+    pub(crate) fn read(&mut self, log: &dyn Engine, offset: Offset) -> Result<Record> {
+        match self.frame_at(log, offset) {
+            Some(Frame::Record(record)) => Ok(record.clone()),
+            Some(Frame::Gap(gap)) => Err(gap_error(*gap, offset)),
+            None => log.read(offset),
+        }
+    }
+
+    /// Returns the gap that has an offset, like [`Engine::locate`].
+    pub(crate) fn gap(&mut self, log: &dyn Engine, offset: Offset) -> Result<Option<Gap>> {
+        match self.frame_at(log, offset) {
+            Some(Frame::Gap(gap)) => Ok(Some(*gap)),
+            _ => Ok(log.locate(offset)?.gap),
+        }
+    }
+
+    /// Returns whether the records from an offset on are missing because the log now begins after it.
+    pub(crate) fn is_removed(&mut self, log: &dyn Engine, offset: Offset) -> Result<bool> {
+        Ok(!matches!(self.frame_at(log, offset), Some(Frame::Gap(_)))
+            && log.lowest_offset()? > offset)
+    }
+
+    /// Returns `None` after any failure. The caller then asks the log for that offset alone, and gets the exact error.
+    fn frame_at(&mut self, log: &dyn Engine, offset: Offset) -> Option<&Frame> {
+        let mut is_fresh = false;
+        while self
+            .frame
+            .as_ref()
+            .is_none_or(|it| it.offsets().end <= offset)
+        {
+            self.frame = self.later.next_frame().and_then(Result::ok);
+            if self.frame.is_none() {
+                if std::mem::replace(&mut is_fresh, true) {
+                    return None;
+                }
+                self.later = log.read_batch(offset, READ_BYTES).ok()?;
+            }
+        }
+        self.frame
+            .as_ref()
+            .filter(|it| it.offsets().contains(&offset))
+    }
+}
