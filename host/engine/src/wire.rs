@@ -21,6 +21,17 @@ pub fn without_bom(text: &[u8]) -> &[u8] {
     text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text)
 }
 
+/// Returns why a stream of JSON cannot have a value. An empty value is a tombstone, not a message.
+#[doc(hidden)]
+pub fn check_json(value: &[u8]) -> Result<(), String> {
+    match str::from_utf8(value).map_err(|error| error.to_string())? {
+        "" => Ok(()),
+        text => serde_json::from_str(text)
+            .map(|serde::de::IgnoredAny| ())
+            .map_err(|error| error.to_string()),
+    }
+}
+
 /// Returns the cryptography provider for all TLS connections.
 #[cfg(feature = "tls")]
 #[doc(hidden)]

@@ -149,7 +149,7 @@ impl<'a> Follower<'a> {
             origins,
             is_loading: true,
         })?;
-        self.context.format.is_json = response.is_json;
+        self.context.format.is_json = response.is_json || self.settings.is_json;
         let has_removals = to.log.lowest_offset()? > self.settings.initial_offset;
         let incomplete_ms = response.incomplete_ms.filter(|_| has_removals);
         self.context.incomplete_ns = incomplete_ms.map(|ms| ms.saturating_mul(1_000_000));

@@ -81,6 +81,7 @@ impl LastLines {
 
     fn are_in(&self, part: &OpenPart, delimiter: u8) -> io::Result<bool> {
         for (end, line) in self.lines.iter().rev() {
+            let line = line.strip_suffix(&[delimiter]).unwrap_or(line);
             let bytes = line.len() as u64 + 1;
             // The last line may have ended without a delimiter.
             let Some(start) = end
@@ -90,7 +91,7 @@ impl LastLines {
                 return Ok(false);
             };
             let found = part.read(start, bytes)?;
-            let rest = found.strip_prefix(&line[..]);
+            let rest = found.strip_prefix(line);
             if !rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {
                 return Ok(false);
             }

@@ -3,8 +3,7 @@
 
 use std::{fmt::Write, io, ops::Range};
 
-use proglog_engine::wire::without_bom;
-use serde::de::IgnoredAny;
+use proglog_engine::wire::{check_json, without_bom};
 
 use crate::part::OpenPart;
 
@@ -19,7 +18,10 @@ const LONG_HOLE_BYTES_MIN: usize = 512;
 #[derive(Clone, Copy)]
 pub(crate) struct Format {
     pub(crate) delimiter: u8,
+    pub(crate) keeps_delimiter: bool,
     pub(crate) is_json: bool,
+    /// Whether an empty record has a meaning in a JSON stream: it deletes the key.
+    pub(crate) has_key: bool,
     /// The stored size of a record without its value, in bytes.
     pub(crate) overhead_bytes: usize,
     pub(crate) line_bytes_max: usize,
@@ -69,7 +71,23 @@ pub(crate) enum Change {
 }
 
 impl Lines {
-    pub(crate) fn read(part: &OpenPart, start: Start, format: Format) -> io::Result<Self> {
+    pub(crate) fn read(part: &OpenPart, mut start: Start, format: Format) -> io::Result<Self> {
+        loop {
+            let mut this = Self::read_block(part, start, format)?;
+            let end = this.records.last().map(|it| it.end);
+            if format.is_json {
+                this.quote_text();
+                this.records
+                    .retain(|it| format.has_key || !it.value.is_empty());
+            }
+            match end {
+                Some(end) if this.records.is_empty() => start.position = end,
+                _ => return Ok(this),
+            }
+        }
+    }
+
+    fn read_block(part: &OpenPart, start: Start, format: Format) -> io::Result<Self> {
         let mut this = Self {
             position: start.position,
             ..Self::default()
@@ -128,8 +146,11 @@ impl Lines {
             && rest.len() <= piece_bytes
             && !rest.contains(&format.delimiter);
         this.bytes.truncate(this.bytes());
-        if format.is_json {
-            this.quote_text();
+        if format.keeps_delimiter && !format.is_json {
+            for line in &mut this.records {
+                line.value.end =
+                    usize::try_from(line.end - this.position).unwrap_or(line.value.end);
+            }
         }
         Ok(this)
     }
@@ -187,7 +208,7 @@ impl Lines {
         }
     }
 
-    /// Turns each value that is not JSON into a JSON string.
+    /// Trims each value that is JSON or blank, and turns any other into a JSON string.
     fn quote_text(&mut self) {
         let (mut quoted, mut first, mut lines) = (String::new(), None, 0);
         for line in &mut self.records {
@@ -200,11 +221,9 @@ impl Lines {
             } else {
                 whole
             };
-            let is_json = |text| serde_json::from_str::<IgnoredAny>(text).is_ok();
-            if line.piece.is_none()
-                && (value.is_empty() || str::from_utf8(value).is_ok_and(is_json))
-            {
-                line.value.start += whole.len() - value.len();
+            if line.piece.is_none() && check_json(value.trim_ascii()).is_ok() {
+                let start = line.value.end - value.trim_ascii_start().len();
+                line.value = start..start + value.trim_ascii().len();
                 continue;
             }
             let start = self.bytes.len() + quoted.len();

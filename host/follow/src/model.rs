@@ -276,6 +276,8 @@ fn run(seed: u64) {
         record: NewRecord::new(""),
         path_header: Some("file"),
         delimiter: b'\n',
+        keeps_delimiter: false,
+        is_json: false,
         overhead_bytes: 48,
         record_bytes_max: RECORD_BYTES_MAX,
         batch_max: (SEGMENT_BYTES_MAX, 8192),

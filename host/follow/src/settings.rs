@@ -29,6 +29,10 @@ pub struct Settings<'a> {
     pub path_header: Option<&'a str>,
     /// The byte that ends a line.
     pub delimiter: u8,
+    /// Whether that byte stays in the record.
+    pub keeps_delimiter: bool,
+    /// Whether the log is the directory of a stream that takes only JSON. A server says that itself.
+    pub is_json: bool,
     /// An upper bound on the stored size of `record`.
     pub overhead_bytes: u64,
     /// The size of the largest record that the log takes.
@@ -51,7 +55,9 @@ impl Settings<'_> {
         }
         Ok(Format {
             delimiter: self.delimiter,
-            is_json: false,
+            keeps_delimiter: self.keeps_delimiter,
+            is_json: self.is_json,
+            has_key: !self.record.key.is_empty(),
             overhead_bytes,
             line_bytes_max,
             batch_bytes_max: bytes(self.batch_max.0),

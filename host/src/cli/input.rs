@@ -90,6 +90,11 @@ impl Input {
         Progress::new(!self.is_terminal, self.bytes)
     }
 
+    /// Returns whether a source is no regular file, and so cannot be read again.
+    pub(crate) fn is_pipe(&self) -> bool {
+        self.bytes.is_none()
+    }
+
     /// Returns the encoding of the input, if it was decoded.
     pub(crate) fn coding(&self) -> Option<Coding> {
         self.decoded.get().copied()
@@ -120,6 +125,12 @@ impl Input {
         // Ignore a full channel: `next` is not blocked then, so it needs no wake-up.
         Stopped::listen(move || drop(stop.try_send(Piece::Stop)))
     }
+}
+
+/// Returns what messages call a file of the command line.
+pub(crate) fn name_of(file: Option<&PathBuf>) -> String {
+    let file = file.filter(|it| *it != Path::new(STDIN));
+    file.map_or("the input".to_owned(), |it| it.display().to_string())
 }
 
 /// A file to read, or standard input.
@@ -279,6 +290,7 @@ pub(crate) fn read_at(mut file: &File, position: u64, bytes_max: u64) -> io::Res
 /// Splits bytes into records at each delimiter.
 pub(crate) struct Records {
     delimiter: u8,
+    keeps_delimiter: bool,
     /// The complete records, concatenated, followed by the unfinished record.
     bytes: Vec<u8>,
     /// The position in `bytes` where each whole record ends.
@@ -286,9 +298,10 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) fn new(delimiter: u8) -> Self {
+    pub(crate) fn new(delimiter: u8, keeps_delimiter: bool) -> Self {
         Self {
             delimiter,
+            keeps_delimiter,
             bytes: Vec::new(),
             ends: Vec::new(),
         }
@@ -298,8 +311,9 @@ impl Records {
     /// record.
     pub(crate) fn take(&mut self, bytes: &[u8]) -> (usize, bool) {
         let at = memchr::memchr(self.delimiter, bytes);
-        self.bytes
-            .extend_from_slice(&bytes[..at.unwrap_or(bytes.len())]);
+        self.bytes.extend_from_slice(
+            &bytes[..at.map_or(bytes.len(), |at| at + usize::from(self.keeps_delimiter))],
+        );
         if at.is_some() {
             self.ends.push(self.bytes.len());
         }
@@ -356,7 +370,7 @@ mod tests {
     use super::Records;
 
     fn cut(delimiter: u8, pieces: &[&[u8]]) -> Vec<Vec<u8>> {
-        let mut records = Records::new(delimiter);
+        let mut records = Records::new(delimiter, false);
         for mut piece in pieces.iter().copied() {
             while !piece.is_empty() {
                 let (taken, _) = records.take(piece);
@@ -381,7 +395,7 @@ mod tests {
 
     #[test]
     fn forgets_what_was_appended() {
-        let mut records = Records::new(b'\n');
+        let mut records = Records::new(b'\n', false);
         records.take(b"one\n");
         records.take(b"two\n");
         records.take(b"thr");

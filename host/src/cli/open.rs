@@ -14,7 +14,7 @@ use std::{
 use proglog::{Backend, Durability, FileAccess, FsBackend, Offset, Options, Report};
 use proglog_host::{
     CopiedStreams, DirectoryCopy, Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog,
-    journal::wait_for_stream,
+    journal::wait_for_stream, metadata::is_json_stream,
 };
 
 use crate::cli::{
@@ -39,7 +39,7 @@ pub(crate) fn require_files(engine: &EngineArgs, directory: &Path) -> Result<(),
     )))
 }
 
-fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<dyn Engine>, Failure> {
+fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<RemoteLog>, Failure> {
     let log = RemoteLog::open(url, mode, options, &remote_access()?);
     Ok(Box::new(log.map_err(Failure::of_options)?))
 }
@@ -112,7 +112,7 @@ pub(crate) fn open_without_waiting(
     directory: &Path,
 ) -> Result<Box<dyn Engine>, Failure> {
     if let Some(url) = url_in(directory) {
-        return open_remote(url, Mode::Read, Options::new());
+        return Ok(open_remote(url, Mode::Read, Options::new())?);
     }
     if !engine.is_nats(directory) {
         require_directory(directory)?;
@@ -182,10 +182,22 @@ pub(crate) fn open_to_write(
     directory: &Path,
     options: Options,
 ) -> Result<Box<dyn Engine>, Failure> {
-    match url_in(directory) {
-        Some(url) => open_remote(url, Mode::Write, options),
-        None => Ok(open_in_home(engine, directory, |home| home.open(Mode::Write, options))?.0),
+    Ok(open_to_append(engine, directory, options)?.0)
+}
+
+/// Like [`open_to_write`]. Also returns whether the log is a stream that takes only JSON.
+pub(crate) fn open_to_append(
+    engine: &EngineArgs,
+    directory: &Path,
+    options: Options,
+) -> Result<(Box<dyn Engine>, bool), Failure> {
+    if let Some(url) = url_in(directory) {
+        let log = open_remote(url, Mode::Write, options)?;
+        let is_json = log.is_json();
+        return Ok((log, is_json));
     }
+    let (log, _) = open_in_home(engine, directory, |home| home.open(Mode::Write, options))?;
+    Ok((log, is_json_stream(directory)))
 }
 
 /// Does the work of [`open_to_write`] for a log in a directory or on NATS.

@@ -8,7 +8,7 @@ use axum::{
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{AppendOptions, Compaction, Gap, GapCause, Offset, Record};
-use proglog_engine::wire::without_bom;
+use proglog_engine::wire::{check_json, without_bom};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -277,12 +277,8 @@ pub(super) fn check_record<'a>(
             "the header {name:?} is reserved for the server; choose a name that does not begin with a colon"
         )));
     }
-    // Do not check an empty value: it is a tombstone, not a message.
-    if is_json && !value.is_empty() {
-        let text =
-            str::from_utf8(value).map_err(|error| ServerError::NotJson(error.to_string()))?;
-        serde_json::from_str::<serde::de::IgnoredAny>(text)
-            .map_err(|error| ServerError::NotJson(error.to_string()))?;
+    if is_json {
+        check_json(value).map_err(ServerError::NotJson)?;
     }
     Ok(())
 }

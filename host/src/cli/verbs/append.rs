@@ -3,6 +3,7 @@
 mod appender;
 mod args;
 mod following;
+mod pipe;
 mod producer_history;
 
 use self::appender::{Appender, not_acknowledged};
@@ -11,7 +12,7 @@ use crate::cli::{
     failure::{Done, Failure},
     input::Input,
     offsets::{Appended, Stretch},
-    open::{Rollback, open_to_read, open_to_write},
+    open::{Rollback, open_to_append, open_to_read},
 };
 
 impl Append {
@@ -26,13 +27,13 @@ impl Append {
         }
         let input = Input::open(&self.files, self.decompress, &self.dir)?;
         let rollback = Rollback::before(&self.dir);
-        let log = open_to_write(&self.engine, &self.dir, self.storage.options())?;
+        let (log, is_json) = open_to_append(&self.engine, &self.dir, self.storage.options())?;
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
-        let mut appender = Appender::new(self, &*log, input.progress());
+        let mut appender = Appender::new(self, &*log, is_json, &input, &stopped);
         let done = appender
-            .find_known(&stopped)
-            .and_then(|()| appender.append_all(&input, &stopped));
+            .find_known()
+            .and_then(|()| appender.append_all(&input));
         appender.progress.clear();
         appender.note_skipped();
         let mut appended = appender.appended;

@@ -56,7 +56,7 @@ pub(crate) struct Tail {
         long,
         default_value = "10",
         value_name = "N",
-        value_parser = parse_number,
+        value_parser = parse_count,
         conflicts_with = "from"
     )]
     count: u64,
@@ -160,6 +160,14 @@ impl Tail {
             }
         }
         Ok(())
+    }
+}
+
+/// Parses the number of records. For `tail` of Unix, `+N` means from the Nth line on.
+fn parse_count(text: &str) -> Result<u64, String> {
+    match text.starts_with('+') {
+        true => Err("this counts from the end; to begin at a record, give its offset as --from, the first being 0".to_owned()),
+        false => parse_number(text),
     }
 }
 

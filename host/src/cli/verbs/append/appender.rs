@@ -1,15 +1,21 @@
 //! Appends the records of an input in batches.
 
-use std::process::ExitCode;
+use std::{ops::Range, process::ExitCode};
 
-use proglog::{AppendOptions, Offset};
+use proglog::{AppendOptions, Durability, NewRecord, Offset};
+use proglog_engine::wire::{check_json, without_bom};
 use proglog_host::{Engine, Error, ErrorKind};
 
-use super::{args::Append, producer_history::ProducerHistory};
+use super::{
+    args::Append,
+    pipe::{Pipe, until_answered},
+    producer_history::ProducerHistory,
+};
 use crate::cli::{
     failure::{Done, Failure, in_flags},
-    input::{Input, Piece, Records},
+    input::{Input, Piece, Records, name_of},
     offsets::Appended,
+    options::url_in,
     output::{note, progress::Progress},
     signals::Stopped,
     text::{count, preview},
@@ -22,36 +28,61 @@ const SHOWN_CHARS: usize = 60;
 pub(super) struct Appender<'a> {
     append: &'a Append,
     log: &'a dyn Engine,
+    /// Whether the log is a stream that takes only JSON.
+    is_json: bool,
+    stopped: &'a Stopped,
+    /// Set if appends are repeated until the server answers.
+    pipe: Option<Pipe>,
     records: Records,
+    /// For each file so far, the number of lines before it.
+    file_starts: Vec<u64>,
     /// The records appended so far.
     pub(super) appended: Appended,
     /// How many records of the input were appended or skipped so far.
     taken: u64,
+    /// How many of those were blank lines that became no records.
+    blank: u64,
     /// The records that earlier runs appended with the same `--producer-id`, if any.
     history: Option<ProducerHistory<'a>>,
     /// The number of input records up to and including the last one that matched a record in the log.
     passed_over: u64,
+    /// Whether a line after those was skipped although the log has no record for it.
+    is_unmatched: bool,
     pub(super) progress: Progress,
 }
 
 impl<'a> Appender<'a> {
-    pub(super) fn new(append: &'a Append, log: &'a dyn Engine, progress: Progress) -> Self {
+    pub(super) fn new(
+        append: &'a Append,
+        log: &'a dyn Engine,
+        is_json: bool,
+        input: &Input,
+        stopped: &'a Stopped,
+    ) -> Self {
+        // A restart may lose buffered records, which are no longer here to be sent again.
+        let may_retry = url_in(&append.dir).is_some() && log.durability() != Durability::Buffered;
         Self {
             append,
             log,
-            records: Records::new(append.delimiter()),
+            is_json,
+            stopped,
+            pipe: (may_retry && input.is_pipe()).then(Pipe::new),
+            records: Records::new(append.delimiter(), append.keep_newline),
+            file_starts: vec![0],
             appended: Appended::default(),
             taken: 0,
+            blank: 0,
             history: None,
             passed_over: 0,
-            progress,
+            is_unmatched: false,
+            progress: input.progress(),
         }
     }
 
-    pub(super) fn find_known(&mut self, stopped: &Stopped) -> Result<(), Failure> {
+    pub(super) fn find_known(&mut self) -> Result<(), Failure> {
         if let Some(id) = &self.append.producer_id {
             let sequence = self.append.producer_sequence;
-            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, stopped)?;
+            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, self.stopped)?;
         }
         Ok(())
     }
@@ -63,15 +94,37 @@ impl<'a> Appender<'a> {
         }
     }
 
+    /// Returns the value of a line, as a server takes it from a request. Returns `None` for a line that is left out.
+    /// `before` is the number of lines before it.
+    fn value_of<'b>(&self, line: &'b [u8], before: u64) -> Option<&'b [u8]> {
+        if !self.is_json {
+            return Some(line);
+        }
+        let is_first = self.file_starts.binary_search(&before).is_ok();
+        let value = if is_first { without_bom(line) } else { line }.trim_ascii();
+        Some(value).filter(|it| !it.is_empty() || self.append.key.is_some())
+    }
+
+    /// Names a line by its file and its number there. `before` is the number of lines before it in all files.
+    fn place(&self, before: u64) -> String {
+        let file = self.file_starts.partition_point(|&start| start <= before) - 1;
+        let (number, name) = (
+            before - self.file_starts[file] + 1,
+            name_of(self.append.files.get(file)),
+        );
+        format!("{} {number} of {name}", self.append.noun())
+    }
+
     /// Checks the first `records` buffered lines, and drops the lines that the log already has. Returns how many remain
     /// to append.
     fn skip_known(&mut self, records: usize) -> Result<usize, Failure> {
-        let Some(history) = &mut self.history else {
-            return Ok(records);
-        };
         let mut passed = 0;
         let mut last = None;
         for line in self.records.whole().take(records) {
+            let value = self.value_of(line, self.taken);
+            let Some(history) = &mut self.history else {
+                break;
+            };
             let sequence = self.append.sequence(self.taken)?;
             if sequence > history.last.sequence {
                 break;
@@ -79,18 +132,19 @@ impl<'a> Appender<'a> {
             self.taken += 1;
             passed += 1;
             match history.record(sequence)? {
-                Some(record) if record.value() == line => {
+                Some(record) if record.value() == line || Some(record.value()) == value => {
                     last = Some(record.offset());
                     // Count all earlier lines as skipped too, even if their records were removed from the log.
-                    self.passed_over = self.taken;
+                    (self.passed_over, self.is_unmatched) = (self.taken, false);
                 }
                 Some(record) => {
                     let (offset, value) = (record.offset(), preview(record.value(), SHOWN_CHARS));
                     let line = preview(line, SHOWN_CHARS);
                     let what = format!("is {line}, but record {offset} in its place is {value}");
-                    return Err(self.not_in_log(self.taken, &what));
+                    return Err(self.not_in_log(self.taken - 1, &what));
                 }
-                None => {}
+                None if value.is_none() => self.blank += 1,
+                None => self.is_unmatched = true,
             }
         }
         self.records.drop_first(passed);
@@ -101,20 +155,20 @@ impl<'a> Appender<'a> {
     }
 
     /// Returns the failure for a line that does not match the producer's records in the log.
-    fn not_in_log(&self, number: u64, what: &str) -> Failure {
-        let noun = self.append.noun();
+    fn not_in_log(&self, before: u64, what: &str) -> Failure {
+        let place = self.place(before);
         let last = self.history.as_ref().map_or(0, |it| it.last.sequence);
         let next = last.saturating_add(1);
         let message = format!(
-            "{noun} {number} of the input {what}; nothing was appended; if this is another file, use another \
+            "{place} {what}; nothing was appended; if this is another file, use another \
              --producer-id; to continue after the producer's last record, use --producer-sequence {next}"
         );
         Failure::new("out_of_place", message)
     }
 
-    pub(super) fn append_all(&mut self, input: &Input, stopped: &Stopped) -> Done {
+    pub(super) fn append_all(&mut self, input: &Input) -> Done {
         loop {
-            if let Some(exit) = stopped.exit() {
+            if let Some(exit) = self.stopped.exit() {
                 self.append_whole()?;
                 return Ok(exit);
             }
@@ -122,8 +176,14 @@ impl<'a> Appender<'a> {
                 Piece::Bytes(bytes) => self.take(&bytes)?,
                 Piece::Pause => self.append_whole()?,
                 Piece::Stop => {}
-                Piece::NextFile => self.finish_last()?,
+                Piece::NextFile => {
+                    self.finish_last()?;
+                    self.file_starts
+                        .push(self.taken + self.records.len() as u64);
+                }
                 Piece::End => {
+                    // A log remembers few producers, so a command such as `echo` must not take a place among them.
+                    self.pipe.take_if(|it| self.taken == 0 && it.is_brief());
                     self.finish_last()?;
                     self.append_whole()?;
                     return self.check_found().map(|()| ExitCode::SUCCESS);
@@ -157,11 +217,11 @@ impl<'a> Appender<'a> {
     /// Fails if the most recently skipped lines are missing from the log although it has later records from the same
     /// producer. Called before the first append and at the end of the input.
     fn check_found(&self) -> Result<(), Failure> {
-        if self.appended.offsets.is_some() || self.taken == self.passed_over {
+        if self.appended.offsets.is_some() || !self.is_unmatched {
             return Ok(());
         }
         Err(self.not_in_log(
-            self.passed_over + 1,
+            self.passed_over,
             "is not in the log, although the producer has got that far",
         ))
     }
@@ -210,47 +270,96 @@ impl<'a> Appender<'a> {
 
     fn append_first(&mut self, records: usize) -> Result<(), Failure> {
         let records = self.skip_known(records)?;
-        let mut batch = Vec::with_capacity(records);
-        for (value, before) in self.records.whole().take(records).zip(self.taken..) {
-            batch.push(self.append.new_record(value, before)?);
+        let (mut batch, mut not_json) = (Vec::with_capacity(records), None);
+        for (line, before) in self.records.whole().take(records).zip(self.taken..) {
+            let Some(value) = self.value_of(line, before) else {
+                continue;
+            };
+            if self.is_json && not_json.is_none() {
+                not_json = check_json(value).err().map(|why| (before, why));
+            }
+            let record = self.append.new_record(value, before)?;
+            batch.push(
+                match self.pipe.as_ref().filter(|_| record.producer.is_none()) {
+                    Some(pipe) => record.producer(&pipe.producer_id, before),
+                    None => record,
+                },
+            );
         }
-        if batch.is_empty() {
-            return Ok(());
-        }
-        self.check_found()?;
-        let mut options = AppendOptions::new();
-        let first = self.append.expect_next.map(Offset);
-        options.expected_next_offset = first.map(|first| first.plus(self.taken));
-        let offsets = match self.log.append_batch_with(&batch, options) {
-            Ok(offsets) => offsets,
+        let blank = (records - batch.len()) as u64;
+        let offsets = match &not_json {
+            _ if batch.is_empty() => Ok(None),
+            // A server refuses such a line itself.
+            Some(_) if url_in(&self.append.dir).is_none() => {
+                Err(Error::new(ErrorKind::Refused, ""))
+            }
+            _ => self.check_found().map(|()| self.send(&batch).map(Some))?,
+        };
+        let offsets = match (offsets, not_json) {
+            (Ok(offsets), _) => offsets,
             // Nothing was appended. Retry each half of the batch, so that the records before the oversized one still
             // get appended.
-            Err(error) if error.kind() == ErrorKind::TooLarge && batch.len() > 1 => {
+            (Err(error), _) if error.kind() == ErrorKind::TooLarge && records > 1 => {
                 self.append_first(records / 2)?;
                 return self.append_first(records - records / 2);
             }
-            Err(error) if error.kind() == ErrorKind::TooLarge => {
+            (Err(error), _) if error.kind() == ErrorKind::TooLarge => {
                 return Err(self.too_large(&in_flags(&error)));
             }
-            Err(error) => return Err(not_acknowledged(error)),
+            (Err(error), Some((before, why)))
+                if matches!(error.status(), None | Some(400)) && !error.may_pass() =>
+            {
+                return Err(self.not_json(error, before, &why));
+            }
+            (Err(error), _) => return Err(not_acknowledged(error)),
         };
         self.records.drop_first(records);
+        (self.taken, self.blank) = (self.taken + records as u64, self.blank + blank);
+        let Some(offsets) = offsets else {
+            return Ok(());
+        };
         self.appended.add(&offsets);
-        self.taken += records as u64;
         self.append
             .print_ack(Offset(offsets.end.0.saturating_sub(1)))
     }
 
+    fn send(&self, batch: &[NewRecord<'_>]) -> Result<Range<Offset>, Error> {
+        let mut options = AppendOptions::new();
+        let first = self.append.expect_next.map(Offset);
+        options.expected_next_offset = first.map(|first| first.plus(self.taken - self.blank));
+        let append = || self.log.append_batch_with(batch, options);
+        match self.pipe {
+            Some(_) => until_answered(append, self.stopped, &self.progress),
+            None => append(),
+        }
+    }
+
+    /// Rewords the refusal of a batch with a line that is not JSON.
+    fn not_json(&self, error: Error, before: u64, why: &str) -> Failure {
+        let (place, why) = (self.place(before), why.replace(" at line 1 ", " at "));
+        let appended = match self.taken {
+            0 => "nothing was appended".to_owned(),
+            taken => format!("all before {} was appended", self.place(taken)),
+        };
+        let mut failure = Failure::from(error);
+        failure.message = format!(
+            "{place} is not JSON: {why}; this stream takes one value on each line, as `jq -c` writes them; {appended}"
+        );
+        failure
+    }
+
     /// Returns a failure saying that the next input record is too large.
     fn too_large(&self, what: &str) -> Failure {
-        let (number, noun) = (self.taken + 1, self.append.noun());
+        let (place, noun) = (self.place(self.taken), self.append.noun());
         let before = match self.taken {
             0 => "nothing was appended".to_owned(),
             1 => format!("the {noun} before it was appended"),
             taken => format!("the {} before it were appended", count(taken, noun)),
         };
-        let message = format!("{noun} {number} of the input is too large: {what}; {before}");
-        Failure::new("too_large", message)
+        Failure::new(
+            "too_large",
+            format!("{place} is too large: {what}; {before}"),
+        )
     }
 }
 

@@ -28,7 +28,11 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 ///
 /// The directory is created if it is missing. Only the newline is removed from a line; an empty line becomes an empty
 /// record. Lines are appended in batches. Each batch is acknowledged before the next one is appended. When the input
-/// pauses, all lines read so far are appended.
+/// pauses, all lines read so far are appended. For a stream of JSON, the space around a value and a byte-order mark are
+/// removed, and blank lines are skipped unless they delete a --key.
+///
+/// While a pipe or a terminal is open, the command outlives restarts of its server, and appends each line once. For
+/// that the records get a producer, pipe-…. With --durability buffered, the command fails instead.
 ///
 /// With --follow the command keeps running, and appends new lines of the files as they are written. It appends each
 /// line exactly once, even across kills and retention, because the log stores the position in each file with a
@@ -88,6 +92,12 @@ pub(crate) struct Append {
     /// Split the input at NUL bytes instead of newlines
     #[arg(long)]
     pub(super) null: bool,
+    /// Keep the newline at the end of each record
+    ///
+    /// A server joins the records of a text stream as they are, so its readers then get lines. Print such records with
+    /// `proglog tail --raw`.
+    #[arg(long, conflicts_with = "null")]
+    pub(super) keep_newline: bool,
     /// Key of every record
     #[arg(long)]
     pub(super) key: Option<String>,
@@ -177,7 +187,7 @@ impl Append {
         let headers: usize = self.headers.iter().map(header_bytes).sum();
         let key = self.key.as_ref().map_or(0, String::len);
         let producer = self.producer_id.as_ref().map_or(0, |id| id.len() + 13);
-        FRAME_OVERHEAD_BYTES + (key + headers + producer) as u64
+        FRAME_OVERHEAD_BYTES + (key + headers + producer + usize::from(self.keep_newline)) as u64
     }
 
     pub(super) fn print_ack(&self, last: Offset) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use std::{mem, ops::Range, process::ExitCode, time::Duration};
 
 use proglog::Offset;
 use proglog_follow::{Caller, Destination, Session, Settings};
-use proglog_host::{ErrorKind, Mode};
+use proglog_host::{ErrorKind, Mode, metadata::is_json_stream};
 
 use super::args::Append;
 use crate::cli::{
@@ -75,6 +75,8 @@ fn settings(append: &Append) -> Result<Settings<'_>, Failure> {
         record: append.new_record(&[], 0)?,
         path_header: append.path_header.as_deref(),
         delimiter: append.delimiter(),
+        keeps_delimiter: append.keep_newline,
+        is_json: is_json_stream(&append.dir),
         overhead_bytes: append.overhead_bytes(),
         record_bytes_max: append.storage.sizes.record_bytes_max,
         batch_max: append.batch_max(),

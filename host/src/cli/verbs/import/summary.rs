@@ -6,6 +6,7 @@ use serde_json::json;
 use super::state::Importer;
 use crate::cli::{
     failure::{Failure, in_flags},
+    input::name_of,
     offsets::{Appended, Stretch},
     output::{print_json, print_report},
     text::count,
@@ -41,7 +42,8 @@ impl Importer<'_> {
         let after = after.map_or(String::new(), |last| format!(", after record {last},"));
         let coding = self.input.coding();
         let coding = coding.map_or(String::new(), |it| format!(" ({})", it.describe()));
-        let message = format!("{noun} {number} of the input{coding}{after} {what}");
+        let file = name_of(self.import.file.as_ref());
+        let message = format!("{noun} {number} of {file}{coding}{after} {what}");
         self.with_advice(Failure::new(kind, message))
     }
 

@@ -1,0 +1,70 @@
+//! Appends the lines of a pipe through restarts of the server. They cannot be read again, so the command must not end.
+
+use std::{
+    ops::Range,
+    thread,
+    time::{Duration, Instant},
+};
+
+use proglog::Offset;
+use proglog_host::{Error, Result};
+
+use crate::cli::{output::progress::Progress, signals::Stopped};
+
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// An input that ends this soon, within its first batch, is no running program.
+const BRIEF: Duration = Duration::from_secs(1);
+
+pub(super) struct Pipe {
+    /// The producer by which the server recognizes a batch that it has stored without answering.
+    pub(super) producer_id: String,
+    opened: Instant,
+}
+
+impl Pipe {
+    pub(super) fn new() -> Self {
+        Self {
+            producer_id: format!("pipe-{:016x}", proglog_engine::random()),
+            opened: Instant::now(),
+        }
+    }
+
+    pub(super) fn is_brief(&self) -> bool {
+        self.opened.elapsed() < BRIEF
+    }
+}
+
+/// Repeats an append until the server answers it, or a signal arrives.
+pub(super) fn until_answered(
+    append: impl Fn() -> Result<Range<Offset>>,
+    stopped: &Stopped,
+    progress: &Progress,
+) -> Result<Range<Offset>> {
+    let is_outage = |it: &Error| {
+        it.may_pass() && (it.server_kind().is_none() || matches!(it.status(), Some(429 | 503)))
+    };
+    // Set after a failure. Says whether no attempt can have stored the batch.
+    let mut is_unsent = None;
+    loop {
+        match (append(), is_unsent) {
+            (Err(error), _) if is_outage(&error) && stopped.exit().is_none() => {
+                if is_unsent.is_none() {
+                    progress.note(&format!("{error}; trying again until it works"));
+                }
+                is_unsent = Some(is_unsent != Some(false) && error.is_refusal());
+                thread::sleep(
+                    error
+                        .retry_after()
+                        .unwrap_or_default()
+                        .clamp(RETRY_AFTER, 20 * RETRY_AFTER),
+                );
+            }
+            (Err(error), Some(false)) => return Err(error.with_refusal(false)),
+            (Ok(offsets), Some(_)) => {
+                progress.note("appending again");
+                return Ok(offsets);
+            }
+            (done, _) => return done,
+        }
+    }
+}
