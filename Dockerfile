@@ -10,11 +10,14 @@ FROM debian:bookworm-slim
 # The system's certificate authorities, for NATS over TLS and for the keys of an identity provider.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /proglog/target/release/proglog /usr/local/bin/
-RUN useradd --system proglog && install -d -o proglog /data
-USER proglog
+RUN groupadd --system --gid 999 proglog && useradd --system --uid 999 --gid 999 proglog && install -d -o proglog /data
+# Kubernetes can check `runAsNonRoot` only for a number.
+USER 999:999
 VOLUME /data
 # Other machines can reach the container only through a port that is published. See docs/server.md, "Who may use it".
 ENV PROGLOG_DIR=/data PROGLOG_LISTEN=0.0.0.0:8080
 EXPOSE 8080
+COPY packaging/healthcheck /usr/local/bin/proglog-healthcheck
+HEALTHCHECK --timeout=5s --start-period=5m CMD ["proglog-healthcheck"]
 ENTRYPOINT ["proglog"]
 CMD ["serve"]

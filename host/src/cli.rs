@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`,
-//! `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`.
+//! `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`, `variables`.
 
 mod exchange;
 mod failure;
@@ -16,6 +16,7 @@ mod skip_damaged;
 mod stderr;
 mod text;
 mod usage;
+mod variables;
 mod verbs;
 
 use std::{env, process::ExitCode};
@@ -70,17 +71,32 @@ pub(crate) fn run_arguments(arguments: &[&str]) -> ExitCode {
 
 /// Parses the command line. After printing help or an error, returns the exit code instead.
 fn parse() -> Result<Cli, ExitCode> {
-    let mut command = command();
+    let (mut command, args) = (command(), variables::arguments());
+    if variables::is_server() {
+        command = prepare_server(command, &args);
+    }
     let matches = command.try_get_matches_from_mut(env::args_os());
     matches
         .and_then(refuse_unused_nats_url)
         .and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches))
-        .map_err(|error| {
-            let args: Vec<_> = env::args_os()
-                .map(|arg| arg.to_string_lossy().into_owned())
-                .collect();
-            usage::report(&error, &command, &args)
-        })
+        .map_err(|error| usage::report(&error, &command, &args))
+}
+
+/// Does what `serve` needs before its options are parsed: that may fail, or print help.
+fn prepare_server(command: Command, args: &[String]) -> Command {
+    let format = variables::typed("log-format").or(env::var("PROGLOG_LOG_FORMAT").ok());
+    if format.is_some_and(|it| it == "json") {
+        stderr::use_json();
+    }
+    command.mut_subcommand("serve", |serve| {
+        variables::misspelled(&serve)
+            .iter()
+            .for_each(|it| output::note(it));
+        match args.iter().any(|it| it == "-h") {
+            true => usage::with_everyday_options(serve),
+            false => serve,
+        }
+    })
 }
 
 /// Refuses `--nats-url` without `--engine nats`. Otherwise records that were meant for a cluster would go to a
@@ -124,7 +140,7 @@ fn command() -> Command {
                 _ => option,
             };
             let name = option.get_long().unwrap_or("help");
-            let variable = format!("PROGLOG_{}", name.replace('-', "_").to_uppercase());
+            let variable = variables::variable_of(name);
             if name.starts_with("nats-") {
                 let option = option.help_heading(nats::HEADING).hide_short_help(true);
                 option.env(variable).hide_env(true)

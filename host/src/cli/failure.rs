@@ -9,8 +9,9 @@ use proglog_host::{
 use serde_json::json;
 
 use crate::cli::{
-    stderr::print_line,
+    stderr::{line_of, print_line},
     text::{visible_line, without_secrets},
+    variables::with_variables,
 };
 
 /// The exit codes of failures. `proglog help` lists them.
@@ -137,7 +138,7 @@ impl Failure {
 
     /// Prints the failure on standard error, and returns its exit code.
     pub(crate) fn report(&self, as_json: bool) -> ExitCode {
-        let message = without_secrets(&self.message);
+        let message = without_secrets(&with_variables(&self.message));
         let line = if as_json {
             let cause = self.cause.as_deref();
             let mut line = json!(cause.and_then(Error::conflict).map(ConflictJson::from));
@@ -157,7 +158,7 @@ impl Failure {
             line.to_string()
         } else {
             // File names may contain line breaks and control characters.
-            format!("proglog: {}", visible_line(&message))
+            line_of("ERROR", &visible_line(&message))
         };
         if self.exit != 0 {
             print_line(&line);

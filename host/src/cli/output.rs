@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::cli::{
     failure::Failure,
-    stderr::print_line,
+    stderr::{line_of, print_line},
     text::{visible, without_secrets},
 };
 
@@ -22,7 +22,7 @@ pub(crate) fn note(text: &str) {
         tracing::warn!("{text}");
         return;
     }
-    print_line(&format!("proglog: {}", visible(text.as_bytes())));
+    print_line(&line_of("WARN", &visible(text.as_bytes())));
 }
 
 /// Prints the result of a command that changed something. Falls back to standard error if standard output fails,

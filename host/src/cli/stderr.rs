@@ -5,13 +5,17 @@ use std::{
     collections::VecDeque,
     io::{self, Write},
     mem,
-    sync::{Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Condvar, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     thread,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use proglog_engine::lock;
 use proglog_server::count_dropped_lines;
+use serde_json::json;
 
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// A pipe takes this much whole or not at all, so an exit leaves no half line in it.
@@ -28,6 +32,7 @@ static QUEUE: Mutex<Queue> = Mutex::new(Queue {
     dropped: 0,
     is_writing: false,
 });
+static IS_JSON: AtomicBool = AtomicBool::new(false);
 static FILLED: Condvar = Condvar::new();
 static EMPTIED: Condvar = Condvar::new();
 
@@ -88,6 +93,20 @@ impl Write for Stderr {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Makes [`line_of`] return JSON from now on.
+pub(crate) fn use_json() {
+    IS_JSON.store(true, Relaxed);
+}
+
+/// Returns the line for a message, in the format of a server's log if that is JSON.
+pub(crate) fn line_of(level: &str, message: &str) -> String {
+    let now = || humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+    match IS_JSON.load(Relaxed) {
+        true => json!({ "timestamp": now(), "level": level, "message": message }).to_string(),
+        false => format!("proglog: {message}"),
     }
 }
 

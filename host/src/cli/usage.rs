@@ -1,6 +1,9 @@
 //! General help texts, and the error message for an invalid command line.
 
-use std::process::ExitCode;
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+};
 
 use clap::{
     Command, Error,
@@ -32,10 +35,45 @@ pub(crate) const EXAMPLE: &str = "\
 Example:
   seq 5 | proglog append ./log && proglog tail ./log";
 
+/// What `proglog -h` prints. It fits a screen of 24 lines and 80 columns.
+const SUMMARY: &str = "\
+An append-only commit log, on servers, in wasm sandboxes and in browsers.
+
+Usage: proglog <COMMAND>
+
+Write and read       append, read, tail
+Look inside          info, dump, verify
+Copy                 export, import, snapshot, mirror
+Remove records       truncate, compact, redact
+Mend                 repair, upgrade, checkpoint
+Run a server         serve, token
+Manage its streams   list, create, delete
+Set up a shell       completions, man";
+
+/// The options that `proglog serve -h` shows.
+const EVERYDAY: &str =
+    "dir listen tokens tls-cert tls-key allow-origin retain-bytes retain-age engine log-format";
+
+pub(crate) fn with_everyday_options(serve: Command) -> Command {
+    let serve = serve.after_help(
+        "Example:\n  proglog serve --dir ./log\n\n`proglog help serve` describes all options.",
+    );
+    serve.mut_args(|option| {
+        let is_shown = EVERYDAY.split(' ').any(|it| option.get_long() == Some(it));
+        option.hide(!is_shown).help_heading(None::<&str>)
+    })
+}
+
 /// Prints the help or version if `error` is a request for it. Otherwise reports what is wrong with the arguments.
 pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitCode {
     let as_json = args.iter().any(|arg| arg == "--json");
     match error.kind() {
+        ErrorKind::DisplayHelp if args.get(1).is_some_and(|it| it == "-h") => {
+            let more =
+                "`proglog help` describes the commands, and `proglog help COMMAND` one in detail.";
+            let _ = writeln!(io::stdout(), "{SUMMARY}\n\n{EXAMPLE}\n\n{more}");
+            ExitCode::SUCCESS
+        }
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // Ignore a closed pipe, as in `proglog --help | head -1`.
             let _ = error.print();

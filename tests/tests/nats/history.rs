@@ -1,7 +1,7 @@
 //! Clients use three servers with `--join`, while servers and nodes fail. A checker then examines what they have seen.
 //!
-//! A server fails in each way once, and a stream's leader is killed. PROGLOG_JOIN_FAULTS adds this many random faults, some of
-//! them at the same time. PROGLOG_JOIN_SEED repeats the choices, though not the timing. `--nocapture` shows the faults.
+//! A server fails in each way once, and a stream's leader is killed. PROGLOG_HISTORY_FAULTS adds this many random faults, some of
+//! them at the same time. PROGLOG_HISTORY_SEED repeats the choices, though not the timing. `--nocapture` shows the faults.
 
 mod checker;
 mod clients;
@@ -203,7 +203,7 @@ fn cause_faults(cluster: &mut Cluster, load: &Load, rng: &mut Rng) {
     }
     let leader = |it: &Cluster| it.nodes.leader(&format!("shop/streams/{}", SHARED[0]));
     cluster.suffer(&[(Victim::Node(leader(cluster)), Fault::Killed)], load);
-    for _ in 0..seeds::variable("JOIN", "FAULTS").unwrap_or(0) {
+    for _ in 0..seeds::variable("HISTORY", "FAULTS").unwrap_or(0) {
         let node = [leader(cluster), rng.usize(..3)][rng.usize(..2)];
         let [node, server] = [Victim::Node(node), Victim::Server(rng.usize(..3))]
             .map(|victim| (victim, FAULTS[rng.usize(..3)]));
@@ -219,8 +219,8 @@ fn cause_faults(cluster: &mut Cluster, load: &Load, rng: &mut Rng) {
 
 #[test]
 fn clients_of_three_servers_see_one_server_whatever_fails() {
-    let seed = seeds::first_or_new("JOIN");
-    println!("PROGLOG_JOIN_SEED={seed}");
+    let seed = seeds::first_or_new("HISTORY");
+    println!("PROGLOG_HISTORY_SEED={seed}");
     let mut cluster = Cluster::start();
     let load = &Load::on(cluster.ports);
     let mut first = Client::new(load, u64::MAX, seed);

@@ -20,7 +20,7 @@ struct Request {
 
 #[test]
 fn any_joined_server_answers_like_a_single_one() {
-    seeds::for_each("JOINED", 8, |rng| {
+    seeds::for_each("SERVERS", 8, |rng| {
         let nodes = deaf_node();
         let (single, mut joined) = (Served::start(&nodes, "--dir alone"), join::<3>(&nodes, ""));
         for step in 0..STEPS {

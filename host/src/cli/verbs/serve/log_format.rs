@@ -3,11 +3,9 @@
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     io, panic, thread,
-    time::SystemTime,
 };
 
 use clap::ValueEnum;
-use serde_json::json;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::{
     Layer,
@@ -68,18 +66,12 @@ pub(crate) fn log_to_stderr(format: LogFormat, level: LogLevel) {
 
 /// Like [`log_to_stderr`], but no thread waits for the reader of standard error, not even one that panics.
 pub(super) fn log_without_waiting(format: LogFormat, level: LogLevel) -> io::Result<()> {
-    stderr::use_queue(move |lines| {
+    stderr::use_queue(|lines| {
         let message = format!(
             "dropped {} of this log, which standard error did not take",
             count(lines, "line")
         );
-        let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
-        match format {
-            LogFormat::Text => format!("proglog: {message}"),
-            LogFormat::Json => {
-                json!({ "timestamp": now, "level": "WARN", "message": message }).to_string()
-            }
-        }
+        stderr::line_of("WARN", &message)
     })?;
     log_to_stderr(format, level);
     panic::set_hook(Box::new(|panic| {

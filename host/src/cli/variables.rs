@@ -1,0 +1,130 @@
+//! Finds the environment variables that a message must name.
+
+use std::env;
+
+use clap::Command;
+use strsim::damerau_levenshtein as distance;
+
+const PREFIX: &str = "PROGLOG_";
+
+/// Returns the variable that sets an option, such as `memory-max`.
+pub(crate) fn variable_of(option: &str) -> String {
+    format!("{PREFIX}{}", option.replace('-', "_").to_uppercase())
+}
+
+pub(crate) fn arguments() -> Vec<String> {
+    env::args_os()
+        .map(|it| it.to_string_lossy().into_owned())
+        .collect()
+}
+
+pub(crate) fn is_server() -> bool {
+    env::args_os().nth(1).is_some_and(|it| it == "serve")
+}
+
+/// Returns the value that the command line gives to an option. It is empty for a flag at the end.
+pub(crate) fn typed(option: &str) -> Option<String> {
+    let words = arguments();
+    let mut words = words.iter().flat_map(|it| it.splitn(2, '='));
+    words.find(|it| it.strip_prefix("--") == Some(option))?;
+    Some(words.next().unwrap_or_default().to_owned())
+}
+
+/// Returns the name, the option and the value of each variable with the prefix, unless the command line overrides it.
+fn in_force() -> impl Iterator<Item = (String, String, String)> {
+    env::vars_os().filter_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        let option = name
+            .to_uppercase()
+            .strip_prefix(PREFIX)?
+            .replace('_', "-")
+            .to_lowercase();
+        typed(&option)
+            .is_none()
+            .then(|| (name, option, value.to_string_lossy().into_owned()))
+    })
+}
+
+/// Adds to an error the variables whose options or values it mentions.
+pub(crate) fn with_variables(message: &str) -> String {
+    let words = || {
+        message
+            .split([' ', '\'', '`', ';', ','])
+            .map(|it| it.trim_end_matches(':'))
+    };
+    let mut named = message.to_owned();
+    for (name, option, value) in in_force().filter(|it| !message.contains(&it.0)) {
+        let is_read =
+            is_server() || option.starts_with("nats-") || matches!(&*option, "ca" | "cert" | "key");
+        if is_read
+            && words()
+                .any(|it| it.strip_prefix("--") == Some(&option) || it == value && !it.is_empty())
+        {
+            named += &format!("; the variable {name} has set that");
+        }
+    }
+    named
+}
+
+/// Returns a warning for each variable that a verb does not read, if it resembles one for an option that is not given.
+pub(crate) fn misspelled(verb: &Command) -> Vec<String> {
+    let options: Vec<_> = verb
+        .get_arguments()
+        .filter_map(|it| it.get_env().and(it.get_long()))
+        .collect();
+    let unknown = in_force().filter(|it| !options.iter().any(|own| variable_of(own) == it.0));
+    let warning = |(name, option, _): (String, String, _)| {
+        let alike = options.iter().filter(|own| resembles(&option, own));
+        let own = alike.min_by_key(|own| distance(&option, own))?;
+        let is_given = typed(own).is_some() || env::var_os(variable_of(own)).is_some();
+        (!is_given).then(|| {
+            format!(
+                "{name} is not a variable of the server, and has no effect; did you mean {}?",
+                variable_of(own)
+            )
+        })
+    };
+    unknown.filter_map(warning).collect()
+}
+
+/// Returns whether a name is an option with a slip, with other endings, or with its words reordered, added or cut off.
+fn resembles(name: &str, option: &str) -> bool {
+    let is_alike = |one: &str, two: &str| {
+        one.len().min(two.len()) > 1
+            && (one.starts_with(two)
+                || two.starts_with(one)
+                || one.len() > 3 && distance(one, two) < 2)
+    };
+    let has_words = |all: &str, of: &str| {
+        of.split('-')
+            .all(|word| all.split('-').any(|it| is_alike(it, word)))
+    };
+    distance(name, option) <= option.len().min(8) / 3
+        || has_words(name, option)
+        || has_words(option, name) && (name.contains('-') || option.starts_with(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::resembles;
+
+    #[test]
+    fn near_names_resemble_an_option_and_those_of_kubernetes_do_not() {
+        for (name, option) in [
+            ("tokens-file", "tokens"),
+            ("token", "tokens"),
+            ("jwt-secret", "jwt-secret-file"),
+            ("max-memory", "memory-max"),
+            ("allowed-origins", "allow-origin"),
+            ("loglevel", "log-level"),
+            ("data-dir", "dir"),
+        ] {
+            assert!(resembles(name, option), "{name}");
+        }
+        for name in ["port", "service-host", "port-8080-tcp-addr", "url", "key"] {
+            for option in ["dir", "allow-host", "nats-url", "tls-key", "join", "listen"] {
+                assert!(!resembles(name, option), "{name} {option}");
+            }
+        }
+    }
+}
