@@ -12,7 +12,7 @@ GUEST := --package proglog --package proglog-wasm
 DEV := --workspace --config .cargo/dev.toml
 
 .PHONY: help run dist dev check test test-long setup setup-rust setup-node fmt clippy lint types doc bench bench-browser bench-files bench-snapshot bench-server bench-nats bench-checksum bench-tail \
-	fuzz instructions instructions-update openapi public-api tsan
+	fuzz instructions instructions-update logrotate openapi public-api tsan
 # Run one target at a time. They share cargo's target directory, and their output would get mixed up.
 .NOTPARALLEL:
 
@@ -89,6 +89,11 @@ public-api: setup-rust ## update the lists of the public API, which a test check
 
 openapi: setup-rust ## ask the server's routes what its OpenAPI document allows and forbids (needs Python; EXAMPLES=)
 	@exec .ci/openapi
+
+logrotate: setup-rust ## follow a file through the real logrotate with each of its options, and kills (SEED=)
+	@.ci/setup logrotate
+	@cargo build $(DEV) --bin proglog --example npm
+	@tests/logrotate.py "$$(.ci/target)/debug/proglog" $(if $(SEED),--seed $(SEED))
 
 fuzz: setup-rust ## run the parsers under libFuzzer, ten minutes each (needs a C++ compiler; TARGETS=, FUZZ_SECONDS=)
 	@exec .ci/fuzz $(TARGETS)

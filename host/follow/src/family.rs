@@ -7,13 +7,12 @@
 mod account;
 
 use std::{
-    collections::HashSet,
     fs, io,
     path::{Path, PathBuf},
 };
 
 use crate::{
-    listing::Listings,
+    context::Context,
     mark::{Mark, WINDOW_BYTES, hash},
     name::{self, Rotation, Style},
     order::{self, is_in_series},
@@ -34,19 +33,6 @@ pub(crate) struct Family {
     delimiter: u8,
 }
 
-/// Where to look for a family.
-pub(crate) struct Search<'a> {
-    pub(crate) path: &'a Path,
-    /// Where the path led when it was last read.
-    pub(crate) former: Option<&'a Path>,
-    pub(crate) mark: Mark,
-    pub(crate) delimiter: u8,
-    /// Files that are followed themselves.
-    pub(crate) followed: &'a HashSet<PathBuf>,
-    /// Whether to include subdirectories, as for logrotate's `olddir`.
-    pub(crate) is_deep: bool,
-}
-
 /// The part that has the marked content.
 pub(crate) struct Found {
     pub(crate) part: OpenPart,
@@ -55,14 +41,22 @@ pub(crate) struct Found {
 }
 
 impl Family {
-    pub(crate) fn list(search: &Search<'_>, listings: &mut Listings) -> io::Result<Self> {
-        let current = Part::at(search.path)?;
-        let own = in_real_directory(search.path);
+    /// Lists the family of a path, which led to `former` when it was last read. `is_deep` includes subdirectories, as for
+    /// logrotate's `olddir`.
+    pub(crate) fn list(
+        path: &Path,
+        former: Option<&Path>,
+        mark: Mark,
+        is_deep: bool,
+        context: &mut Context,
+    ) -> io::Result<Self> {
+        let current = Part::at(path)?;
+        let own = in_real_directory(path);
         let target = fs::read_link(&own)
             .and_then(|_| fs::canonicalize(&own))
             .ok();
         let mut homes = vec![&*own];
-        for other in target.as_deref().into_iter().chain(search.former) {
+        for other in target.as_deref().into_iter().chain(former) {
             if !homes.contains(&other) {
                 homes.push(other);
             }
@@ -71,11 +65,11 @@ impl Family {
         // A file may be renamed or removed meanwhile, or be a directory.
         let mut add = |path: PathBuf, rotation| {
             let found = Part::at(&path).ok().flatten();
-            let is_other = search.followed.contains(&path) && search.former != Some(&path);
-            let found = found.filter(|it| search.mark.is_of(it) || !is_other);
+            let is_other = context.followed.contains(&path) && former != Some(&path);
+            let found = found.filter(|it| mark.is_of(it) || !is_other);
             parts.extend(found.map(|part| Part { rotation, ..part }));
         };
-        let is_current_marked = current.as_ref().is_some_and(|it| search.mark.is_of(it));
+        let is_current_marked = current.as_ref().is_some_and(|it| mark.is_of(it));
         for &home in &homes {
             let (Some(directory), Some(name)) = (home.parent(), home.file_name()) else {
                 continue;
@@ -86,13 +80,13 @@ impl Family {
                 stem.split(|c: char| c == '\u{fffd}' || has_siblings && c.is_ascii_digit());
             let prefix = ends.next().unwrap_or_default();
             let mut directories = vec![directory.to_owned()];
-            if search.is_deep {
-                let listing = listings.of(directory).unwrap_or_default();
+            if is_deep {
+                let listing = context.listings.of(directory).unwrap_or_default();
                 let below = listing.0.iter().filter(|it| it.is_directory);
                 directories.extend(below.map(|it| directory.join(&it.name)));
             }
             for (at, directory) in directories.iter().enumerate() {
-                let listing = match listings.of(directory) {
+                let listing = match context.listings.of(directory) {
                     Err(_) if at > 0 => continue,
                     listing => listing?,
                 };
@@ -105,11 +99,11 @@ impl Family {
                         add(directory.join(&entry.name), Some(rotation));
                     }
                 }
-                if Some(home) == search.former && at == 0 {
+                if Some(home) == former && at == 0 {
                     add(home.to_owned(), Some(Rotation::FORMER));
                 }
                 let entries = listing.0.iter().filter(|_| !is_current_marked);
-                for entry in entries.filter(|it| it.inode == search.mark.inode() && it.inode != 0) {
+                for entry in entries.filter(|it| it.inode == mark.inode() && it.inode != 0) {
                     add(directory.join(&entry.name), None);
                 }
             }
@@ -120,12 +114,8 @@ impl Family {
                 .is_none_or(|current| !current.is_same_file(it))
         });
         // A part exists twice while it is being compressed. Keep the uncompressed one.
-        let plain = |it: &Part| {
-            it.path
-                .with_file_name(name::without_compression(&it.name()))
-        };
-        parts.sort_by_cached_key(|it| (plain(it), it.is_compressed(), it.rotation.is_none()));
-        parts.dedup_by(|next, part| plain(next) == plain(part));
+        parts.sort_by_cached_key(|it| (it.plain_path(), it.is_compressed(), it.rotation.is_none()));
+        parts.dedup_by(|next, part| next.plain_path() == part.plain_path());
         Ok(Self {
             current,
             parts,
@@ -134,9 +124,9 @@ impl Family {
                 .filter_map(|it| Some(it.parent()?.to_owned()))
                 .collect(),
             directories_of_others,
-            is_deep: search.is_deep,
-            mark: search.mark,
-            delimiter: search.delimiter,
+            is_deep,
+            mark,
+            delimiter: context.format.delimiter,
         })
     }
 
@@ -392,7 +382,8 @@ impl Family {
                 skipped.retain(|it| order::follows(next, it, &self.parts));
                 return Ok(Some(next));
             }
-            skipped.push(next);
+            // While logrotate has a temporary part, a copy of that is expected.
+            skipped.extend(Some(next).filter(|_| !self.parts.iter().any(Part::is_temporary)));
         }
         Ok(self.current.as_ref())
     }

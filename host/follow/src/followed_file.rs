@@ -4,12 +4,7 @@ mod rotation;
 mod search;
 mod step;
 
-use std::{
-    collections::HashSet,
-    io,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{io, path::PathBuf, time::Instant};
 
 use proglog::{Offset, ProducerLast};
 use proglog_server::positions::FilePosition;
@@ -17,8 +12,7 @@ use proglog_server::positions::FilePosition;
 use self::step::Stamp;
 use crate::{
     former::FormerTargets,
-    lines::{Format, Lines},
-    listing::Listings,
+    lines::Lines,
     mark::Mark,
     part::{OpenPart, Part, now_ns},
     paths::{directory_of, path_text, real_path, target_of},
@@ -27,18 +21,7 @@ use crate::{
 /// In a sequence, this many low bits hold the position in the part. The high bits count the parts.
 const POSITION_BITS: u32 = 44;
 
-/// The state that all followed files share.
-pub(crate) struct Context {
-    pub(crate) format: Format,
-    /// How long a rotated part must be unchanged to count as complete. A program writes to it until it reopens the file.
-    pub(crate) quiet: Duration,
-    /// The paths of all followed files, in their real directories.
-    pub(crate) followed: HashSet<PathBuf>,
-    pub(crate) listings: Listings,
-    /// The log may have had lines of files that were created before this time, and has no positions for them.
-    pub(crate) incomplete_ns: Option<u64>,
-}
-
+#[derive(Default)]
 pub(crate) struct FollowedFile {
     /// Absolute, but with its links.
     pub(crate) path: PathBuf,
@@ -132,30 +115,15 @@ impl FollowedFile {
     pub(crate) fn new(path: PathBuf, id: String, start: Mark) -> Self {
         Self {
             target: target_of(&path),
-            former: FormerTargets::default(),
-            must_store: false,
             directory: directory_of(&path),
             path,
             id,
-            part_number: 0,
             mark: start,
             has_mark: true,
-            has_tried_lines: false,
-            offset: None,
-            is_in_doubt: false,
             is_changed: true,
-            part: None,
-            is_drained: false,
-            passed: Vec::new(),
-            is_restored: false,
-            is_unread: false,
-            undated: Vec::new(),
-            pending_notes: Vec::new(),
-            lost_since: None,
-            ended: None,
-            watched: Vec::new(),
             batch_bytes_max: usize::MAX,
             line_bytes_max: usize::MAX,
+            ..Self::default()
         }
     }
 

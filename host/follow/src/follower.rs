@@ -14,8 +14,9 @@ use proglog_engine::{Error, ErrorKind, Result};
 use proglog_server::positions::{FilePosition, Request};
 
 use crate::{
+    context::Context,
     destination::{Destination, Outcome, is_of_file},
-    followed_file::{Batch, Context, FollowedFile, Step, Trouble},
+    followed_file::{Batch, FollowedFile, Step, Trouble},
     notes,
     part::{Identity, Part, now_ns},
     pattern::Argument,
@@ -70,6 +71,7 @@ pub(crate) struct Follower<'a> {
 }
 
 /// A file, and when its next turn is.
+#[derive(Default)]
 struct Turn {
     file: FollowedFile,
     /// Whether only a pattern names the file.

@@ -37,10 +37,10 @@
 //!
 //! | layer | modules |
 //! |---|---|
-//! | the loop | `session`, `settings`; `watcher` sleeps until a file changes |
+//! | the loop | `session`, `settings`, `context`; `watcher` sleeps until a file changes |
 //! | all files | `follower` takes turns and shares a sync; `pattern` finds the files; `stored` gives them their positions |
 //! | one file | `followed_file` takes the steps above; `former` remembers a link's earlier targets; `notes` |
-//! | its parts | `family` (steps 3 and 4), `name`, `order`, `mark`; `last_lines` finds a position that has no mark |
+//! | its parts | `family` (steps 3 to 5), `name`, `order`, `mark`; `last_lines` finds a position that has no mark |
 //! | bytes | `lines`, `part`, `listing`, `paths`, `coded`; `destination` is the log |
 //!
 //! # Tests
@@ -49,6 +49,7 @@
 //! that it must find, as patches, which `.ci/planted` applies one by one. `make logrotate` runs the real logrotate.
 
 mod coded;
+mod context;
 mod destination;
 mod family;
 mod followed_file;

@@ -57,47 +57,33 @@ impl Mark {
         current.map_or(mark, |current| mark.moved_to(current))
     }
 
-    pub(crate) fn parse(text: &str, position: u64) -> Option<Self> {
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
-        let fields: [_; 9] = *bytes.as_chunks().0.first_chunk()?;
-        let [
-            head,
-            tail,
-            inode,
-            created_ns,
-            modified_ns,
-            current_ns,
-            current_created_ns,
-            scheme,
-            previous,
-        ] = fields.map(u64::from_be_bytes);
-        Some(Self {
-            position,
-            head,
-            tail,
-            inode,
-            created_ns,
-            modified_ns,
-            current_ns,
-            current_created_ns,
-            scheme,
-            previous,
-        })
+    /// Returns the fields of the text, in their stored order.
+    fn stored_fields(&mut self) -> [&mut u64; 9] {
+        [
+            &mut self.head,
+            &mut self.tail,
+            &mut self.inode,
+            &mut self.created_ns,
+            &mut self.modified_ns,
+            &mut self.current_ns,
+            &mut self.current_created_ns,
+            &mut self.scheme,
+            &mut self.previous,
+        ]
     }
 
-    pub(crate) fn to_text(self) -> String {
-        let fields = [
-            self.head,
-            self.tail,
-            self.inode,
-            self.created_ns,
-            self.modified_ns,
-            self.current_ns,
-            self.current_created_ns,
-            self.scheme,
-            self.previous,
-        ];
-        BASE64_URL_SAFE_NO_PAD.encode(fields.map(u64::to_be_bytes).as_flattened())
+    pub(crate) fn parse(text: &str, position: u64) -> Option<Self> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (mut mark, mut values) = (Self::default(), bytes.as_chunks().0.iter());
+        for field in mark.stored_fields() {
+            *field = u64::from_be_bytes(*values.next()?);
+        }
+        Some(Self { position, ..mark })
+    }
+
+    pub(crate) fn to_text(mut self) -> String {
+        let fields = self.stored_fields().map(|it| it.to_be_bytes());
+        BASE64_URL_SAFE_NO_PAD.encode(fields.as_flattened())
     }
 
     /// Returns this mark for another file with the same content.

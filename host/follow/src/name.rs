@@ -6,7 +6,7 @@ use std::{cmp::Ordering, net::Ipv4Addr, str::FromStr};
 const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 pub(crate) const TEMPORARY: &str = ".tmp";
-const SEPARATORS: [char; 3] = ['.', '-', '_'];
+pub(crate) const SEPARATORS: [char; 3] = ['.', '-', '_'];
 /// A higher number is rather a port or a process id.
 const COUNTER_MAX: u64 = 999;
 

@@ -64,6 +64,12 @@ impl Part {
         self.path.file_name().unwrap_or_default().to_string_lossy()
     }
 
+    /// Returns the path without the extension of a compression.
+    pub(crate) fn plain_path(&self) -> PathBuf {
+        self.path
+            .with_file_name(name::without_compression(&self.name()))
+    }
+
     pub(crate) fn is_same_file(&self, other: &Self) -> bool {
         (self.identity, self.created_ns) == (other.identity, other.created_ns)
     }

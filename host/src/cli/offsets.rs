@@ -40,19 +40,9 @@ pub(crate) struct Appended {
 
 impl Appended {
     pub(crate) fn add(&mut self, offsets: &Range<Offset>) {
-        self.include(&Self {
-            offsets: Some(Stretch::of(offsets.clone())),
-            records: offsets.end.since(offsets.start),
-        });
-    }
-
-    pub(crate) fn include(&mut self, other: &Self) {
-        let both = self.offsets.zip(other.offsets);
-        let both = both.map(|(a, b)| Stretch {
-            first: a.first.min(b.first),
-            last: a.last.max(b.last),
-        });
-        self.offsets = both.or(self.offsets).or(other.offsets);
-        self.records += other.records;
+        let new = Stretch::of(offsets.clone());
+        let all = self.offsets.get_or_insert(new);
+        (all.first, all.last) = (all.first.min(new.first), all.last.max(new.last));
+        self.records += offsets.end.since(offsets.start);
     }
 }

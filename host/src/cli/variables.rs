@@ -60,7 +60,7 @@ pub(crate) fn with_variables(message: &str) -> String {
             && words()
                 .any(|it| it.strip_prefix("--") == Some(&option) || it == value && !it.is_empty())
         {
-            named += &format!("; the variable {name} has set that");
+            named += &format!("; the value comes from {name}");
         }
     }
     named

@@ -754,3 +754,84 @@ fn patterns_directories_and_future_times_get_advice() {
     let output = run(files.log.verb("tail", &[&"--since", &"2200-01-01"]), b"");
     assert!(stderr(&output).contains("is in the future"));
 }
+
+#[test]
+fn renamecopy_loses_and_repeats_no_part() {
+    // The follower comes before the copy of the second part begins, while it is made, and when it is whole.
+    for copied in [None, Some(""), Some("c\n"), Some("c\nd\n")] {
+        let files = Files::new();
+        let (temporary, first) = (files.path("app.log.tmp"), files.path("app.log.1"));
+        add(&files.file, "a\n");
+        files.resume();
+        add(&files.file, "b\n");
+        fs::rename(&files.file, &temporary).unwrap();
+        add(&files.file, "");
+        tick();
+        fs::copy(&temporary, files.path("app.log.2")).unwrap();
+        tick();
+        add(&files.file, "c\nd\n");
+        fs::rename(&files.file, &temporary).unwrap();
+        tick();
+        add(&files.file, "e\n");
+        copied.inspect(|it| add(&first, it));
+        files.resume();
+        fs::copy(&temporary, &first).unwrap();
+        fs::remove_file(&temporary).unwrap();
+        files.resume();
+        assert_eq!(files.lines(), "a b c d e", "{copied:?}");
+    }
+}
+
+#[test]
+fn a_part_of_any_name_comes_or_gets_a_note() {
+    // The part with the position, and the one after it. `../` is out of the follower's sight.
+    let names = [
+        ["app.log.1", "app.log.saved"],
+        ["app.log.1", "yesterday"],
+        ["app.log-20261230", "app-old.log"],
+        ["app.log-0108", "app.log-0115"],
+        ["app-0108.log", "app-0115.log"],
+        ["app.log.2", "../app.log.1"],
+        ["app.log-20261230", "../app.log-20261231"],
+        ["saved", "../saved"],
+        ["../first", "../second"],
+    ];
+    thread::scope(|scope| {
+        for (names, last) in names.into_iter().flat_map(|it| [(it, "c\n"), (it, "")]) {
+            scope.spawn(move || {
+                let files = Files::new();
+                add(&files.file, "a\n");
+                files.resume();
+                tick();
+                fs::rename(&files.file, files.path(names[0])).unwrap();
+                add(&files.file, "b\n");
+                thread::sleep(Duration::from_millis(1100));
+                fs::rename(&files.file, files.path(names[1])).unwrap();
+                add(&files.file, last);
+                let notes = files.resume();
+                assert!(
+                    files.lines().starts_with("a b") || notes.contains("missing"),
+                    "{names:?} {last:?}: {notes}"
+                );
+            });
+        }
+    });
+}
+
+#[test]
+fn an_empty_file_that_vanishes_and_a_compressed_match_get_notes() {
+    let files = Files::new();
+    add(&files.file, "");
+    files.resume();
+    tick();
+    add(&files.file, "a\n");
+    fs::rename(&files.file, files.path("../far")).unwrap();
+    add(&files.file, "b\n");
+    assert!(files.resume().contains("missing"));
+    fs::write(files.path("other.log.gz"), gzip(b"c\n")).unwrap();
+    assert!(
+        files
+            .resume_with(&files.path("*"), &[])
+            .contains("other.log.gz was not appended")
+    );
+}

@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{self, BufRead, BufReader, Read, Write},
-    net::{TcpListener, TcpStream},
+    net::{Shutdown, TcpListener, TcpStream},
     process::Command,
     sync::{
         Arc, Mutex,
@@ -462,4 +462,81 @@ fn a_tail_follows_through_silence_limits_and_a_proxys_errors() {
         code == Some(4) && rest.is_empty() && told.contains("it has expired"),
         "{rest}{told}"
     );
+}
+
+#[test]
+fn a_pipe_outlives_its_server_with_each_line_once() {
+    let root = tempdir().unwrap();
+    let start = || Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let (server, appends) = (Arc::new(Mutex::new(Some(start()))), AtomicUsize::new(0));
+    let (behind, directory) = (Arc::clone(&server), root.path().to_owned());
+    let proxy = mock(move |asked| {
+        let mut server = behind.lock().unwrap();
+        let url = server.as_ref().unwrap().url.clone();
+        match asked
+            .head
+            .starts_with("POST")
+            .then(|| appends.fetch_add(1, SeqCst) % 3)
+        {
+            // The server stores the batch, and is killed before its answer arrives.
+            Some(0) => {
+                asked.client.get_ref().shutdown(Shutdown::Write).unwrap();
+                asked.pass(&url, "");
+                *server = None;
+                *server = Some(Served::start("native", &directory, "127.0.0.1:0", &[]));
+            }
+            Some(1) => asked.answer("502 Bad Gateway", ""),
+            _ => asked.pass(&url, ""),
+        }
+    });
+    for log in ["", "/v1/stream/s"] {
+        let mut append = Running::start(command("append --acks", &format!("{proxy}{log}"), &[]));
+        for (lines, last) in [("a\nb\n", "1\n"), ("a\n", "2\n")] {
+            append.write(lines.as_bytes());
+            assert_eq!(append.line(), last);
+        }
+        append.stdin = None;
+        let (code, _, told) = append.end();
+        assert!(code == Some(0) && told.contains("trying again"), "{told}");
+        assert_eq!(
+            printed(command("tail", &format!("{proxy}{log}"), &[]), b""),
+            b"a\nb\na\n"
+        );
+    }
+    server.lock().unwrap().take();
+}
+
+#[test]
+fn records_and_gaps_take_no_request_each() {
+    let root = tempdir().unwrap();
+    let server = Served::start("native", root.path(), "127.0.0.1:0", &[]);
+    let (requests, url) = (Arc::new(AtomicUsize::new(0)), server.url.clone());
+    let counted = Arc::clone(&requests);
+    let proxy = mock(move |asked| {
+        counted.fetch_add(1, SeqCst);
+        asked.pass(&url, "");
+    });
+    let pair = |at| {
+        let gap =
+            json!({ "gap": { "first": 2 * at + 1, "last": 2 * at + 1, "cause": "compacted" } });
+        format!("{}\n{gap}\n", json!({ "offset": 2 * at, "value": "" }))
+    };
+    let export: String = (0..100).map(pair).collect();
+    printed(
+        command("import --append", &server.url, &[]),
+        export.as_bytes(),
+    );
+    for (line, lines) in [
+        ("import --resume", 1),
+        ("export", 200),
+        ("tail --from 0", 100),
+    ] {
+        let output = run(command(line, &proxy, &[]), export.as_bytes());
+        assert!(output.status.success(), "{output:?}");
+        assert_eq!(
+            output.stdout.iter().filter(|&&it| it == b'\n').count(),
+            lines
+        );
+        assert!(requests.swap(0, SeqCst) < 20, "{line}");
+    }
 }

@@ -318,3 +318,18 @@ sys.exit(code)' '{program}' import --engine native '{}'",
     // The log has 100 MB of records. Memory-mapped files count too, and one is open at the end.
     assert!(peak(&output) < 90_000, "{} KiB", peak(&output));
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_binary_export_is_refused_on_a_terminal() {
+    let log = NewLog::new("native");
+    log.append(&[], b"\x1b]0;title\x07\n");
+    let terminal = std::fs::File::options()
+        .write(true)
+        .open("/dev/ptmx")
+        .unwrap();
+    let mut export = log.verb("export", &[&"--format", &"binary"]);
+    export.stdout(terminal);
+    let (code, told) = failed(export, b"");
+    assert!(code == 2 && told.contains("terminal"), "{told}");
+}

@@ -21,7 +21,7 @@ fn printed(args: &[&str]) -> String {
 }
 
 /// Returns the commands that `proglog --help` lists.
-fn verbs() -> Vec<String> {
+pub(crate) fn verbs() -> Vec<String> {
     let help = printed(&["--help"]);
     let (_, listed) = help.split_once("\nCommands:\n").unwrap();
     let (listed, _) = listed.split_once("\n\n").unwrap();
@@ -207,4 +207,23 @@ fn bash_offers_directories_until_a_dash_is_typed() {
     assert!(offered("proglog tail --fo").contains("--follow"));
     assert!(offered("proglog completions ").contains("zsh"));
     assert!(offered("proglog ta").contains("tail"));
+}
+
+#[test]
+fn the_short_help_fits_a_screen() {
+    let [summary, serve] = [&["-h"][..], &["serve", "-h"]].map(printed);
+    assert!(summary.lines().count() <= 24 && serve.lines().count() <= 24);
+    assert!(summary.lines().all(|it| it.len() <= 80), "{summary}");
+    let groups = summary.lines().filter_map(|it| it.split_once("   "));
+    let mut grouped: Vec<_> = groups.flat_map(|it| it.1.trim().split(", ")).collect();
+    let mut all = verbs();
+    grouped.sort();
+    all.sort();
+    assert_eq!(grouped, all);
+    let shown = serve
+        .lines()
+        .filter(|it| it.starts_with("      --"))
+        .count();
+    assert_eq!(shown, if cfg!(feature = "tls") { 10 } else { 8 });
+    assert!(printed(&["help", "serve"]).contains("--user-share"));
 }

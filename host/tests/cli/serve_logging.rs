@@ -1,4 +1,4 @@
-//! A server whose standard error nobody reads.
+//! What a server says at its start, and a server whose standard error nobody reads.
 
 use std::{
     io::{self, PipeReader, PipeWriter, Read, Write},
@@ -14,7 +14,11 @@ use rustix::{
 use serde_json::Value;
 use tempfile::tempdir;
 
-use crate::{crowd::eventually, program::proglog, served::Site};
+use crate::{
+    crowd::eventually,
+    program::proglog,
+    served::{Served, Site},
+};
 
 /// Their lines are twice as much as the queue and a pipe hold.
 const REQUESTS: u64 = 300;
@@ -27,7 +31,7 @@ fn flood(site: &Site) {
 }
 
 /// Returns a pipe that takes no more bytes.
-fn full_pipe() -> (PipeReader, PipeWriter) {
+pub(crate) fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = io::pipe().unwrap();
     fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();
     while writer.write(&[b'\n'; 4096]).is_ok() {}
@@ -115,4 +119,70 @@ fn the_final_error_is_printed_if_it_is_read_and_delays_no_exit() {
         );
         assert!(reading.is_none_or(|it| it.join().unwrap().contains("could not listen")));
     }
+}
+
+#[test]
+fn an_error_at_the_start_names_its_variable_in_the_format_of_the_log() {
+    let root = tempdir().unwrap();
+    for (name, value) in [
+        ("PROGLOG_MEMORY_MAX", "half"),
+        ("PROGLOG_JOIN", "perhaps"),
+        ("PROGLOG_TOKENS", ""),
+        ("PROGLOG_TOKENS", "missing"),
+        ("PROGLOG_SEGMENT_BYTES_MAX", "0"),
+    ] {
+        for is_typed in [true, false] {
+            let mut serve = proglog(
+                "native",
+                "serve",
+                &[&"--dir", &root.path(), &"--listen", &"127.0.0.1:0"],
+            );
+            match is_typed {
+                true => serve.arg("--log-format=json"),
+                false => serve.env("PROGLOG_LOG_FORMAT", "json"),
+            };
+            let output = serve.env(name, value).output().unwrap();
+            let line: Value = serde_json::from_slice(&output.stderr).expect(name);
+            assert!(
+                line["level"] == "ERROR" && line["message"].as_str().unwrap().contains(name),
+                "{line}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_variable_that_resembles_one_of_the_server_gets_a_warning() {
+    let root = tempdir().unwrap();
+    let mut serve = proglog(
+        "native",
+        "serve",
+        &[&"--dir", &root.path(), &"--listen", &"127.0.0.1:0"],
+    );
+    serve.env_clear().envs([
+        ("PROGLOG_TOKENS_FILE", "tokens"),
+        ("PROGLOG_SERVICE_HOST", "10.0.0.1"),
+    ]);
+    let served = Served::of(serve);
+    served.0.signal(Signal::TERM);
+    let warning = "proglog: PROGLOG_TOKENS_FILE is not a variable of the server, and has no effect; did you mean PROGLOG_TOKENS?\n";
+    assert_eq!(served.0.end().2, warning);
+}
+
+#[test]
+fn the_health_check_of_the_image_asks_the_server() {
+    let check = |url: &str, hosts: &str| {
+        let mut check = Command::new(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../packaging/healthcheck"
+        ));
+        check
+            .env("PROGLOG_LISTEN", url.strip_prefix("http://").unwrap())
+            .env("PROGLOG_ALLOW_HOST", hosts);
+        check.output().unwrap().status.success()
+    };
+    let site = Site::new("native", &["--allow-host", "log.example"]);
+    let url = site.served().1.clone();
+    assert!(check(&url, "log.example,other") && !check(&url, ""));
+    assert!(!check("http://127.0.0.1:0", "log.example"));
 }

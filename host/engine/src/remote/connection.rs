@@ -56,8 +56,11 @@ impl Connection {
         let authorization = authorization.map(HeaderValue::try_from).transpose();
         Ok(Self {
             agent: agent(&address.server, access)?,
-            authorization: authorization
-                .map_err(|_| invalid("the token has a control character; give one line of text"))?,
+            authorization: authorization.map_err(|_| {
+                invalid(
+                    "the token has a control character; give one line of text, as in PROGLOG_TOKEN",
+                )
+            })?,
             server: address.server,
             name: address.name,
             stream_id: None,

@@ -1,11 +1,11 @@
 //! Finds the traces of a part that lies between two others and is not read. They do not depend on its name.
 
-use std::{collections::HashSet, path::PathBuf};
+use std::path::PathBuf;
 
 use super::Family;
 use crate::{
-    listing::Listings,
-    name::{self, Style},
+    context::Context,
+    name::{SEPARATORS, Style, originals},
     order,
     part::Part,
 };
@@ -42,60 +42,60 @@ impl Family {
             && !parts.any(|it| self.mark.may_precede(it))
     }
 
-    /// Returns the files of no known naming scheme that were written after the marked lines, and either begin with the
-    /// followed file's name or were created while its path was vacant. `read` are the parts that are accounted for.
+    /// Returns the files of no known naming scheme that were written after the marked lines, and either begin like the
+    /// followed file's name or had its path between the two parts. `read` are the parts that are accounted for.
     pub(crate) fn strays(
         &self,
         name: &str,
         (last, next): (Option<&Part>, &Part),
         read: &[Part],
-        followed: &HashSet<PathBuf>,
-        listings: &mut Listings,
+        context: &mut Context,
     ) -> Vec<PathBuf> {
-        let known: Vec<_> = read
-            .iter()
-            .chain(last)
-            .chain([next])
-            .chain(&self.current)
-            .collect();
-        let is_stray = |file: &Part| {
-            let is_in_vacancy =
-                last.is_some_and(|it| (it.changed_ns..=next.created_ns).contains(&file.created_ns));
+        let stem = name.rsplit_once('.').map_or(name, |it| it.0);
+        let may_lie_between = |file: &Part, last: &Part| {
+            let is_named = file
+                .name()
+                .strip_prefix(stem)
+                .is_some_and(|it| it.starts_with(SEPARATORS));
+            let vacancy = last.changed_ns..=next.created_ns;
+            let was_renamed = file.changed_ns > file.modified_ns
+                || last.changed_ns + RECREATED_NS < next.created_ns;
+            is_named && file.created_ns >= last.modified_ns
+                || was_renamed && vacancy.contains(&file.created_ns)
+        };
+        let is_stray = |file: &&Part| {
+            let mut known = read.iter().chain(last).chain([next]).chain(&self.current);
             let is_of_other =
                 |(other, _): (String, _)| other != name && file.path.with_file_name(other).exists();
-            (is_in_vacancy || file.name().starts_with(name))
-                && !known.iter().any(|it| it.is_same_file(file))
-                && !followed.contains(&file.path)
-                && !self.is_of_scheme(file, &known)
-                && !name::originals(&file.name()).any(is_of_other)
+            (file.name().starts_with(name) || last.is_some_and(|it| may_lie_between(file, it)))
+                && !known.any(|it| it.is_same_file(file))
+                && !context.followed.contains(&file.path)
+                && !self.is_placed(file, next)
+                && !originals(&file.name()).any(is_of_other)
         };
         let mut strays = Vec::new();
         let directories = self.directories.iter().map(|it| &**it);
-        for directory in
-            HashSet::<_>::from_iter(directories.chain(last.and_then(|it| it.path.parent())))
-        {
-            let listing = listings.of(directory).unwrap_or_default();
+        for directory in directories.chain(last.and_then(|it| it.path.parent())) {
+            let listing = context.listings.of(directory).unwrap_or_default();
             let files = listing.files(directory).iter();
             let later = files
                 .filter(|it| it.bytes > 0 && self.mark.may_precede(it) && self.mark.precedes(it));
-            strays.extend(later.filter(|it| is_stray(it)).map(|it| it.path.clone()));
+            strays.extend(later.filter(is_stray).map(|it| it.path.clone()));
         }
         strays
     }
 
-    /// Returns whether [`Family::after`] has put a file in its place.
-    fn is_of_scheme(&self, file: &Part, known: &[&Part]) -> bool {
-        let plain = |it: &Part| {
-            it.path
-                .with_file_name(name::without_compression(&it.name()))
-        };
-        let part = self.parts.iter().find(|it| plain(it) == plain(file));
-        part.and_then(|it| it.rotation.as_ref())
-            .is_some_and(|rotation| {
-                let mut schemes = known.iter().filter_map(|it| it.rotation.as_ref());
-                file.is_compressed()
-                    || self.is_expected(rotation)
-                    || schemes.any(|it| it.has_scheme_of(rotation))
+    /// Returns whether [`Family::after`] has judged a file, or will after `next`.
+    fn is_placed(&self, file: &Part, next: &Part) -> bool {
+        let mut parts = self
+            .parts
+            .iter()
+            .filter(|it| it.plain_path() == file.plain_path());
+        parts.any(|part| {
+            part.rotation.as_ref().is_some_and(|rotation| {
+                let is_later = next.rotation.is_some() && order::follows(part, next, &self.parts);
+                file.is_compressed() || self.is_expected(rotation) || is_later
             })
+        })
     }
 }

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, path::Path};
 use proglog_engine::Engine;
 
 use super::{
-    Context, FollowedFile, Step, Trouble,
+    FollowedFile, Step, Trouble,
     step::{Read, Stamp},
 };
 use crate::{
+    context::Context,
     family::{Family, Found, in_real_directory},
     mark::{WINDOW_BYTES, hash},
     name::Style,
@@ -227,13 +228,7 @@ impl FollowedFile {
         context: &mut Context,
     ) -> BTreeSet<String> {
         let name = self.path.file_name().unwrap_or_default().to_string_lossy();
-        let strays = family.strays(
-            &name,
-            between,
-            passed,
-            &context.followed,
-            &mut context.listings,
-        );
+        let strays = family.strays(&name, between, passed, context);
         let unread = skipped.iter().map(|it| &it.path).chain(&strays);
         unread.map(|it| notes::skipped(it, &self.path)).collect()
     }

@@ -7,9 +7,10 @@ use std::{
 
 use proglog_engine::{Engine, ErrorKind};
 
-use super::{Context, FollowedFile, Trouble};
+use super::{FollowedFile, Trouble};
 use crate::{
-    family::{Family, Found, Search},
+    context::Context,
+    family::{Family, Found},
     last_lines::LastLines,
     mark::{Mark, WINDOW_BYTES},
     part::{OpenPart, Part},
@@ -30,15 +31,13 @@ impl FollowedFile {
     }
 
     pub(super) fn family(&self, context: &mut Context, is_deep: bool) -> io::Result<Family> {
-        let search = Search {
-            path: &self.path,
-            former: self.target.as_deref(),
-            mark: self.mark,
-            delimiter: context.format.delimiter,
-            followed: &context.followed,
+        Family::list(
+            &self.path,
+            self.target.as_deref(),
+            self.mark,
             is_deep,
-        };
-        Family::list(&search, &mut context.listings)
+            context,
+        )
     }
 
     /// Finds the part with the marked content: beside the file, in subdirectories, and finally by the log's lines.
@@ -109,15 +108,7 @@ impl FollowedFile {
         let Some(mark) = self.former_mark() else {
             return Ok(None);
         };
-        let search = Search {
-            path: &self.path,
-            former: None,
-            mark,
-            delimiter: context.format.delimiter,
-            followed: &context.followed,
-            is_deep: true,
-        };
-        let found = Family::list(&search, &mut context.listings)?.find()?;
+        let found = Family::list(&self.path, None, mark, true, context)?.find()?;
         Ok(found.map(|it| (it.part.part, mark)))
     }
 

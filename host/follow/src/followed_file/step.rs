@@ -4,8 +4,9 @@ use std::{fs, io, path::PathBuf};
 
 use proglog_engine::Engine;
 
-use super::{Batch, Context, FollowedFile, Step, Trouble};
+use super::{Batch, FollowedFile, Step, Trouble};
 use crate::{
+    context::Context,
     lines::{Lines, Start},
     listing::{self, Version},
     mark::{Mark, Window},

@@ -12,7 +12,7 @@ use proglog_engine::{Error, ErrorKind, Result};
 use super::{Follower, Turn};
 use crate::{
     destination::Destination,
-    family::{Family, Search, in_real_directory},
+    family::{Family, in_real_directory},
     followed_file::{FollowedFile, Trouble, split_sequence},
     listing::is_absent,
     mark::{Mark, hash},
@@ -240,14 +240,8 @@ impl Follower<'_> {
         self.files.push(Turn {
             file,
             is_matched,
-            due: None,
-            is_suspended: false,
-            missing: None,
-            has_descriptor: false,
             is_open,
-            is_unanswered: false,
-            conflicts: 0,
-            noted: Vec::new(),
+            ..Turn::default()
         });
     }
 
@@ -399,18 +393,8 @@ impl Follower<'_> {
     fn add_by_content(&mut self, current: &Part, is_matched: bool) {
         let (path, context) = (&current.path, &mut self.context);
         let delimiter = context.format.delimiter;
-        let parts = || {
-            let followed = &context.followed;
-            let search = Search {
-                path,
-                former: None,
-                mark: Mark::default(),
-                delimiter,
-                followed,
-                is_deep: false,
-            };
-            Family::list(&search, &mut context.listings).map_or(Vec::new(), |it| it.parts)
-        };
+        let mut family = || Family::list(path, None, Mark::default(), false, context);
+        let parts = || family().map_or(Vec::new(), |it| it.parts);
         match self.stored.by_content(current, delimiter, parts) {
             Some((position, likeness)) if likeness > Likeness::Doubtful => {
                 let mut file = self.new_file(path, position.id.clone()).at(&position);

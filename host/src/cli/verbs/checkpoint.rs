@@ -3,6 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
+use proglog::JournalOwner;
 use proglog_host::journal::{Checkpointed, checkpoint};
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
@@ -50,6 +51,11 @@ impl Checkpoint {
     pub(crate) fn run(&self) -> Done {
         require_files(&self.engine, &self.dir)?;
         require_directory(&self.dir).map_err(|failure| failure.needing_log(&self.dir))?;
+        // A journal that cannot be looked for must not count as absent.
+        let journal = self.dir.join("streams").join(JournalOwner::DIRECTORY);
+        journal
+            .try_exists()
+            .map_err(|error| Failure::io("open", &journal, &error))?;
         log_to_stderr(Default::default(), Default::default());
         set_file_limit(None);
         let done = checkpoint(&self.dir, self.engine.kind(), self.sizes.options());

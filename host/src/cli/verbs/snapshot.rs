@@ -1,10 +1,6 @@
 //! `proglog snapshot`
 
-use std::{
-    io::{self, Write},
-    path::PathBuf,
-    process::ExitCode,
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
 use proglog_host::CopiedStreams;
@@ -15,7 +11,7 @@ use crate::cli::{
     open::{
         begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
     },
-    output::progress::Progress,
+    output::{print_json, print_report, progress::Progress},
     text::{bytes, count, offsets},
 };
 
@@ -69,17 +65,15 @@ impl Snapshot {
         let segments = copy.segments()?;
         copy.close()?;
         let store_bytes: u64 = segments.iter().map(|segment| segment.store_bytes).sum();
-        let mut out = io::stdout();
         if self.json {
             let summary = json!({
                 "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
                 "store_bytes": store_bytes, "streams": streams,
             });
-            writeln!(out, "{summary}")?;
+            print_json(&summary)?;
         } else {
-            writeln!(
-                out,
-                "copied {} (in {}, {}){}",
+            print_report(&format!(
+                "copied {} (in {}, {}){}\n",
                 offsets(lowest, next),
                 count(segments.len() as u64, "segment"),
                 bytes(store_bytes),
@@ -87,7 +81,7 @@ impl Snapshot {
                     0 => String::new(),
                     streams => format!(", and {}", count(streams, "stream")),
                 },
-            )?;
+            ))?;
         }
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
             let streams = count(damaged.len() as u64, "stream");

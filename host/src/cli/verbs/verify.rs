@@ -1,7 +1,6 @@
 //! `proglog verify`
 
 use std::{
-    fs,
     io::{self, Write},
     num::NonZero,
     path::{Path, PathBuf},
@@ -95,7 +94,7 @@ impl Verify {
                 verdict.streams.push(stream);
             }
         }
-        let mut out = io::stdout().lock();
+        let mut out = Vec::new();
         if self.json {
             write_json(&mut out, &verdict)?;
         } else {
@@ -108,6 +107,11 @@ impl Verify {
             }
             print(&mut out, &verdict)?;
             print_streams(&mut out, &verdict.streams)?;
+        }
+        // A reader that stops early does not make the log sound.
+        match io::stdout().write_all(&out) {
+            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error.into()),
+            _ => {}
         }
         Ok(if verdict.sound {
             ExitCode::SUCCESS
@@ -122,7 +126,8 @@ impl Verify {
             .threads
             .or_else(|| thread::available_parallelism().ok())
             .unwrap_or(NonZero::<usize>::MIN);
-        let mut progress = Progress::of_log(false, || store_bytes(dir));
+        let store_bytes = || Some(log.segments().ok()?.iter().map(|it| it.store_bytes).sum());
+        let mut progress = Progress::of_log(false, store_bytes);
         let report = match log.bytes_read() {
             // This engine reports no progress per segment, so poll its count of bytes read instead.
             Some(before) => {
@@ -156,18 +161,6 @@ impl Verify {
             streams: Vec::new(),
         })
     }
-}
-
-/// Returns the size of all stores in bytes, or `None` if the directory cannot be read.
-fn store_bytes(directory: &Path) -> Option<u64> {
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory).ok()? {
-        let entry = entry.ok()?;
-        if Path::new(&entry.file_name()).extension() == Some("store".as_ref()) {
-            bytes += entry.metadata().ok()?.len();
-        }
-    }
-    Some(bytes)
 }
 
 /// Parses the number of threads.

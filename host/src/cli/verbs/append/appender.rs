@@ -174,6 +174,7 @@ impl<'a> Appender<'a> {
             }
             match input.next(self.records.len() > 0) {
                 Piece::Bytes(bytes) => self.take(&bytes)?,
+                Piece::Pause if self.may_be_brief() => {}
                 Piece::Pause => self.append_whole()?,
                 Piece::Stop => {}
                 Piece::NextFile => {
@@ -183,7 +184,9 @@ impl<'a> Appender<'a> {
                 }
                 Piece::End => {
                     // A log remembers few producers, so a command such as `echo` must not take a place among them.
-                    self.pipe.take_if(|it| self.taken == 0 && it.is_brief());
+                    if self.may_be_brief() {
+                        self.pipe = None;
+                    }
                     self.finish_last()?;
                     self.append_whole()?;
                     return self.check_found().map(|()| ExitCode::SUCCESS);
@@ -194,6 +197,11 @@ impl<'a> Appender<'a> {
                 }
             }
         }
+    }
+
+    /// Returns whether the input is a pipe that may still end at once, with all its lines in one batch.
+    fn may_be_brief(&self) -> bool {
+        self.taken == 0 && self.pipe.as_ref().is_some_and(Pipe::is_brief)
     }
 
     /// At the end of the input, turns a last line without a newline into a record. With `--producer-id`, leaves the
@@ -307,7 +315,8 @@ impl<'a> Appender<'a> {
                 return Err(self.too_large(&in_flags(&error)));
             }
             (Err(error), Some((before, why)))
-                if matches!(error.status(), None | Some(400)) && !error.may_pass() =>
+                if error.kind() == ErrorKind::Refused
+                    && matches!(error.server_kind(), None | Some("content_type")) =>
             {
                 return Err(self.not_json(error, before, &why));
             }

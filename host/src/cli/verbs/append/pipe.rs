@@ -9,7 +9,7 @@ use std::{
 use proglog::Offset;
 use proglog_host::{Error, Result};
 
-use crate::cli::{output::progress::Progress, signals::Stopped};
+use crate::cli::{failure::Failure, output::progress::Progress, signals::Stopped};
 
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// An input that ends this soon, within its first batch, is no running program.
@@ -40,8 +40,11 @@ pub(super) fn until_answered(
     stopped: &Stopped,
     progress: &Progress,
 ) -> Result<Range<Offset>> {
-    let is_outage = |it: &Error| {
-        it.may_pass() && (it.server_kind().is_none() || matches!(it.status(), Some(429 | 503)))
+    let is_outage = |it: &Error| match it.status() {
+        None => it.may_pass(),
+        // So a proxy answers while it has no server.
+        Some(404 | 500) => it.server_kind().is_none(),
+        Some(status) => matches!(status, 408 | 429 | 502..=504),
     };
     // Set after a failure. Says whether no attempt can have stored the batch.
     let mut is_unsent = None;
@@ -49,7 +52,11 @@ pub(super) fn until_answered(
         match (append(), is_unsent) {
             (Err(error), _) if is_outage(&error) && stopped.exit().is_none() => {
                 if is_unsent.is_none() {
-                    progress.note(&format!("{error}; trying again until it works"));
+                    progress.note(
+                        &Failure::from(error.clone())
+                            .context("trying again until it works")
+                            .message,
+                    );
                 }
                 is_unsent = Some(is_unsent != Some(false) && error.is_refusal());
                 thread::sleep(

@@ -1,0 +1,16 @@
+//! The state that all followed files share.
+
+use std::{collections::HashSet, path::PathBuf, time::Duration};
+
+use crate::{lines::Format, listing::Listings};
+
+pub(crate) struct Context {
+    pub(crate) format: Format,
+    /// How long a rotated part must be unchanged to count as complete. A program writes to it until it reopens the file.
+    pub(crate) quiet: Duration,
+    /// The paths of all followed files, in their real directories.
+    pub(crate) followed: HashSet<PathBuf>,
+    pub(crate) listings: Listings,
+    /// The log may have had lines of files that were created before this time, and has no positions for them.
+    pub(crate) incomplete_ns: Option<u64>,
+}
