@@ -16,6 +16,7 @@ use crate::{
 
 /// How many offsets before a file's last record are searched for its lines.
 const SEARCHED: u64 = 1000;
+const SPACE_BYTES_MAX: u64 = 256;
 
 /// The lines that were last appended from a part.
 pub(crate) struct LastLines {
@@ -92,7 +93,13 @@ impl LastLines {
             };
             let found = part.read(start, bytes)?;
             let rest = found.strip_prefix(line);
-            if !rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {
+            if rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {
+                continue;
+            }
+            // A stream of JSON has the value without the space after it.
+            let start = start.saturating_sub(SPACE_BYTES_MAX);
+            let spaced = part.read(start, end - start)?;
+            if line.is_empty() || !spaced.trim_ascii_end().ends_with(line) {
                 return Ok(false);
             }
         }

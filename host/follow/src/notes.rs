@@ -48,7 +48,7 @@ pub(crate) fn lost(file: &Path, next: Option<&Path>) -> String {
         )
     });
     format!(
-        "the last part of {} that was read was not found beside the file or in a subdirectory, so any later lines in it are missing{next}",
+        "the last part of {} that was read was not found beside the file or in a subdirectory that may be read, so any later lines in it are missing{next}",
         file.display()
     )
 }

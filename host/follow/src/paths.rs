@@ -41,14 +41,8 @@ pub(crate) fn path_text(path: &Path) -> String {
 
 /// Returns whether a path leads into a log's directory, and to a name that the log uses there.
 pub fn is_of_log(path: &Path) -> bool {
-    const METADATA: [&str; 6] = [
-        "clock",
-        "positions",
-        "producers",
-        "readers",
-        "state",
-        "stream",
-    ];
+    const METADATA: &str =
+        "clock expired forks gaps positions producers readers signing-key state stream";
     let is_used = |name: &OsStr, kinds: &[&str]| {
         let mut pieces = name.to_str().unwrap_or_default().split('.');
         let (stem, kind) = (
@@ -56,10 +50,10 @@ pub fn is_of_log(path: &Path) -> bool {
             pieces.next().unwrap_or_default(),
         );
         kinds.contains(&kind)
-            && if kind == "json" {
-                METADATA.contains(&stem)
-            } else {
-                stem.parse::<u64>().is_ok()
+            && match kind {
+                "json" => METADATA.split(' ').any(|it| it == stem),
+                "" | "new" => stem == "summary",
+                _ => stem.parse::<u64>().is_ok(),
             }
     };
     let path = real_path(&std::path::absolute(path).unwrap_or_default());
@@ -71,6 +65,6 @@ pub fn is_of_log(path: &Path) -> bool {
             .flatten()
     };
     path.file_name()
-        .is_some_and(|it| is_used(it, &["store", "index", "json"]))
+        .is_some_and(|it| is_used(it, &["store", "index", "json", "", "new"]))
         && entries().any(|it| is_used(&it.file_name(), &["store"]))
 }

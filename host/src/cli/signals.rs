@@ -5,7 +5,7 @@ use std::{
     process::ExitCode,
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     thread,
 };
@@ -71,7 +71,7 @@ pub(crate) fn take_file_size_signal() {
 }
 
 /// A flag that is set by the first signal. Long operations poll it.
-pub(crate) struct Stopped(Arc<AtomicU8>);
+pub(crate) struct Stopped(Arc<AtomicUsize>);
 
 impl Stopped {
     /// Starts to listen for signals. The first signal sets the code that [`Stopped::exit`] returns, then calls `wake`.
@@ -84,10 +84,19 @@ impl Stopped {
         let runtime = Builder::new_current_thread().enable_io().build();
         let runtime = runtime.map_err(|error| unwatched(&error))?;
         let mut signals = runtime.block_on(async { Signals::take() })?;
-        let stopped = Arc::new(AtomicU8::new(0));
+        let stopped = Arc::new(AtomicUsize::new(0));
+        // Set the flag in the handler too. A signal to a whole pipeline also ends the input, and that must not come first.
+        #[cfg(unix)]
+        for (signal, exit) in [
+            (signal_hook::consts::SIGINT, 130),
+            (signal_hook::consts::SIGTERM, 143),
+        ] {
+            let set = signal_hook::flag::register_usize(signal, Arc::clone(&stopped), exit);
+            set.map_err(|error| unwatched(&error))?;
+        }
         let exit = Arc::clone(&stopped);
         thread::spawn(move || {
-            exit.store(runtime.block_on(signals.next()), Ordering::Relaxed);
+            exit.store(runtime.block_on(signals.next()).into(), Ordering::Relaxed);
             wake();
             std::process::exit(runtime.block_on(signals.next()).into());
         });
@@ -96,7 +105,7 @@ impl Stopped {
 
     /// Returns the exit code of the signal, or `None` if no signal has arrived.
     pub(crate) fn exit(&self) -> Option<ExitCode> {
-        let exit = self.0.load(Ordering::Relaxed);
+        let exit = u8::try_from(self.0.load(Ordering::Relaxed)).ok()?;
         (exit != 0).then(|| ExitCode::from(exit))
     }
 }

@@ -93,6 +93,7 @@ fn resembles(name: &str, option: &str) -> bool {
         one.len().min(two.len()) > 1
             && (one.starts_with(two)
                 || two.starts_with(one)
+                || one.get(..5).is_some_and(|it| two.starts_with(it))
                 || one.len() > 3 && distance(one, two) < 2)
     };
     let has_words = |all: &str, of: &str| {
@@ -113,6 +114,7 @@ mod tests {
         for (name, option) in [
             ("tokens-file", "tokens"),
             ("token", "tokens"),
+            ("tokenfile", "tokens"),
             ("jwt-secret", "jwt-secret-file"),
             ("max-memory", "memory-max"),
             ("allowed-origins", "allow-origin"),

@@ -819,6 +819,42 @@ fn a_part_of_any_name_comes_or_gets_a_note() {
 }
 
 #[test]
+fn a_pattern_leaves_out_the_parts_in_a_subdirectory() {
+    let files = Files::new();
+    fs::create_dir(files.path("old")).unwrap();
+    for day in 1..=3 {
+        add(&files.file, &format!("{day}\n"));
+        files.resume_with(&files.path("**"), &[]);
+        tick();
+        fs::copy(
+            &files.file,
+            files.path(&format!("old/app.log-2026120{day}")),
+        )
+        .unwrap();
+        fs::write(&files.file, "").unwrap();
+        files.resume_with(&files.path("**"), &[]);
+    }
+    assert_eq!(files.lines(), "1 2 3");
+}
+
+#[test]
+fn trimmed_json_neither_stalls_nor_repeats_a_file() {
+    let site = Site::new("native", &[]);
+    site.create("s", &[], "");
+    let (url, file) = (PathBuf::from(site.url("s")), site.beside("app.log"));
+    add(&file, "1\r\n2 \r\n3\r\n");
+    resume(&url, &file, &[]);
+    site.ok("DELETE /v1/records/s?offset=2", "");
+    fs::write(&file, "1\r\n2 \r\n4\r\n ").unwrap();
+    resume(&url, &file, &[]);
+    tick();
+    fs::rename(&file, site.beside("app.log.1")).unwrap();
+    add(&file, "5\n");
+    resume(&url, &file, &[]);
+    assert_eq!(site.read("s"), "[1,2,4,5]");
+}
+
+#[test]
 fn an_empty_file_that_vanishes_and_a_compressed_match_get_notes() {
     let files = Files::new();
     add(&files.file, "");

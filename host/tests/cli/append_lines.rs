@@ -2,9 +2,12 @@
 
 use std::{
     fs::{self, File},
+    io::{Read, Write},
     path::Path,
+    process::Stdio,
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::{
@@ -57,7 +60,7 @@ fn a_json_stream_gets_the_same_records_by_every_way() {
             assert_eq!(values(&url), expected, "{number} {way}");
         }
     }
-    site.end(rustix::process::Signal::TERM);
+    site.end(Signal::TERM);
     for (number, input) in inputs.iter().enumerate() {
         fs::write(&file, input).unwrap();
         for (at, way) in ways.into_iter().enumerate() {
@@ -65,6 +68,22 @@ fn a_json_stream_gets_the_same_records_by_every_way() {
             printed(proglog("native", "append", &[&directory, &file, &way]), b"");
             assert_eq!(values(&directory), expected, "{number} {way}");
         }
+    }
+}
+
+#[test]
+fn a_signal_that_also_ends_the_input_leaves_no_half_line() {
+    for _ in 0..20 {
+        let log = NewLog::new("native");
+        let mut append = log.verb("append", &[&"--acks"]);
+        let mut child = (append.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()).unwrap();
+        let mut input = child.stdin.take().unwrap();
+        input.write_all(b"paid 100\npaid 2").unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        drop(input);
+        assert_eq!(child.wait().unwrap().code(), Some(143));
+        assert_eq!(values(&log.dir), "paid 100|");
     }
 }
 
@@ -96,7 +115,7 @@ fn an_error_names_the_file_and_its_line() {
         "{told}"
     );
     assert_eq!(json_lines(told.as_bytes())[0]["status"], json!(409));
-    site.end(rustix::process::Signal::TERM);
+    site.end(Signal::TERM);
     let (code, told) = site.run("append", &[&site.file("s", ""), &one, &two]);
     assert!(
         code == 4 && told.contains(&format!("{place}not JSON")),

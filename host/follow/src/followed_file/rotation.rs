@@ -113,7 +113,10 @@ impl FollowedFile {
                 {
                     batch.notes.push(notes::torn(&old.part.path, &self.path));
                 }
-                return Ok(read.into_step());
+                // A blank rest is no record in a stream of JSON.
+                if !matches!(read, Read::End(_)) {
+                    return Ok(read.into_step());
+                }
             }
             let is_current = is_current(next);
             let is_quiet = next.is_quiet_for(context.quiet);

@@ -113,7 +113,8 @@ impl Follower<'_> {
                 continue;
             }
             if is_matched && without_compression(&name) != name {
-                if !originals_of(&path).any(|it| named.contains(&it.0) || self.stored.knows(&it.0))
+                if !originals_near(&path)
+                    .any(|it| named.contains(&it.0) || self.stored.knows(&it.0))
                 {
                     self.note_once(notes::compressed(&path));
                 }
@@ -151,7 +152,7 @@ impl Follower<'_> {
         // During a rotation, the file itself may be missing.
         let is_known =
             |path: &PathBuf| named.contains(path) || self.stored.knows(path) && !path.exists();
-        let whole = originals_of(path).find(|it| it.1.is_likely() && is_known(&it.0));
+        let whole = originals_near(path).find(|it| it.1.is_likely() && is_known(&it.0));
         whole.map(|(path, it)| (path, Some(it))).or_else(|| {
             let name = BACKUP_ENDS
                 .iter()
@@ -172,7 +173,8 @@ impl Follower<'_> {
                     rotation.is_typical() && mark.scheme == hash(rotation.scheme().as_bytes())
                         || Part::at(&path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it)))
                 };
-                rotation.style == Style::Suffix || marks.get(&whole).is_some_and(is_shown_by)
+                rotation.style == Style::Suffix && path.parent() == whole.parent()
+                    || marks.get(&whole).is_some_and(is_shown_by)
             };
             let note = match rotation {
                 Some(rotation) if is_part(&rotation) => continue,
@@ -508,6 +510,14 @@ impl Follower<'_> {
             false => {}
         }
     }
+}
+
+/// Like [`originals_of`], and then those in the directory above, as for logrotate's `olddir`.
+fn originals_near(path: &Path) -> impl Iterator<Item = (PathBuf, Rotation)> {
+    let above = path.parent().and_then(Path::parent).zip(path.file_name());
+    let above = above.map(|(directory, name)| directory.join(name));
+    let above = Vec::from_iter(above.iter().flat_map(|it| originals_of(it)));
+    originals_of(path).chain(above)
 }
 
 /// Returns the paths of which `path` could be a rotated part.

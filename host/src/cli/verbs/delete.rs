@@ -21,7 +21,7 @@ use crate::cli::{
 #[command(after_help = "\
 Examples:
   proglog delete http://localhost:8080/v1/stream/orders
-  proglog list http://localhost:8080 --prefix tmp/ --urls | xargs proglog delete")]
+  proglog list http://localhost:8080 --prefix tmp/ --urls | xargs -r proglog delete")]
 pub(crate) struct Delete {
     /// URLs of the streams
     #[arg(value_name = "URL", required = true, value_hint = clap::ValueHint::Url)]

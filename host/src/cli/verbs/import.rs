@@ -98,6 +98,7 @@ impl Importer<'_> {
                 }
                 Piece::Pause => self.sync()?,
                 Piece::Stop | Piece::NextFile => {}
+                Piece::End if stopped.exit().is_some() => {}
                 Piece::End => {
                     self.decoder.end();
                     self.take_all()?;

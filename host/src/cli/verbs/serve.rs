@@ -96,7 +96,7 @@ pub(crate) struct Serve {
     /// Log directory, created if missing
     #[arg(long, value_hint = clap::ValueHint::DirPath)]
     dir: PathBuf,
-    /// Address to listen on; everyone who can reach it can read and append
+    /// Address to listen on; without --tokens, all who reach it may do everything
     ///
     /// With --tokens or --jwks, clients also need a token. Port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "HOST:PORT", value_parser = parse_address)]
