@@ -26,6 +26,7 @@ mod state;
 mod stream;
 pub(crate) mod summary;
 mod tidy;
+mod trace;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -259,6 +260,9 @@ impl Streams {
             return (streams, Some(outage));
         }
         if !streams.settings.clock.is_stored() {
+            if streams.has_any() {
+                streams.settings.clock.forget_removals();
+            }
             streams.settings.clock.resume_from(streams.last_append_ms());
         }
         streams.load_expired();
@@ -272,6 +276,7 @@ impl Streams {
         if home.backend.is_discarded()? {
             let life = self.remains.adopt(home);
             self.settings.clock.note_life(life);
+            lock(&self.settings.clock.trace).add_unnamed(life);
             return Ok(None);
         }
         let config = Config::of_log(home)?;

@@ -6,6 +6,7 @@ use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::trace::Trace;
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
@@ -19,16 +20,17 @@ const LIFE_BY_TIME_MAX: u64 = 900_000_000_000;
 const LEAP_MAX: u64 = 1_000_003;
 
 /// A wall clock that is not trusted when it jumps ahead: see [`AgeClock`]. `clock.json` preserves the trusted time
-/// across restarts.
+/// across restarts, and the [`Trace`] of the lives that have ended.
 pub(super) struct ServerClock {
     wall: proglog::Clock,
     started: Instant,
     readings: Mutex<Readings>,
+    pub(super) trace: Mutex<Trace>,
 }
 
 struct Readings {
     guard: AgeClock,
-    stored: Option<Stored>,
+    stored: Option<Times>,
     last_life: u64,
     /// Added to this run's first life number if the clock is behind the stored life numbers. Otherwise a server
     /// restored from a snapshot would reuse the numbers that were issued after the snapshot.
@@ -36,8 +38,17 @@ struct Readings {
 }
 
 /// The content of `clock.json`.
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Stored {
+    #[serde(flatten)]
+    times: Times,
+    /// Earlier versions and joined servers keep none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    trace: Option<Trace>,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Times {
     trusted_ms: u64,
     wall_ms: u64,
 }
@@ -45,8 +56,17 @@ pub(crate) struct Stored {
 impl ServerClock {
     pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
         // Without the file, the first reading is trusted, unless the caller knows an earlier time.
-        let stored: Option<Stored> = server.read_json(FILE).ok().flatten();
         let wall_ms = wall.now_ms().unwrap_or_default();
+        let (stored, trace) = match server.read_json::<Stored>(FILE) {
+            Ok(None) => (None, Trace::default()),
+            Ok(Some(Stored { times, trace })) => {
+                // The last server rewrote the file every hour while it ran.
+                let stopped_ms = wall_ms.min(times.wall_ms.saturating_add(HOUR_MS));
+                let trace = trace.unwrap_or_else(|| Trace::after(life_at(stopped_ms)));
+                (Some(times), trace)
+            }
+            Err(_) => (None, Trace::after(life_at(wall_ms))),
+        };
         // Trust the stored wall time once the clock is an hour past it, even if the server was stopped for that hour.
         let trusted_ms = stored.map(|it| {
             if wall_ms > it.wall_ms.saturating_add(HOUR_MS) {
@@ -65,6 +85,7 @@ impl ServerClock {
             wall,
             started: Instant::now(),
             readings,
+            trace: Mutex::new(trace),
         }
     }
 
@@ -104,23 +125,34 @@ impl ServerClock {
         lock(&self.readings).stored.is_some()
     }
 
-    /// Writes `clock.json` if it is missing, or if its wall time differs from the current one by more than an hour.
+    /// Writes `clock.json` if it is missing, or if its wall time differs from the current one by more than an hour, or
+    /// if the trace has changed.
     pub(super) fn store(&self, server: &Home) -> Result<()> {
-        let now = Stored {
+        let now = Times {
             trusted_ms: self.now_ms(),
             wall_ms: self.wall_ms(),
         };
         let stored = lock(&self.readings).stored;
-        if stored.is_none_or(|it| it.wall_ms.abs_diff(now.wall_ms) > HOUR_MS) {
-            server.write_json(FILE, &now)?;
-            lock(&self.readings).stored = Some(now);
+        let current = stored.filter(|it| it.wall_ms.abs_diff(now.wall_ms) <= HOUR_MS);
+        let has_changed = mem::take(&mut lock(&self.trace).is_unstored);
+        if current.is_none() || has_changed {
+            let times = current.unwrap_or(now);
+            let trace = (!server.is_joined()).then(|| lock(&self.trace).clone());
+            let written = server.write_json(FILE, &Stored { times, trace });
+            written.inspect_err(|_| lock(&self.trace).is_unstored |= has_changed)?;
+            lock(&self.readings).stored = Some(times);
         }
         Ok(())
     }
 
+    /// Notes that any stream of the past may have been removed.
+    pub(super) fn forget_removals(&self) {
+        lock(&self.trace).add_unnamed(life_at(self.wall_ms()));
+    }
+
     /// Returns a new life number that is higher than both `after` and every number returned so far.
     pub(super) fn next_life(&self, after: u64) -> u64 {
-        let by_time = (self.wall_ms().saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX);
+        let by_time = life_at(self.wall_ms());
         let readings = &mut *lock(&self.readings);
         let (after, leap) = (after.max(readings.last_life), mem::take(&mut readings.leap));
         readings.last_life = if by_time > after {
@@ -136,6 +168,10 @@ impl ServerClock {
         let last = &mut lock(&self.readings).last_life;
         *last = life.max(*last);
     }
+}
+
+fn life_at(wall_ms: u64) -> u64 {
+    (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX)
 }
 
 fn guard_from(trusted_ms: u64) -> AgeClock {

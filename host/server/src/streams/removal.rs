@@ -94,6 +94,7 @@ impl Streams {
             }
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                 let home = home_of(self.home(), name)?;
+                self.trace_damaged(name);
                 self.with_space(|| {
                     self.void_entries(&[name])?;
                     self.remains.add(&home, None, self.wall_ms())?;
@@ -175,6 +176,7 @@ impl Streams {
     /// then only marked as deleted.
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
+        self.trace_removal(stream);
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion();
         let has_forks = self.has_forks(stream);

@@ -49,6 +49,7 @@ impl Streams {
     /// returns `false`.
     pub(super) fn delete_remains(&self, go_on: impl Fn() -> bool) -> Result<()> {
         let (clock, wall_ms) = (&self.settings.clock, self.wall_ms());
+        self.store_trace();
         self.remains.sort_leftovers(&self.claims, wall_ms, &go_on);
         if self.remains.is_in_doubt() {
             self.remains.sync()?;

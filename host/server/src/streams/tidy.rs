@@ -118,6 +118,7 @@ impl Streams {
                 tracing::warn!("{error}; expired streams may come back for another time to live");
             }
             self.finish_operations(&self.all());
+            self.store_trace();
         }
         let _no_batch = self
             .removing

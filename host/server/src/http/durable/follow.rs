@@ -3,11 +3,14 @@
 //! The streams take turns. One that has more to read queues for its next turn at once, and one at its end waits in the
 //! log's shared round. Only the stream whose turn it is reads a large chunk, and only when the connection is ready for
 //! it. So a client that stalls holds little memory.
+//!
+//! The streams of a `list` are independent: each may have a token of its own, and is alone refused at a limit.
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
     convert::Infallible,
     fmt::Write as _,
+    mem,
     pin::{Pin, pin},
     sync::{Arc, LazyLock},
     time::Duration,
@@ -17,7 +20,7 @@ use axum::{
     body::{Body, Bytes},
     response::Response,
 };
-use futures_util::{StreamExt, stream, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::join_all, stream, stream::FuturesUnordered};
 use proglog::Offset;
 use serde::Deserialize;
 use serde_json::Value;
@@ -41,14 +44,15 @@ use crate::{
     budget::memory_bytes,
     http::{Server, call::Call, joined},
     served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
+    tenant,
 };
 
 /// The most streams in a query. Each event's id has all their offsets, and must fit into a proxy's limit for a header.
 const QUERY_STREAMS_MAX: usize = 100;
 /// The most streams in a body.
 const BODY_STREAMS_MAX: usize = 1000;
-/// The limit for a body. It has room for that many names of the greatest length.
-const BODY_BYTES_MAX: usize = 512 << 10;
+/// The limit for a body. It has room for that many names, each with a token of the usual size.
+const BODY_BYTES_MAX: usize = 2 << 20;
 /// How long a stream pauses after an error with status 429 or 503.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a turn waits for a read that it shares with other readers, before it reads by itself.
@@ -71,6 +75,18 @@ enum Wanted {
     Messages,
     Frames,
     Offsets,
+}
+
+/// How a request names its streams.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    /// The events have ids.
+    Query,
+    Map,
+    /// A stream ends instead of getting a notice of more than `bytes_max`.
+    List {
+        bytes_max: Option<usize>,
+    },
 }
 
 /// Answers `GET /v1/follow?stream=a&offset=now&stream=b`, which is for `EventSource`: the events have ids.
@@ -99,25 +115,33 @@ pub(in crate::http) async fn follow(call: Call) -> Outcome<Response> {
         }
     }
     check_count(streams.len(), QUERY_STREAMS_MAX)?;
-    let mut names = HashSet::new();
-    if let Some(Followed { name, .. }) = streams.iter().find(|it| !names.insert(&it.name)) {
-        let message = format!("the query has the stream {name:?} twice; give it once");
-        return Err(ServerError::invalid(message));
-    }
+    check_distinct(&streams)?;
     if let Some(id) = last_event_id(&call.head.headers)? {
         resume(&mut streams, id).ok_or_else(unknown_event_id)?;
     }
-    answer(call, streams, wanted, true).await
+    answer(call, streams, wanted, Form::Query).await
 }
 
-/// Answers `POST /v1/follow` with `{"streams": {"a": "now", "b": "-1"}}`. The client keeps the offsets itself.
+/// Answers `POST /v1/follow` with `{"streams": {"a": "now"}}` or `{"list": [{"stream": "a", "offset": "now"}]}`. The
+/// client keeps the offsets itself.
 pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> {
     #[derive(Deserialize)]
-    #[serde(deny_unknown_fields)]
+    #[serde(deny_unknown_fields, rename_all = "camelCase")]
     struct Listed {
+        #[serde(default)]
         streams: BTreeMap<String, String>,
         #[serde(default)]
+        list: Vec<Item>,
+        bytes_max: Option<usize>,
+        #[serde(default)]
         format: Wanted,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Item {
+        stream: String,
+        offset: String,
+        token: Option<String>,
     }
     let body = call.records_body().await?;
     if body.0.len() > BODY_BYTES_MAX {
@@ -132,10 +156,43 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         })
     };
     let (listed, _memory) = call.parse(body, true, parse).await?;
-    check_count(listed.streams.len(), BODY_STREAMS_MAX)?;
-    let followed = |(name, offset): (_, String)| Ok(Followed::new(name, parse_start(&offset)?));
-    let streams = listed.streams.into_iter().map(followed);
-    answer(call, streams.collect::<Outcome<_>>()?, listed.format, false).await
+    let (bytes_max, has_map) = (listed.bytes_max, !listed.streams.is_empty());
+    if has_map && (bytes_max.is_some() || !listed.list.is_empty()) {
+        let message =
+            "`streams` goes with neither `list` nor `bytesMax`; put all streams into `list`";
+        return Err(ServerError::invalid(message));
+    }
+    check_count(listed.streams.len() + listed.list.len(), BODY_STREAMS_MAX)?;
+    let of_map = listed.streams.into_iter().map(|(stream, offset)| Item {
+        stream,
+        offset,
+        token: None,
+    });
+    let followed = |item: Item| {
+        Ok(Followed {
+            token: item.token,
+            ..Followed::new(item.stream, parse_start(&item.offset)?)
+        })
+    };
+    let streams = of_map.chain(listed.list).map(followed);
+    let streams = streams.collect::<Outcome<Vec<_>>>()?;
+    check_distinct(&streams)?;
+    let form = if has_map {
+        Form::Map
+    } else {
+        Form::List { bytes_max }
+    };
+    answer(call, streams, listed.format, form).await
+}
+
+fn check_distinct(streams: &[Followed]) -> Outcome<()> {
+    let mut names = HashSet::new();
+    match streams.iter().find(|it| !names.insert(&it.name)) {
+        None => Ok(()),
+        Some(Followed { name, .. }) => Err(ServerError::invalid(format!(
+            "the request has the stream {name:?} twice; give it once"
+        ))),
+    }
 }
 
 fn check_count(count: usize, count_max: usize) -> Outcome<()> {
@@ -152,7 +209,7 @@ async fn answer(
     mut call: Call,
     mut streams: Vec<Followed>,
     wanted: Wanted,
-    has_ids: bool,
+    form: Form,
 ) -> Outcome<Response> {
     if streams.iter().any(|it| it.name.len() > NAME_BYTES_MAX) {
         let message = format!("a name has over {NAME_BYTES_MAX} bytes; give the names of streams");
@@ -163,13 +220,12 @@ async fn answer(
         let message = "the server follows too many streams; try again later, or raise `proglog serve --memory-max`";
         ServerError::protocol(503, "busy", message)
     })?;
-    let unfinished = (0..streams.len()).filter(|&index| streams[index].start.is_some());
-    let turns: FuturesUnordered<_> = unfinished.map(|index| turn(index, Wait::No)).collect();
-    if turns.is_empty() {
+    if streams.iter().all(|it| it.start.is_none()) {
         return Ok(no_more_events());
     }
-    crate::tenant::follow(turns.len())?;
     let (server, caller) = (&call.server, call.caller.as_deref());
+    let refusals = verify_all(server, &mut streams).await?;
+    let turns = first_turns(&mut streams, form)?;
     if server.is_joined {
         confirm_all(server, caller, &streams).await?;
     }
@@ -187,25 +243,83 @@ async fn answer(
             followed.start = Some(Start::At(bounds.lives.cursor(end)));
         }
     }
-    let state = Box::new(Turns {
+    let mut state = Box::new(Turns {
         stopping: call.server.stopping.clone(),
         server: Arc::clone(&call.server),
         caller: call.caller.take(),
         streams,
         wanted,
-        has_ids,
+        form,
         turns,
         keep_alive: Box::pin(sleep(KEEP_ALIVE)),
         unsent: VecDeque::new(),
         _places,
     });
+    for (index, error) in refusals {
+        state.fail(index, &error);
+    }
     let events = stream::unfold(state, async |mut state| {
         Some((Ok::<_, Infallible>(state.next().await?), state))
     });
     Ok(event_response().map(|_| Body::from_stream(events)))
 }
 
-/// Confirms the streams that the caller may read. A stream's first turn reports its damage.
+/// Verifies the streams' own tokens. Ends each stream whose token is refused, and returns its error.
+async fn verify_all(
+    server: &Server,
+    streams: &mut [Followed],
+) -> Outcome<Vec<(usize, ServerError)>> {
+    let Some(verifier) = &server.tokens else {
+        return Ok(Vec::new());
+    };
+    let tokens = streams.iter_mut().enumerate();
+    let tokens = tokens.filter_map(|(index, it)| Some((index, it.token.take()?)));
+    let verify = async |(index, token): (usize, String)| match verifier.known(token.as_bytes()) {
+        Some(caller) => (index, Ok(caller)),
+        None => (index, verifier.verify(token.as_bytes()).await),
+    };
+    let mut refusals = Vec::new();
+    for (index, verified) in join_all(Vec::from_iter(tokens).into_iter().map(verify)).await {
+        match verified {
+            Ok(caller) => streams[index].caller = Some(caller),
+            Err(error) if is_passing(&error) => return Err(error),
+            Err(error) => {
+                streams[index].start = None;
+                refusals.push((index, error));
+            }
+        }
+    }
+    Ok(refusals)
+}
+
+/// Counts the streams as live readers, and queues their first turns.
+fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered<Waiting>> {
+    let is_list = matches!(form, Form::List { .. });
+    if !is_list {
+        tenant::follow(streams.iter().filter(|it| it.start.is_some()).count())?;
+    }
+    let unfinished = streams.iter_mut().enumerate();
+    let turns = unfinished
+        .filter(|it| it.1.start.is_some())
+        .map(|(index, followed)| {
+            followed.is_counted = !is_list || tenant::follow(1).is_ok();
+            // The request that this one replaces may count for another moment, so report a limit only if it lasts.
+            let wait = if followed.is_counted {
+                Wait::No
+            } else {
+                Wait::Retry
+            };
+            turn(index, wait, None)
+        });
+    Ok(turns.collect())
+}
+
+/// Returns whether a stream is tried again after this error.
+fn is_passing(error: &ServerError) -> bool {
+    matches!(error.status_and_kind().0, 429 | 503)
+}
+
+/// Confirms the streams that their callers may read. A stream's first turn reports its damage.
 async fn confirm_all(
     server: &Arc<Server>,
     caller: Option<&Caller>,
@@ -217,10 +331,11 @@ async fn confirm_all(
         ..Need::end()
     };
     let mut waiting = Vec::new();
-    for Followed { name, .. } in streams
+    for followed in streams
         .iter()
         .filter(|it| it.start.is_some() && !it.name.is_empty())
     {
+        let (name, caller) = (&followed.name, followed.caller.as_deref().or(caller));
         if caller.is_none_or(|it| it.require(Right::Read, LogName::Stream(name)).is_ok()) {
             waiting.push(joined::confirm(server, name, need));
         }
@@ -244,6 +359,11 @@ struct Followed {
     source: Option<(Arc<ServedLog>, Payload, InUse)>,
     /// Whether the last event was an error after which the stream is tried again.
     is_retrying: bool,
+    /// The stream's own token, until it is verified as `caller`.
+    token: Option<String>,
+    caller: Option<Arc<Caller>>,
+    /// Whether the stream counts as a live reader of the request's tenant.
+    is_counted: bool,
 }
 
 impl Followed {
@@ -253,6 +373,9 @@ impl Followed {
             start: Some(start),
             source: None,
             is_retrying: false,
+            token: None,
+            caller: None,
+            is_counted: false,
         }
     }
 
@@ -267,8 +390,12 @@ impl Followed {
             Some(source) => Ok(source),
             none => {
                 // Check the right first, so that a refusal does not show whether the stream exists.
-                if let Some(caller) = caller {
+                if let Some(caller) = self.caller.as_deref().or(caller) {
                     caller.require(Right::Read, LogName::Stream(&self.name))?;
+                }
+                if !self.is_counted {
+                    tenant::follow(1)?;
+                    self.is_counted = true;
                 }
                 let stream = server.streams()?.get(&self.name)?;
                 let payload = match wanted {
@@ -334,7 +461,8 @@ struct Turn {
 
 type Waiting = Pin<Box<dyn Future<Output = Turn> + Send>>;
 
-fn turn(index: usize, wait: Wait) -> Waiting {
+/// The wait also ends with the stream's own token.
+fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
     Box::pin(async move {
         let (is_live, mut early) = (matches!(wait, Wait::After(..)), None);
         match wait {
@@ -344,10 +472,17 @@ fn turn(index: usize, wait: Wait) -> Waiting {
                 let (_waiting, is_early) = (log.begin_waiting(), true);
                 let notice = Notice { payload, is_early };
                 let read = notice.read_from(Start::At(seen.next));
-                match payload {
-                    Payload::Nothing => log.changed(&seen.bounds).await,
-                    _ => early = log.read_after(&seen, &read, &stopping, notice).await,
-                }
+                let change = async {
+                    Ok(match payload {
+                        Payload::Nothing => {
+                            log.changed(&seen.bounds).await;
+                            None
+                        }
+                        _ => log.read_after(&seen, &read, &stopping, notice).await,
+                    })
+                };
+                // Ignore the token's error: the turn reports it.
+                early = while_valid(caller.as_deref(), change).await.ok().flatten();
             }
         }
         Turn {
@@ -365,7 +500,7 @@ struct Turns {
     caller: Option<Arc<Caller>>,
     streams: Vec<Followed>,
     wanted: Wanted,
-    has_ids: bool,
+    form: Form,
     /// One for each stream that has not ended, except during its turn.
     turns: FuturesUnordered<Waiting>,
     keep_alive: Pin<Box<Sleep>>,
@@ -403,12 +538,13 @@ impl Turns {
             return Ok(());
         };
         let index = next.index;
-        let wait = match self.read(next).await {
+        let caller = self.streams[index].caller.clone();
+        let wait = match while_valid(caller.as_deref(), self.read(next)).await {
             Ok((chunk, notice)) => self.advance(index, chunk, notice),
             Err(error) => self.fail(index, &error),
         };
         match wait {
-            Some(wait) => self.turns.push(turn(index, wait)),
+            Some(wait) => self.turns.push(turn(index, wait, caller)),
             None => self.streams[index].source = None,
         }
         Ok(())
@@ -440,6 +576,11 @@ impl Turns {
     /// Queues a chunk's event. Returns what the stream waits for next, or `None` at its end.
     fn advance(&mut self, index: usize, chunk: Chunk, notice: Bytes) -> Option<Wait> {
         let followed = &mut self.streams[index];
+        if matches!(self.form, Form::List { bytes_max: Some(max) } if notice.len() > max) {
+            followed.start = None;
+            self.add_event(index, Bytes::from_static(br#""isLarge":true"#));
+            return None;
+        }
         let (log, payload, _) = followed.source.as_ref()?;
         followed.is_retrying = false;
         followed.start = (!payload.is_last(&chunk)).then_some(Start::At(chunk.next));
@@ -460,11 +601,10 @@ impl Turns {
     /// Queues an error's event. Returns what the stream waits for next, or `None` if the error ends it.
     fn fail(&mut self, index: usize, error: &ServerError) -> Option<Wait> {
         let (followed, (status, _)) = (&mut self.streams[index], error.status_and_kind());
-        let is_passing = matches!(status, 429 | 503);
-        if is_passing && followed.is_retrying {
+        let is_passing = is_passing(error);
+        if mem::replace(&mut followed.is_retrying, is_passing) && is_passing {
             return Some(Wait::Retry);
         }
-        followed.is_retrying = is_passing;
         followed.start.take_if(|_| !is_passing);
         let json = error.to_json();
         let json = String::from_utf8_lossy(&json);
@@ -473,6 +613,13 @@ impl Turns {
         if let ServerError::Damaged { next, .. } = error {
             let next = super::cursor_text(*next);
             _ = write!(members, r#","resumeOffset":"{next}""#);
+        }
+        if matches!(error, ServerError::NoSuchStream | ServerError::Deleted)
+            && let Some(absence) =
+                (self.server.streams.as_ref()).and_then(|it| it.absence(&followed.name))
+            && let Ok(absence) = serde_json::to_string(&absence)
+        {
+            _ = write!(members, ",{}", absence.trim_matches(['{', '}']));
         }
         self.add_event(index, members.into());
         is_passing.then_some(Wait::Retry)
@@ -483,7 +630,7 @@ impl Turns {
         let name = Value::from(&*self.streams[index].name);
         let head = format!("event: stream\ndata:{{\"stream\":{name},");
         let mut tail = String::from("}\n");
-        if self.has_ids {
+        if self.form == Form::Query {
             tail.push_str("id: ");
             write_id(&self.streams, &mut tail);
             tail.push('\n');

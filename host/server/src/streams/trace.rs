@@ -1,0 +1,158 @@
+//! Remembers the latest removals of streams, so that a client can tell a removed stream from one that the server has
+//! lost, because its directory was emptied or restored from a backup.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Stream, Streams};
+use crate::{access::sha256, lock};
+
+/// How many removals are remembered by name.
+const REMOVALS_MAX: usize = 1000;
+
+/// Accounts for every stream that was ever removed from a server: by its name, or else by an upper limit of its lives.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Trace {
+    /// No removed stream that is not in `removals` had a later life.
+    forgotten_life: u64,
+    /// The hash of the name, the last life and the cause of each, oldest first.
+    removals: VecDeque<(u64, u64, Cause)>,
+    #[serde(skip)]
+    pub(super) is_unstored: bool,
+}
+
+/// Why a stream was removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Cause {
+    Deleted,
+    Expired,
+}
+
+/// What a server knows of a name that has no stream.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Absence {
+    /// A stream of this name that had a later life was not removed, but lost.
+    removed_life: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removal: Option<Cause>,
+}
+
+impl Streams {
+    /// Returns what is known of a name that has no stream. A joined server does not know the others' removals.
+    pub(crate) fn absence(&self, name: &str) -> Option<Absence> {
+        let leaving = self.named().get(name).cloned();
+        match leaving {
+            _ if self.is_joined() => None,
+            Some(stream) => Some(Absence {
+                removed_life: stream.id_and_life().1,
+                removal: Some(Cause::of(&stream)),
+            }),
+            None => Some(lock(&self.settings.clock.trace).absence(name)),
+        }
+    }
+
+    /// Notes a removal before its stream leaves its name.
+    pub(super) fn trace_removal(&self, stream: &Stream) {
+        let (life, cause) = (stream.id_and_life().1, Cause::of(stream));
+        lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
+    }
+
+    /// Notes the deletion of a stream whose lives are unknown.
+    pub(super) fn trace_damaged(&self, name: &str) {
+        let life = self.settings.clock.next_life(0);
+        lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
+    }
+
+    /// Stores the latest removals. Until then, only the files of their streams account for them after a crash.
+    pub(super) fn store_trace(&self) {
+        if lock(&self.settings.clock.trace).is_unstored {
+            let _alone = lock(&self.spare);
+            // Ignore errors: the next call tries again.
+            let _ = self.settings.clock.store(self.home());
+        }
+    }
+}
+
+impl Cause {
+    fn of(stream: &Stream) -> Self {
+        match stream.is_expired() && !stream.is_deleted() {
+            true => Self::Expired,
+            false => Self::Deleted,
+        }
+    }
+}
+
+impl Trace {
+    /// Returns a trace that knows nothing of the streams up to this life.
+    pub(super) fn after(forgotten_life: u64) -> Self {
+        Self {
+            forgotten_life,
+            ..Self::default()
+        }
+    }
+
+    fn add(&mut self, name: &str, life: u64, cause: Cause) {
+        let name = hash(name);
+        self.removals.retain(|it| it.0 != name);
+        self.removals.push_back((name, life, cause));
+        self.is_unstored = true;
+        if self.removals.len() > REMOVALS_MAX
+            && let Some((_, life, _)) = self.removals.pop_front()
+        {
+            self.forgotten_life = self.forgotten_life.max(life);
+        }
+    }
+
+    /// Accounts for a removed stream of which only the last life is known.
+    pub(super) fn add_unnamed(&mut self, life: u64) {
+        if life > self.forgotten_life && !self.removals.iter().any(|it| it.1 == life) {
+            self.forgotten_life = life;
+            self.is_unstored = true;
+        }
+    }
+
+    fn absence(&self, name: &str) -> Absence {
+        let name = hash(name);
+        let found = self.removals.iter().find(|it| it.0 == name);
+        Absence {
+            removed_life: self.forgotten_life.max(found.map_or(0, |it| it.1)),
+            removal: found.map(|it| it.2),
+        }
+    }
+}
+
+/// A name may be private, and must not outlast its stream.
+fn hash(name: &str) -> u64 {
+    let hex = sha256(name.as_bytes());
+    (hex.get(..16)
+        .and_then(|it| u64::from_str_radix(it, 16).ok()))
+    .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removal_that_is_forgotten_still_bounds_the_lives() {
+        let mut trace = Trace::default();
+        trace.add("a", 70, Cause::Deleted);
+        trace.add_unnamed(70);
+        let told = |trace: &Trace, name| serde_json::to_string(&trace.absence(name)).unwrap();
+        assert_eq!(
+            told(&trace, "a"),
+            r#"{"removedLife":70,"removal":"deleted"}"#
+        );
+        assert_eq!(told(&trace, "b"), r#"{"removedLife":0}"#);
+        (0..REMOVALS_MAX).for_each(|it| trace.add(&it.to_string(), 5, Cause::Expired));
+        assert_eq!(told(&trace, "a"), r#"{"removedLife":70}"#);
+        trace.add_unnamed(80);
+        assert_eq!(
+            told(&trace, "7"),
+            r#"{"removedLife":80,"removal":"expired"}"#
+        );
+    }
+}
