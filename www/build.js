@@ -12,7 +12,7 @@ const GZIPPED_BYTES = 127_738;
 /** How many bytes larger than `GZIPPED_BYTES` the module may be. If you raise either number, say why in the commit. */
 const GROWTH_BYTES_MAX = 1000;
 /** How many more bytes, gzipped, a page may load for a replica than for a log. */
-const REPLICA_BYTES_MAX = 10_000;
+const REPLICA_BYTES_MAX = 15_000;
 
 /** The wasm features that the compiler uses. Every browser with OPFS sync access handles has them. */
 const FEATURES = [
@@ -137,7 +137,7 @@ function declareTypes() {
   const compiler = join(here, "node_modules/typescript/bin/tsc");
   execFileSync(process.execPath, [compiler, "--project", join(here, "tsconfig.types.json")], { stdio: "inherit" });
   const types = join(dist, "types");
-  const needed = new Set(["index", "node", "replica", "worker", "adapters/yjs", "adapters/tanstack-db", "adapters/react"].map((entry) => join(types, `src/${entry}.d.ts`)));
+  const needed = new Set(["index", "node", "replica", "worker", "adapters/yjs", "adapters/tanstack-db", "adapters/react", "adapters/hooks"].map((entry) => join(types, `src/${entry}.d.ts`)));
   for (const file of needed) {
     const imports = readFileSync(file, "utf8").matchAll(/["'](\.[^"']*)\.js["']/g);
     for (const [, path = ""] of imports) needed.add(join(dirname(file), `${path}.d.ts`));

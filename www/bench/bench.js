@@ -84,8 +84,8 @@ try {
     const sizes = Object.entries(first.gzippedBytes).map(([subject, bytes]) => `${subject} ${whole(bytes / 1000)}`);
     console.log(`\nKB loaded for it, minified and gzipped: ${sizes.join(", ")}`);
   }
-  if (replica && synced) printReplica(synced.rows, await replica.addedBytes());
-  if (values.json) writeFileSync(values.json, JSON.stringify({ machine, rows, first, replica: synced?.rows }, null, 1) + "\n");
+  if (replica && synced) printReplica(synced, await replica.addedBytes());
+  if (values.json) writeFileSync(values.json, JSON.stringify({ machine, rows, first, replica: synced?.rows, quota: synced?.quota }, null, 1) + "\n");
   if (values.plot) writeFileSync(values.plot, plot(first ? [...rows, first.row] : rows));
 } finally {
   rmSync(profile, { recursive: true, force: true, maxRetries: 20, retryDelay: 100 });
@@ -104,14 +104,18 @@ function printGoals(rows) {
   console.log(["\n| workload | goal | a second | ratio, median (min–max) | met |", "|-|-|-:|-|-|", ...lines].join("\n"));
 }
 
-/** @param {import("./replica.js").Row[]} rows @param {Record<string, number>} addedBytes */
-function printReplica(rows, addedBytes) {
+/**
+ * @param {Awaited<ReturnType<typeof import("./replica.js").measureReplica>>} measured
+ * @param {Record<string, number>} addedBytes
+ */
+function printReplica({ rows, quota }, addedBytes) {
   console.log("\n| milliseconds | proglog | peer | | ratio, median (min–max) | goal | met |\n|-|-:|-:|-|-|-|-|");
   for (const { title, peer, ratioMax, ours, theirs } of rows) {
     const ratios = ours.map((ms, round) => ms / (theirs[round] ?? NaN));
     const goal = ratioMax ? `≤ ${ratioMax} | ${median(ratios) <= ratioMax ? "yes" : "**no**"}` : "|";
     console.log(`| ${title} | ${whole(median(ours))} | ${whole(median(theirs))} | ${peer} | ${ratio(ratios)} | ${goal} |`);
   }
+  console.log(`\nMB of quota for ${quota.title} (the goal is at most 100): ${whole(quota.bytes / 1e6)}`);
   const sizes = Object.entries(addedBytes).map(([entry, bytes]) => `proglog/${entry} ${whole(bytes / 1000)}`);
   console.log(`\nKB added, minified and gzipped (the replica's goal is at most 10): ${sizes.join(", ")}`);
 }

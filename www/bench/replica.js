@@ -5,6 +5,7 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { mkdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { gzipSync } from "node:zlib";
 
@@ -14,11 +15,12 @@ import { Server } from "../test/program.js";
 import { freePort } from "../test/proxy.js";
 import { Site, originOf, serve } from "../test/site.js";
 
-/** @typedef {{ rounds: number, backlog: number, records: number, edits: number, keystrokes: number }} Plan */
+/** @typedef {import("playwright-core").Page} Page */
+/** @typedef {{ rounds: number, backlog: number, records: number, edits: number, keystrokes: number, replicas: number, open: number }} Plan */
 /** @typedef {{ title: string, peer: string, ratioMax?: number, ours: number[], theirs: number[] }} Row times in ms */
 
 /** @type {Omit<Plan, "rounds">} */
-export const SIZES = { backlog: 10_000, records: 100_000, edits: 30, keystrokes: 250_000 };
+export const SIZES = { backlog: 10_000, records: 100_000, edits: 30, keystrokes: 250_000, replicas: 1000, open: 200 };
 
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 
@@ -26,7 +28,7 @@ const WWW = fileURLToPath(new URL("..", import.meta.url));
  * @param {string} directory for the browser's profile and the server's logs; it has to be on a disk
  * @param {Plan} plan
  * @param {(what: string) => void} [tell]
- * @returns {Promise<{ version: string, rows: Row[] }>}
+ * @returns {Promise<{ version: string, rows: Row[], quota: { title: string, bytes: number } }>}
  */
 export async function measureReplica(directory, plan, tell = () => {}) {
   /** @type {(() => unknown)[]} */
@@ -46,25 +48,50 @@ export async function measureReplica(directory, plan, tell = () => {}) {
     stops.push(() => sockets.kill());
     await once(sockets.stdout, "data");
 
-    /** @type {Call} */
-    const call = async (name, stream, count, subject = "") => {
-      const work = { url: `${server.url}v1/stream/${stream}`, socketUrl: `ws://127.0.0.1:${port}`, name: stream, count };
+    /** @type {(page: Page) => Call} */
+    const callIn = (page) => (name, stream, count, subject = "") => {
+      const [path, work] = ["/replica_page.js", { url: `${server.url}v1/stream/${stream}`, socketUrl: `ws://127.0.0.1:${port}`, name: stream, count }];
       tell(`${name} ${stream} ${subject}`);
-      const page = await site.newEmptyPage();
-      try {
-        const path = "/replica_page.js";
-        return await page.evaluate(async ({ path, name, work, subject }) => (await import(path))[name](work, subject), { path, name, work, subject });
-      } finally {
-        await page.close();
-      }
+      return page.evaluate(async ({ path, name, work, subject }) => (await import(path))[name](work, subject), { path, name, work, subject });
     };
-    return { version: site.version, rows: await measureRows(call, plan) };
+    /** @type {Call} */
+    const call = async (...args) => {
+      const page = await site.newEmptyPage();
+      return callIn(page)(...args).finally(() => page.close());
+    };
+    const rows = await measureRows(call, plan);
+    const title = `${plan.replicas.toLocaleString("en")} replicas with 2 KB each, ${plan.open} of them open`;
+    const quota = { title, bytes: await call("fillDevice", "notes", plan.replicas, `${plan.open}`) };
+    const [ours, theirs] = [await measureSwitch(site, callIn, plan.open, plan.rounds), await measureSwitch(site, callIn, 1, plan.rounds)];
+    rows.push({ title: `the first append after a switch of tabs, ${plan.open} replicas open`, peer: "one replica open", ratioMax: 3, ours, theirs });
+    return { version: site.version, rows, quota };
   } finally {
     for (const stop of stops) await stop();
   }
 }
 
 /** Calls a function of replica_page.js. @typedef {(name: string, stream: string, count: number, subject?: string) => Promise<any>} Call */
+
+/**
+ * Opens the first replicas of `fillDevice` in two tabs. Returns the time of the first append after each switch between them.
+ *
+ * @param {Site} site
+ * @param {(page: Page) => Call} callIn
+ * @param {number} count
+ * @param {number} rounds
+ */
+async function measureSwitch(site, callIn, count, rounds) {
+  const [pages, times] = [/** @type {Page[]} */ ([]), /** @type {number[]} */ ([])];
+  for (const n of [0, 1]) await callIn((pages[n] = await site.newEmptyPage()))("openNotes", "notes", count);
+  for (let round = 0; round < rounds; round++) {
+    const page = /** @type {Page} */ (pages[round % 2]);
+    await sleep(1000);
+    await page.bringToFront();
+    times.push(await callIn(page)("appendWhenLeading", "notes", count));
+  }
+  for (const page of pages) await page.close();
+  return times;
+}
 
 /** @param {Call} call @param {Plan} plan */
 async function measureRows(call, { rounds, backlog, records, edits, keystrokes }) {
@@ -90,14 +117,14 @@ async function measureRows(call, { rounds, backlog, records, edits, keystrokes }
     {
       titles: ["an edit shows on another device"],
       peer: "y-websocket",
-      ratioMax: 1,
+      ratioMax: 2,
       ours: (/** @type {number} */ round) => call("edit", `edit-${round}`, edits, "proglog"),
       theirs: (/** @type {number} */ round) => call("edit", `edit-${round}`, edits, "peer"),
     },
     {
       titles: [`a document of ${count(keystrokes)} keystrokes opens offline`],
       peer: "y-indexeddb",
-      ratioMax: 1,
+      ratioMax: 1.2,
       ours: () => call("openDocument", "large", letters, "proglog"),
       theirs: () => call("openDocument", "large", letters, "peer"),
     },

@@ -194,3 +194,46 @@ export async function openDocument({ url, name, count }, subject) {
   await provider.destroy();
   return ms;
 }
+
+/** The replicas that this page keeps open. @type {Replica[]} */
+const notes = [];
+
+/** @param {Work} work @param {number} n */
+function openNote({ url, name }, n) {
+  return Replica.open(`${url}/${n}`, { user: name, online: false });
+}
+
+/** Stores 2 KB in many replicas, and leaves some open. Returns the most bytes of quota that they took. @param {Work} work @param {string} open */
+export async function fillDevice(work, open) {
+  const usage = async () => Number((await navigator.storage.estimate()).usage);
+  const before = await usage();
+  let most = 0;
+  for (let n = 0; n < work.count; n++) {
+    const note = await openNote(work, n);
+    await note.append("x".repeat(2000));
+    if (n < Number(open)) notes.push(note);
+    else await note.close();
+    if (n % 50 === 0) most = Math.max(most, await usage());
+  }
+  for (const note of notes) await note.append("y");
+  return Math.max(most, await usage()) - before;
+}
+
+/** @param {Work} work */
+export async function openNotes(work) {
+  for (let n = 0; n < work.count; n++) notes.push(await openNote(work, n));
+  for (const note of notes) note.subscribe(() => {});
+  await Promise.all(notes.map((note) => note.refused()));
+}
+
+/** Returns the time of the slowest of some appends, one of which waits for this tab to take the files over. */
+export async function appendWhenLeading() {
+  let slowest = 0;
+  for (let n = 0; n < 10; n++) {
+    const began = performance.now();
+    await notes[0]?.append("a key press");
+    slowest = Math.max(slowest, performance.now() - began);
+    await new Promise((resolve) => setTimeout(resolve, 20));
+  }
+  return slowest;
+}

@@ -8,7 +8,7 @@ import { Leader } from "./leader.js";
 import { hold, newId, scope } from "./scope.js";
 import { wasm } from "./wasm.js";
 
-/** @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined }} OpenCall */
+/** @typedef {import("./tabs.js").Opening} OpenCall */
 
 /**
  * What a worker leads.
@@ -56,7 +56,7 @@ async function lead(call) {
   let hasYielded = false;
   // Load the module and find the directory now, so that the log opens faster later.
   load(wasmUrl).catch(() => {});
-  logDirectory(name).catch(() => {});
+  if (!call.isInMemory) logDirectory(name).catch(() => {});
   try {
     await navigator.locks.request(scope(name), async () => {
       leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible);

@@ -76,7 +76,7 @@ export class Remote {
    *
    * @param {string} route what follows `/v1/`
    * @param {{ method?: string, body?: any, headers?: Record<string, string> }} request
-   * @param {number} ms time limit for the answer to begin, and for each piece of it
+   * @param {number | undefined} ms time limit for the answer to begin, and for each piece of it
    * @param {AbortSignal} ended
    * @param {(piece: Uint8Array) => unknown} take gets the body of a successful answer
    */
@@ -106,7 +106,7 @@ export class Remote {
   /**
    * @param {URL} url
    * @param {RequestInit} request
-   * @param {number} ms time limit for the whole answer, or for each piece that `take` gets
+   * @param {number | undefined} ms time limit for the whole answer, or for each piece that `take` gets
    * @param {AbortSignal} ended
    * @param {(piece: Uint8Array) => unknown} [take]
    * @returns {Promise<Answer>}

@@ -3,8 +3,11 @@
 
 import { ProglogError } from "./error.js";
 import { openTab } from "./open_tab.js";
-import { ReplicaBase, nameOf, remove } from "./replica/base.js";
+import { ReplicaBase, remove } from "./replica/base.js";
+import { DeviceBase } from "./replica/device.js";
+import { nameOf } from "./replica/options.js";
 import { spawn } from "./replica/spawn.js";
+import { newId } from "./scope.js";
 
 export { ProglogError };
 
@@ -14,6 +17,9 @@ export { ProglogError };
 /** @template [T=any] @typedef {import("./replica/base.js").Change<T>} Change */
 /** @typedef {import("./replica/base.js").Status} Status */
 /** @typedef {import("./replica/base.js").Summary} Summary */
+/** @typedef {import("./replica/device.js").DeviceOptions} DeviceOptions */
+/** @typedef {import("./replica/device.js").DeviceStatus} DeviceStatus */
+/** @typedef {import("./replica/device.js").DeviceReplica} DeviceReplica */
 
 /**
  * A device's copy of a stream. All tabs share it, and one of them syncs it.
@@ -55,8 +61,34 @@ export class Replica extends ReplicaBase {
   }
 }
 
+/** All replicas of a user, open or closed. While it is open, the pending records of all of them are sent. */
+export class Device extends DeviceBase {
+  /**
+   * Opens the device. Resolves once all pending records are counted, which needs no network.
+   *
+   * @param {DeviceOptions} [options]
+   * @returns {Promise<Device>}
+   * @throws {ProglogError}
+   */
+  static open(options = {}) {
+    return new Promise((resolve) => new Device(options, homeOf, resolve));
+  }
+}
+
 /** @param {Options} options */
 async function homeOf(options) {
-  const name = `:replicas:${await nameOf(options.user ?? "")}`;
-  return { key: name, connect: async () => (await openTab({ name, options: {}, tar: undefined }, options, spawn))[0] };
+  const [user, isInMemory] = await Promise.all([nameOf(options.user ?? ""), Boolean(options.memory) && storesNothing()]);
+  const key = `:${isInMemory ? "memory" : "replicas"}:${user}`;
+  // Another tab could not take the records over, so each has its own.
+  const opening = { name: isInMemory ? key + newId() : key, options: {}, tar: undefined, isInMemory };
+  return { key, isInMemory, connect: async () => (await openTab(opening, options, spawn))[0] };
+}
+
+/** Returns whether the browser refuses to store files, as Firefox does in a private window. A full disk does not count. */
+async function storesNothing() {
+  try {
+    return !(await navigator.storage.getDirectory());
+  } catch (error) {
+    return /** @type {Error} */ (error).name !== "QuotaExceededError";
+  }
 }

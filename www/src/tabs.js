@@ -13,9 +13,9 @@ import { hold, newId, scope } from "./scope.js";
 /** @typedef {import("./base.js").Role} Role */
 
 /**
- * The arguments with which a tab opens a log.
+ * The arguments with which a tab opens a log. One that is in memory belongs to this tab alone, and ends with its worker.
  *
- * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined }} Opening
+ * @typedef {{ name: string, options: object, wasmUrl: string | undefined, tar: Blob | undefined, isInMemory?: boolean | undefined }} Opening
  */
 
 /**
@@ -252,9 +252,11 @@ export class Tab {
   async #appendKept() {
     if (typeof document === "undefined") return;
     for (const [key, appends] of keptAppends(this.name)) {
+      // The leader may get the same appends twice in a row, and must search for each copy from the beginning.
+      const sender = newId();
       try {
         /** @type {{ error?: import("./error.js").SentError }[]} */
-        const results = await this.call("append", [appends.map((append) => ({ ...append, sender: this.#keptId }))]);
+        const results = await this.call("append", [appends.map((append) => ({ ...append, sender }))]);
         // If there was no space, for example, the next page tries again.
         if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) forget(key);
       } catch {
@@ -281,7 +283,7 @@ export class Tab {
    * the files and the lock from the other tabs. (A worker that opened a log gets no such events.)
    */
   #watchLifecycle() {
-    if (typeof document === "undefined") return;
+    if (typeof document === "undefined" || this.#opening.isInMemory) return;
     const { signal } = this.#lifecycle;
     const isKept = (/** @type {Event} */ event) => /** @type {PageTransitionEvent} */ (event).persisted;
     const leave = () => this.#disconnect();
@@ -378,10 +380,13 @@ export class Tab {
     worker.addEventListener("error", ({ message }) => {
       if (worker === this.#worker) this.end(workerFailed(message));
     });
-    const { name, options, wasmUrl, tar } = this.#opening;
-    worker.postMessage({ call: "open", args: [{ name, options, wasmUrl, tar }] });
-    if (this.#wasOpen) worker.postMessage({ call: "watch", args: [name] });
+    worker.postMessage({ call: "open", args: [this.#opening] });
+    if (this.#wasOpen) this.#watchSiteData();
     this.#show();
+  }
+
+  #watchSiteData() {
+    if (!this.#opening.isInMemory) this.#worker?.postMessage({ call: "watch", args: [this.name] });
   }
 
   /**
@@ -505,7 +510,7 @@ export class Tab {
     // The import is done. Do not repeat it if the worker has to be started again.
     this.#opening.tar = undefined;
     // Only now do missing files mean that the site's data was deleted.
-    if (!this.#wasOpen) this.#worker?.postMessage({ call: "watch", args: [this.name] });
+    if (!this.#wasOpen) this.#watchSiteData();
     this.#wasOpen = true;
     const unanswered = [...this.#waiting];
     this.listener?.rejoin();

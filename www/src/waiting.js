@@ -8,7 +8,7 @@
  * Does not wait for the task after that, but fails with the signal's reason.
  *
  * @template T
- * @param {{ signals: (AbortSignal | undefined)[], ms?: number, keepsAlive?: boolean }} limits with `keepsAlive: false`,
+ * @param {{ signals: (AbortSignal | undefined)[], ms?: number | undefined, keepsAlive?: boolean }} limits with `keepsAlive: false`,
  *   the timer does not keep Node.js running
  * @param {(signal: AbortSignal, renew: () => void) => Promise<T>} task `renew` makes the time begin again
  * @returns {Promise<T>}
@@ -58,12 +58,56 @@ export async function isLate(wait) {
  * @param {Generator<Step, void, any>} steps
  * @param {(step: Step) => Promise<unknown>} perform
  * @param {AbortSignal} ended
+ * @param {<T>(resume: () => T) => T | Promise<T>} [prepare] decides when the machine is resumed. If it fails instead, the machine
+ *   gets that error
  */
-export async function drive(steps, perform, ended) {
-  for (let step = steps.next(); !step.done && !ended.aborted; ) {
-    const [outcome] = await Promise.allSettled([perform(step.value)]);
+export async function drive(steps, perform, ended, prepare = (resume) => resume()) {
+  /** Resumes the machine, and begins its next step in the same moment. @param {PromiseSettledResult<unknown>} outcome */
+  const resume = (outcome) => {
+    const step = ended.aborted ? undefined : outcome.status === "fulfilled" ? steps.next(outcome.value) : steps.throw(outcome.reason);
+    return step && !step.done && !ended.aborted ? { performed: Promise.allSettled([perform(step.value)]) } : undefined;
+  };
+  for (let running = resume({ status: "fulfilled", value: undefined }); running; ) {
+    const [outcome] = await running.performed;
     if (ended.aborted) return;
-    step = outcome.status === "fulfilled" ? steps.next(outcome.value) : steps.throw(outcome.reason);
+    let isResumed = false;
+    try {
+      running = await prepare(() => ((isResumed = true), resume(outcome)));
+    } catch (reason) {
+      if (isResumed) throw reason;
+      running = resume({ status: "rejected", reason });
+    }
+  }
+}
+
+/** Limits how many tasks run at a time. */
+export class Slots {
+  #free;
+  /** @type {Set<() => void>} */
+  #waiting = new Set();
+
+  /** @param {number} count */
+  constructor(count) {
+    this.#free = count;
+  }
+
+  /**
+   * Runs a task when it is its turn, unless the signal is aborted by then.
+   *
+   * @template T
+   * @param {AbortSignal} signal
+   * @param {() => Promise<T>} task
+   */
+  async run(signal, task) {
+    if (this.#free-- <= 0) await new Promise((/** @type {(value: void) => void} */ begin) => this.#waiting.add(begin));
+    try {
+      signal.throwIfAborted();
+      return await task();
+    } finally {
+      const [next] = this.#waiting;
+      this.#free++;
+      if (next && this.#waiting.delete(next)) next();
+    }
   }
 }
 

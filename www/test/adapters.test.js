@@ -81,6 +81,19 @@ test("Yjs: earlier content is stored, and a record that is no update is skipped"
   assert.match(`${bob.errors[0]}`, /no Yjs update/);
 });
 
+test("Yjs: a provider that is destroyed before it has loaded appends nothing twice, and a deleted document can stay deleted", async () => {
+  const ann = await openDoc("strict", "ann");
+  ann.text.insert(0, "once");
+  await ann.provider.destroy();
+  await new ProglogProvider(`${server.url}v1/stream/strict`, ann.doc, { token: admin, directory: join(scratch.path, "ann") }).destroy();
+  assert.equal((await removals("strict")).nextOffset, 1);
+  await request("DELETE", "stream/strict");
+  for (const device of ["ann", "bob"]) {
+    const { replica } = await openDoc("strict", device, { revive: false });
+    await becomes(() => /it was deleted/.test(`${replica.status.error}`), true);
+  }
+});
+
 test("Yjs: merged updates keep their content and stay small", () => {
   const [doc, copy] = [new Y.Doc(), new Y.Doc()];
   /** @type {Uint8Array[]} */
@@ -299,7 +312,8 @@ test("TanStack DB: a live query through offline changes on two devices and a rel
   assert.deepEqual([atob(lines.key), JSON.parse(atob(lines.value))], ["5", todo(5, "rice")]);
 });
 
-test("TanStack DB: refused and redacted records roll back, and foreign ones are left out", async () => {
+test("TanStack DB: refused and redacted records roll back, and foreign ones are left out and reported", async (t) => {
+  const logged = t.mock.method(console, "error", () => {});
   const ann = await openTodos("back", "ann");
   await ann.todos.insert([todo(1, "milk"), todo(2, "eggs")]).isPersisted.promise;
   await ann.replica.settled();
@@ -314,8 +328,22 @@ test("TanStack DB: refused and redacted records roll back, and foreign ones are 
   await ann.replica.appendBatch([{ value: null, key: "7" }, { value: todo(9, "under another key"), key: "8" }, { value: todo(6, "no key") }]);
   await request("DELETE", "records/back?offset=1");
   await becomes(ann.open, ["milk", "salt"]);
+  await ann.replica.settled();
+  const reasons = logged.mock.calls.map(({ arguments: [error] }) => /no key|has failed|no row/.exec(error.message)?.[0]);
+  assert.deepEqual(reasons.sort(), ["has failed", "no key", "no row"]);
   await assert.rejects(ann.todos.insert(todo(/** @type {any} */ ("1"), "twin")).isPersisted.promise, /differ as texts/);
   assert.deepEqual(ann.open(), ["milk", "salt"]);
+});
+
+test("TanStack DB: a row says whether it is pending, and its record does not", async () => {
+  const ann = await openTodos("marked", "ann", false);
+  const isPending = () => ann.todos.get(1)?.$hasPendingWrites;
+  await ann.todos.insert(todo(1, "milk")).isPersisted.promise;
+  await ann.todos.update(1, (draft) => void (draft.text = "tea")).isPersisted.promise;
+  assert.equal(isPending(), true);
+  ann.replica.connect();
+  await becomes(isPending, false);
+  assert.deepEqual(await (await request("GET", "stream/marked?offset=-1")).json(), [todo(1, "milk"), todo(1, "tea")]);
 });
 
 test("the README's examples run, and the published types accept what is right and nothing else", async () => {
@@ -325,7 +353,7 @@ test("the README's examples run, and the published types accept what is right an
   for (const peer of ["yjs", "@tanstack", "react", "@types"]) symlinkSync(join(WWW, "node_modules", peer), join(app, "node_modules", peer));
   const section = readFileSync(join(WWW, "README.md"), "utf8").match(/^## Adapters.*?^## /ms)?.[0] ?? "";
   const blocks = [...section.matchAll(/^```js\n(.*?)^```/gms)].map(([, block = ""]) => block);
-  const uses = ["await provider.settled()", "await todos.insert({ id: 1 }).isPersisted.promise", "await replica"];
+  const uses = ["await provider.settled()", "await todos.insert({ id: 1 }).isPersisted.promise", "Title.name", "await replica"];
   assert.equal(blocks.length, uses.length);
   for (const [n, block] of blocks.entries()) {
     const code = block.replace("https://logs.example/v1/stream/", `${server.url}v1/stream/shown/`).replace('"…"', `"${admin}", directory: "${n}"`);

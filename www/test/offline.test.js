@@ -229,6 +229,39 @@ test("React renders a store, and a Yjs document and its presence reach another t
   for (const page of [ann, tab, bob]) await shows(page, "#errors", "");
 });
 
+test("the notes app: a note that is written and closed offline is counted, and reaches another profile after a reload", async () => {
+  const own = await Server.start(join(scratch.path, "notes"), ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)]);
+  await build({ entryPoints: [join(WWW, "examples/notes/main.tsx")], outfile: join(files, "notes.js"), bundle: true, format: "esm", jsx: "automatic", tsconfigRaw: {} });
+  writeFileSync(join(files, "notes.html"), readFileSync(join(WWW, "examples/notes/index.html"), "utf8").replace("main.tsx", "notes.js"));
+  const visit = (/** @type {Page} */ page) => page.goto(`${originOf(web)}/notes.html?server=${own.url}`);
+  const click = async (/** @type {Page} */ page, /** @type {string} */ selector) => (await page.waitForSelector(selector), page.click(selector));
+  const type = async (/** @type {Page} */ page, /** @type {string} */ selector, /** @type {string} */ text) => {
+    await click(page, selector);
+    await page.keyboard.press("Home");
+    await page.keyboard.type(text);
+  };
+  const [ann, bob] = [await site.newProfile(), await site.newProfile()];
+  await own.stop();
+  await visit(ann);
+  await click(ann, "main > button");
+  await type(ann, "input", "My first ");
+  await type(ann, "textarea", "written offline");
+  await click(ann, "main > button");
+  await shows(ann, "ul", "My first New noteNew note");
+  await ann.waitForFunction(() => parseInt(`${document.querySelector("[role=status]")?.textContent}`) > 11);
+  await ann.goto("about:blank");
+  const again = await Server.start(join(scratch.path, "notes"), ["--engine", "native", "--disk-reserve", "1M", "--allow-origin", originOf(web)], new URL(own.url).host);
+  try {
+    for (const page of [ann, bob]) await visit(page);
+    await shows(ann, "[role=status]", "All sent");
+    await shows(bob, "ul", "My first New noteNew note");
+    await click(bob, "li button");
+    await shows(bob, "textarea", "written offline");
+  } finally {
+    await Promise.all([ann.close(), bob.close(), again.kill()]);
+  }
+});
+
 /** @param {string} name @param {string} rights */
 function newToken(name, rights) {
   return execFileSync(PROGRAM, ["token", tokens, name, ...rights.split(" ")], { encoding: "utf8" }).trim();

@@ -2,84 +2,20 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { cpSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
-import { after, afterEach, before, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
+import { test } from "node:test";
 
 import { decodeFrames, encodeBatch } from "../frame.js";
 import { openStorage } from "../src/node/hub.js";
 import { Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
 import { encode, recordsIn } from "../src/replica/records.js";
-import { PROGRAM, Scratch, Server } from "./program.js";
+import { PROGRAM } from "./program.js";
+import { admin, ask, backUp, createAgain, damage, disconnect, filesWith, hasRecords, intercept, messages, open, restore } from "./replicas.js";
+import { scratch, server, start, sync, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("../src/replica.js").Options} Options */
-
-const scratch = new Scratch();
-const tokens = join(scratch.path, "tokens");
-const admin = execFileSync(PROGRAM, ["token", tokens, "admin", "--admin", "*"], { encoding: "utf8" }).trim();
-/** @type {Server} */
-let server;
-/** @type {Replica[]} */
-const opened = [];
-
-const start = async (listen = "127.0.0.1:0") => {
-  const args = ["--engine", "native", "--tokens", tokens, "--record-bytes-max", "100K", "--stream-bytes-max", "8M", "--disk-reserve", "1M"];
-  server = await Server.start(join(scratch.path, "server"), args, listen, "ignore");
-};
-
-before(() => start());
-afterEach(() => Promise.all(opened.splice(0).map((replica) => replica.close())));
-after(async () => {
-  await server?.kill();
-  await scratch.remove();
-});
-
-/**
- * @param {string} method
- * @param {string} path
- * @param {unknown} [json]
- * @param {object} [more] headers
- */
-async function ask(method, path, json, more) {
-  const headers = { authorization: `Bearer ${admin}`, "content-type": "application/json", ...more };
-  const answer = await fetch(`${server.url}v1/${path}`, { method, headers, body: json === undefined ? null : JSON.stringify(json) });
-  const text = await answer.text();
-  assert.ok(answer.ok, `${method} ${path}: ${text}`);
-  return text && JSON.parse(text);
-}
-
-const messages = (/** @type {string} */ stream) => ask("GET", `stream/${stream}?offset=-1`);
-const tokenFor = async (/** @type {object} */ rights) => (await ask("POST", "tokens", rights)).token;
-
-/**
- * Opens a replica, and keeps `shown` equal to its values. A pending one has a question mark.
- *
- * @param {string} stream
- * @param {string} device
- * @param {Options} [options]
- */
-async function open(stream, device, options) {
-  const replica = await Replica.open(`${server.url}v1/stream/${stream}`, { directory: join(scratch.path, device), token: admin, create: true, ...options });
-  opened.push(replica);
-  const seen = Object.assign(replica, { shown: /** @type {any[]} */ (["nothing yet"]) });
-  const add = (/** @type {any[]} */ all, /** @type {import("../src/replica.js").Entry} */ { value, isPending }) => (all.push(isPending ? `${value}?` : value), all);
-  replica.watch(add, [], (all) => (seen.shown = all), { copy: (all) => [...all], fromSummary: (bytes) => [`${Buffer.from(bytes)}`] });
-  await until(() => seen.shown[0] !== "nothing yet");
-  return seen;
-}
-
-/** @param {() => unknown} holds */
-async function until(holds) {
-  for (const end = Date.now() + 120_000; !(await holds()); await sleep(5)) assert.ok(Date.now() < end, `${holds}`);
-}
-
-/** Disconnects a replica, and waits until its hub has heard of it. @param {Replica} replica */
-async function disconnect(replica) {
-  replica.disconnect();
-  await until(() => replica.status.state === "offline");
-}
 
 /**
  * Makes a stream again from an export, which drops the sources of its records.
@@ -96,36 +32,12 @@ async function restoreAsFork(stream) {
   run("create", url, "--fork", `${stream}-backup`);
 }
 
-/** Stops the server, copies one of its directories over another, and starts it. @param {string} from @param {string} to */
-async function copyServer(from, to) {
-  await server.stop();
-  rmSync(join(scratch.path, to), { recursive: true, force: true });
-  cpSync(join(scratch.path, from), join(scratch.path, to), { recursive: true });
-  await start(new URL(server.url).host);
-}
-
-const backUp = (name = "backup") => copyServer("server", name);
-const restore = (name = "backup") => copyServer(name, "server");
-
-/** Replaces a stream by one with these messages. @param {string} stream @param {string[]} [values] */
-async function createAgain(stream, values) {
-  await ask("DELETE", `stream/${stream}`);
-  await ask("PUT", `stream/${stream}`, values);
-}
-
 /** Has a new device store a summary of all values, joined by "+". @param {string} stream */
 async function summarize(stream) {
   const device = await open(stream, crypto.randomUUID());
   await device.settled();
   assert.ok(await device.summarize(() => device.shown.join("+")));
   await device.close();
-}
-
-/** Connects a replica until it has settled. @param {Replica} replica */
-async function sync(replica) {
-  replica.connect();
-  await replica.settled();
-  await disconnect(replica);
 }
 
 /**
@@ -150,11 +62,6 @@ async function pushUnanswered(t, replica) {
   assert.equal((await push?.())?.status, 200);
 }
 
-/** Returns whether a request pushes records. @param {string} url @param {RequestInit} init */
-function hasRecords(url, { body }) {
-  return url.includes("/producers/") && /** @type {Uint8Array} */ (body).length > 0;
-}
-
 /**
  * Connects a replica to a stream whose summary has its record "mine". That must be reported, and never be shown or sent.
  *
@@ -168,20 +75,6 @@ async function assertUncertain(replica, shown, reported = ["mine"]) {
   await sync(replica);
   const reports = (await replica.refused()).map(({ value, reason }) => /may have lost/.test(reason.message) && value);
   assert.deepEqual([replica.shown, reports, onTop], [shown, reported, []]);
-}
-
-/**
- * Lets a function answer in the server's place, or return undefined. Returns a function that ends this.
- *
- * @param {import("node:test").TestContext} t
- * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer
- */
-function intercept(t, answer) {
-  const real = fetch;
-  const { mock } = t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
-    return (await answer(`${url}`, init, () => real(url, init))) ?? real(url, init);
-  });
-  return () => mock.restore();
 }
 
 /**
@@ -199,19 +92,6 @@ function unnoticed(t, before) {
     return new Response((await real()).body?.pipeThrough(filter));
   });
   return (/** @type {() => Promise<unknown>} */ change) => (changes++, change());
-}
-
-/** Returns the files of a device that have a text. @param {string} device @param {string} text */
-function filesWith(device, text) {
-  const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
-  return files.map((entry) => join(entry.parentPath, entry.name)).filter((file) => readFileSync(file).includes(text));
-}
-
-/** Flips a bit of a text wherever a device's files have it. @param {string} device @param {string} text @param {RegExp} where */
-function damage(device, text, where) {
-  const files = filesWith(device, text).filter((file) => where.test(file));
-  assert.ok(files.length > 0);
-  for (const file of files) writeFileSync(file, readFileSync(file, "latin1").replace(text, text.toUpperCase()), "latin1");
 }
 
 test("it opens without a network, keeps pending records, and an entry keeps its id", async () => {
@@ -296,7 +176,7 @@ test("a large batch travels in parts, and is confirmed whole; a full stream sets
   assert.deepEqual([...counts], [0, 50]);
   await Promise.all([append(), append()]);
   await until(() => writer.status.error?.kind === "StorageFull");
-  assert.deepEqual([writer.status.state, await writer.refused()], ["live", []]);
+  assert.deepEqual([writer.status.state, writer.status.isStuck, await writer.refused()], ["catching-up", true, []]);
 });
 
 test("a missing right, an expired token and a missing stream are no refusals", async () => {
@@ -311,14 +191,14 @@ test("a missing right, an expired token and a missing stream are no refusals", a
   await change({ read: ["other"] }, /403/);
   await change({ read: ["rights"] }, /404/);
   await ask("PUT", "stream/rights");
-  await until(() => replica.status.state === "live" && /403/.test(`${replica.status.error}`));
+  await until(() => replica.status.isStuck && /403/.test(`${replica.status.error}`));
   await change({ read: ["rights"], append: ["rights"] }, /undefined/);
   await replica.settled();
   assert.deepEqual([replica.shown, await replica.refused()], [["waits"], []]);
   await assert.rejects(replica.summarize(() => "x"), { kind: "Refused" });
 });
 
-test("many replicas share one connection and one token, unless a stream needs its own", async (t) => {
+test("many replicas share one connection, and one token unless a stream needs its own", async (t) => {
   const fetched = t.mock.method(globalThis, "fetch");
   let asked = 0;
   const shared = await tokenFor({ read: ["many/*"], append: ["many/*"], create: ["many/*"] });
@@ -330,7 +210,7 @@ test("many replicas share one connection and one token, unless a stream needs it
   const apart = await open("apart", "many");
   await apart.append("own token");
   await apart.settled();
-  await until(() => follows() === 2);
+  await until(() => follows() === 1);
 });
 
 test("a reducer that throws and a record that is not of the type stop nothing", async (t) => {
@@ -487,7 +367,7 @@ test("a device with pending records that may only read now follows a summary and
   await until(() => `${owner.shown}` === "sent,later");
   await until(() => owner.summarize(() => "sent+later"));
   replica = await open("demoted", "demoted-b", { token: await tokenFor({ read: ["demoted"] }) });
-  await until(() => replica.status.state === "live" && /403/.test(`${replica.status.error}`));
+  await until(() => replica.status.isStuck && /403/.test(`${replica.status.error}`));
   assert.deepEqual([replica.shown, filesWith("demoted-b", "secret")], [["sent+later", "waits?"], []]);
 });
 

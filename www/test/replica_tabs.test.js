@@ -39,8 +39,8 @@ afterEach(() => site.closePages());
 function open(page, stream, options, host = server) {
   const script = async (/** @type {any} */ { url, stream, rebases, ...options }) => {
     const [path, all] = ["/src/replica.js", /** @type {any} */ (globalThis)];
-    const { Replica } = await import(path);
-    Object.assign(all, { Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [] });
+    const { Device, Replica } = await import(path);
+    Object.assign(all, { Device, Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [] });
     const worker = () => all.workers[all.workers.push(new Worker("/src/replica/worker.js", { type: "module" })) - 1];
     const rebase = (/** @type {any[]} */ pending) => pending.map((entry) => ({ ...entry, value: `${entry.value} rebased` }));
     const replica = (all.replicas[stream] = await Replica.open(url, { create: true, worker, ...options, ...(rebases && { rebase }) }));
@@ -122,6 +122,39 @@ test("when workers are killed and the leader's tab is closed, each record arrive
   const all = Array.from({ length: n }, (_, n) => n);
   assert.deepEqual([await messages("killed"), shown], [all, all]);
   assert.deepEqual(counts, [...counts].sort((a, b) => a - b));
+});
+
+test("what a tab appends while it is closed arrives once, and its closed replica is sent by the device of another tab", async () => {
+  const [stays, closes] = [await site.newEmptyPage(), await site.newEmptyPage()];
+  for (const page of [stays, closes]) await open(page, "closing", { user: "e" });
+  await open(closes, "alone", { user: "e" });
+  await run(stays, "void (globalThis.device = await Device.open({ user: 'e' }))");
+  // The tab's worker and its messages end at the worst moment, and the other tab hears twice of what it has kept.
+  await run(closes, `(
+    BroadcastChannel.prototype.postMessage = () => {},
+    dispatchEvent(new PageTransitionEvent("pagehide")),
+    void replicas.closing.append("draft"), void replicas.alone.append("alone"), void replicas.closing.append("left"))`);
+  await closes.close();
+  await becomes(() => messages("closing"), ["draft", "left"]);
+  await becomes(() => messages("alone").catch(() => []), ["alone"]);
+  await run(stays, "device.settled()");
+  assert.deepEqual(await run(stays, "shown.closing"), ["draft", "left"]);
+});
+
+test("a page's last replica sends its records after it is closed", async () => {
+  const page = await site.newEmptyPage();
+  await open(page, "last", { user: "f" });
+  await run(page, "(await replicas.last.append('saved'), replicas.last.close())");
+  await becomes(() => messages("last").catch(() => []), ["saved"]);
+});
+
+test("open replicas take little quota", IN_CHROMIUM, async () => {
+  const page = await site.newProfile();
+  await page.goto(site.origin);
+  for (let n = 0; n < 20; n++) await open(page, `quota${n}`, { user: "g", online: false }), await run(page, `replicas.quota${n}.append("x")`);
+  const { usage } = await run(page, "navigator.storage.estimate()");
+  assert.ok(usage < 80e6, `${usage}`);
+  await page.close();
 });
 
 test("a redacted record is in no file, and logging out removes the rest while another tab has it open", async () => {

@@ -8,19 +8,23 @@ import { after, test } from "node:test";
 import { fileURLToPath, pathToFileURL } from "node:url";
 
 import { Run } from "./search/run.js";
+import { makeTokens } from "./search/world.js";
 
 const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 /** In memory if possible, where a sync costs nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
+const tokens = makeTokens(join(scratch, "tokens"));
 
 /** Each with its file, the text that is replaced, the replacement, and the failure that must be found. */
 const BUGS = /** @type {const} */ ([
-  ["an append is repeated for a new leader", "copy.js", "appends.filter((append) => !this.has(append))", "appends", /twice/],
+  ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
+  ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
+  ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
   ["a push ignores what its device has seen", "syncing.js", "...this.#receipt(last), cursor }", "...this.#receipt(last) }", /twice|has not seen/],
   ["the outbox keeps confirmed records", "copy.js", "this.#outbox.remove(", "void (", /is redacted, and in/],
-  ["lost records are dropped", "copy.js", "if (!resent.has(one.id)) one.reason", "if (false) one.reason", /lost without a report/],
+  ["lost records are dropped", "loss.js", "if (!resent.has(one.id)) one.reason", "if (false) one.reason", /lost without a report/],
   ["pending records stay on top of a summary that has them", "copy.js", "if (passed) this.#pass(passed);", "", /shown twice/],
   ["a record stops pending when its push is answered", "syncing.js", "this.#last = this.#lastIn(answer);", "copy.settle((this.#last = this.#lastIn(answer))); yield REPORT;", /flickers/],
 ]);
@@ -54,7 +58,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
  * @returns {Promise<import("./search/world.js").Package>}
  */
 async function load(www) {
-  const files = ["replica/base.js", "replica/hub.js", "node/hub.js", "node/wasi.js"];
+  const files = ["replica/base.js", "replica/device.js", "replica/hub.js", "node/hub.js", "node/wasi.js"];
   return Object.assign({}, ...(await Promise.all(files.map((file) => import(`${pathToFileURL(join(www, "src", file))}`)))));
 }
 
@@ -64,7 +68,7 @@ async function load(www) {
  */
 async function search(modules, seed) {
   const directory = mkdtempSync(join(scratch, "run-"));
-  const run = new Run(modules, directory, seed);
+  const run = new Run(modules, directory, tokens, seed);
   try {
     await run.run();
   } catch (cause) {

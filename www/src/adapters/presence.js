@@ -18,6 +18,11 @@ const RETENTION = { retainBytes: 64 << 10, retainSeconds: 60 };
 const PAUSE_MS = 50;
 const POST_MS_MAX = 10_000;
 
+/** Returns whether a replica gets the records of others, even if its own are stuck. @param {Replica["status"]} status */
+export function follows({ state, isStuck }) {
+  return state === "live" || Boolean(isStuck);
+}
+
 export class Presence {
   #url;
   #awareness;
@@ -37,7 +42,7 @@ export class Presence {
   /**
    * @param {string} url
    * @param {Awareness} awareness
-   * @param {Pick<Options, "token" | "user" | "directory">} access
+   * @param {Pick<Options, "token" | "user" | "directory" | "memory">} access
    * @param {(error: unknown) => void} onError
    */
   constructor(url, awareness, access, onError) {
@@ -59,7 +64,7 @@ export class Presence {
     await (await this.#opened)?.close();
   }
 
-  /** @param {Pick<Options, "token" | "user" | "directory">} access */
+  /** @param {Pick<Options, "token" | "user" | "directory" | "memory">} access */
   async #open(access) {
     const replica = await Replica.open(this.#url, { ...access, type: TYPE, create: RETENTION });
     let last = -1n;
@@ -69,8 +74,8 @@ export class Presence {
       last = confirmed.at(-1)?.offset ?? last;
     });
     const onStatus = () => {
-      const { state, error } = replica.status;
-      this.#setLive(state === "live" && !this.#isClosed);
+      const { error } = replica.status;
+      this.#setLive(follows(replica.status) && !this.#isClosed);
       if (error?.kind === "Refused") this.#onError(new Error(`cannot share the awareness through ${this.#url}: ${error.message}`));
     };
     replica.onStatus(onStatus);

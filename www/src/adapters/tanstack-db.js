@@ -19,6 +19,8 @@ import { ProglogError } from "../error.js";
  * @typedef {object} Source
  * @property {Replica | Promise<Replica>} replica a replica of a JSON stream, best one that compacts itself by key
  * @property {(json: any) => Row} [parse] turns a record's value into a row, for example its texts into dates
+ * @property {(error: ProglogError, entry: Entry) => void} [onError] gets each record that is left out because it is no row. By
+ *   default the error goes to the console
  */
 
 /**
@@ -48,7 +50,7 @@ import { ProglogError } from "../error.js";
  * @param {Options<any, any, any>} options
  * @returns {import("@tanstack/db").CollectionConfig<any, any, any, Utils>}
  */
-export function proglogCollectionOptions({ replica, parse = (json) => json, ...config }) {
+export function proglogCollectionOptions({ replica, parse = (json) => json, onError = (error) => console.error(error), ...config }) {
   if (!replica) throw new ProglogError("InvalidArgument", "the option `replica` is missing; give it the result of Replica.open");
   const id = config.id ?? crypto.randomUUID();
 
@@ -62,7 +64,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, ...c
       if (key === "" || (twin !== undefined && collection.has(twin))) {
         throw new ProglogError("InvalidArgument", `invalid key ${JSON.stringify(key)}: keys must differ as texts, and not be empty`);
       }
-      return { key: `${key}`, value: type === "delete" ? undefined : modified };
+      return { key: `${key}`, value: type === "delete" ? undefined : withoutMark(modified) };
     });
     await (await replica).appendBatch(records);
     // The optimistic state is dropped after this, so the synced rows must be there.
@@ -72,7 +74,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, ...c
 
   /** @type {import("@tanstack/db").SyncConfig<any, any>["sync"]} */
   const sync = ({ begin, write, commit, markReady, markError }) => {
-    const rows = new Rows(config.getKey, parse);
+    const rows = new Rows(config.getKey, parse, onError);
     let isReady = false;
     const onChange = (/** @type {Change} */ change) => {
       if (change.summary) {
@@ -104,15 +106,23 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, ...c
 class Rows {
   #getKey;
   #parse;
+  #onError;
+  /** The ids of the records that were reported. @type {Set<string>} */
+  #reported = new Set();
   /** @type {Map<string, Entry>} */
   #confirmed = new Map();
   /** @type {Map<string, Entry>} */
   #pending = new Map();
-  /** The rows that the collection has: the id of each one's record, and its key there. @type {Map<string, { id: string, key: unknown }>} */
+  /** The rows that the collection has: each one's record, and its key there. @type {Map<string, { entry: Entry, key: unknown }>} */
   #shown = new Map();
 
-  /** @param {(row: any) => unknown} getKey @param {(json: any) => object} parse */
-  constructor(getKey, parse) {
+  /**
+   * @param {(row: any) => unknown} getKey
+   * @param {(json: any) => object} parse
+   * @param {(error: ProglogError, entry: Entry) => void} onError
+   */
+  constructor(getKey, parse, onError) {
+    this.#onError = onError;
     this.#getKey = getKey;
     this.#parse = parse;
   }
@@ -122,6 +132,9 @@ class Rows {
     const touched = new Set(reset ? this.#shown.keys() : this.#pending.keys());
     if (reset) this.#confirmed.clear();
     this.#pending.clear();
+    for (const entry of [...confirmed, ...pending]) {
+      if (entry.key === undefined) this.#report(entry, "it has no key; give it the row's key, for example with POST /v1/records");
+    }
     for (const entry of confirmed) {
       if (entry.key === undefined) continue;
       touched.add(entry.key);
@@ -145,9 +158,9 @@ class Rows {
   #show(name) {
     const entry = this.#pending.get(name) ?? this.#confirmed.get(name);
     const shown = this.#shown.get(name);
-    if (entry?.id === shown?.id) return [];
+    if (entry?.id === shown?.entry.id && entry?.isPending === shown?.entry.isPending) return [];
     const row = entry && this.#rowOf(entry);
-    if (entry && row) this.#shown.set(name, { id: entry.id, key: row.key });
+    if (entry && row) this.#shown.set(name, { entry, key: row.key });
     else this.#shown.delete(name);
     if (row && shown?.key === row.key) return [{ type: "update", value: row.value }];
     return [
@@ -158,7 +171,7 @@ class Rows {
 
   /**
    * Returns undefined for a tombstone, and for a value that is no row with the record's key. Anybody who may append can
-   * write one, and it must not stop the collection.
+   * write one, so it is reported, and does not stop the collection.
    *
    * @param {Entry} entry
    */
@@ -168,9 +181,30 @@ class Rows {
       const value = this.#parse(entry.value);
       const key = this.#getKey(value);
       const isRow = typeof value === "object" && (typeof key === "string" || typeof key === "number") && `${key}` === entry.key;
-      return isRow ? { key, value } : undefined;
-    } catch {
-      return undefined;
+      if (!isRow) return this.#report(entry, "its value is no row with that key; check `getKey`, and what has appended it");
+      // TanStack DB derives `$hasPendingWrites` from this.
+      return { key, value: entry.isPending ? { ...value, $synced: false } : withoutMark(value) };
+    } catch (error) {
+      return this.#report(entry, `\`parse\` or \`getKey\` has failed: ${/** @type {Error | undefined} */ (error)?.message ?? error}`);
     }
   }
+
+  /**
+   * @param {Entry} entry
+   * @param {string} reason
+   * @returns {undefined}
+   */
+  #report(entry, reason) {
+    if (this.#reported.has(entry.id)) return;
+    this.#reported.add(entry.id);
+    const which = entry.key === undefined ? entry.id : `of the key ${JSON.stringify(entry.key)}`;
+    // Later, so that a listener that throws does not stop the collection.
+    queueMicrotask(() => this.#onError(new ProglogError("InvalidArgument", `the collection leaves out the record ${which}: ${reason}`), entry));
+  }
+}
+
+/** Returns a row without the mark of a pending one. @param {any} row */
+function withoutMark(row) {
+  const { $synced, ...own } = row;
+  return $synced === undefined ? row : own;
 }

@@ -7,7 +7,7 @@ import { Replica } from "proglog/replica";
 import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
 
-import { Presence } from "./presence.js";
+import { Presence, follows } from "./presence.js";
 import { apply, erasure, merge, missing, summarize } from "./updates.js";
 
 /** @typedef {import("proglog/replica").Entry} Entry */
@@ -107,7 +107,7 @@ export class ProglogProvider extends Connector {
     super(doc, awareness ?? new Awareness(doc));
     this.#url = `${url}`;
     this.#presenceUrl = presence ?? `${url}/presence`;
-    this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", "user", "directory"].includes(name)));
+    this.#access = Object.fromEntries(Object.entries(options).filter(([name]) => ["token", "user", "directory", "memory"].includes(name)));
     this.#isOnline = options.online ?? true;
     this.#ownsAwareness = !awareness;
     this.#hasSummaries = summaries;
@@ -182,13 +182,14 @@ export class ProglogProvider extends Connector {
       });
     });
     // Later updates depend on refused ones, so these get another attempt.
-    const refused = await replica.refused();
+    const refused = this.#destroyed ? [] : await replica.refused();
     apply(this.doc, undefined, refused, this);
     this.#replica = replica;
     if (hasContent || refused.length > 0) this.#queueMissing();
     // On a full disk the document can still be read.
     await this.#appendWaiting().then(() => Promise.all(refused.map(({ id }) => replica.dismiss(id)))).catch(this.#fail);
     if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
+    if (this.#destroyed) return replica;
     this.doc.emit("load", [this.doc]);
     replica.onStatus(() => this.#onStatus(replica.status));
     this.#onStatus(replica.status);
@@ -253,8 +254,10 @@ export class ProglogProvider extends Connector {
 
   /** @param {Change} change */
   #onChange(change) {
-    if (this.#destroyed) return;
     const { reset, summary, confirmed, added, pending } = change;
+    // React's StrictMode destroys a provider before it has loaded. It must still know what it need not append.
+    if (this.#destroyed && reset) this.#stored = { summary, confirmed, pending };
+    if (this.#destroyed) return;
     const isRedacted = (/** @type {Entry} */ { offset = 0n }) => change.redacted.some(([first, last]) => first <= offset && offset <= last);
     const erasures = reset ? this.#stored.confirmed.filter(isRedacted).map(({ value }) => ({ value: erasure(value) })) : [];
     const isNew = reset && (erasures.length > 0 || !this.#isOnlySummarized(change));
@@ -293,19 +296,19 @@ export class ProglogProvider extends Connector {
   #onStatus(status) {
     if (this.#destroyed) return;
     const { state, error } = status;
-    const before = this.#status;
+    const [before, isLive] = [this.#status, follows(status)];
     this.#status = status;
     if (state !== "catching-up") this.#wasOffline = state === "offline";
     this.#maintain(this.#hasWritten && before?.state !== "live");
-    if (state === "live" && this.#isOnline && this.#presenceUrl) {
+    if (isLive && this.#isOnline && this.#presenceUrl) {
       this.#presence ??= new Presence(this.#presenceUrl, this.awareness, this.#access, this.#fail);
     }
     // The replica was removed, as when the user logs out.
     if (error?.kind === "Closed") this.#closePresence().catch(this.#fail);
     if (error && error.message !== before?.error?.message) this.emit("connection-error", [error]);
     if (state !== before?.state) this.emit("status", [{ status: STATUSES[state] }]);
-    if (this.synced === (state === "live")) return;
-    this.synced = state === "live";
+    if (this.synced === isLive) return;
+    this.synced = isLive;
     this.doc.emit("sync", [this.synced, this.doc]);
     this.emit("synced", [this.synced]);
     this.emit("sync", [this.synced]);

@@ -1,15 +1,18 @@
 // Keeps a user's replicas in a directory, which has a subdirectory for each of their logs. One process at a time can use it.
 
-import { readdirSync, rmSync } from "node:fs";
+import { existsSync, readdirSync, rmSync, statSync } from "node:fs";
 import { join, resolve } from "node:path";
 
 import { invalid } from "../check.js";
 import { ExportedLog } from "../exported.js";
-import { nameOf } from "../replica/base.js";
 import { Hub } from "../replica/hub.js";
+import { nameOf } from "../replica/options.js";
 import { DiskFiles, checkDirectory, typed } from "./files.js";
 import { instantiate } from "./module.js";
 import { GUEST_PATH, Wasi, syncDirectory } from "./wasi.js";
+
+/** Resolves when a directory's last hub has released its lock. @type {Map<string, Promise<void>>} */
+const closings = new Map();
 
 /**
  * @param {import("../replica/base.js").Options} options
@@ -19,7 +22,7 @@ export async function homeOf({ directory, user = "", wasmUrl }) {
   if (directory === undefined) throw invalid("a replica in Node.js needs the option `directory`; give the path where it is stored");
   checkDirectory(directory);
   const path = join(resolve(directory), await nameOf(user));
-  return { key: path, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
+  return { key: path, isExclusive: true, connect: () => connect(path, wasmUrl).catch((error) => Promise.reject(typed(error))) };
 }
 
 /**
@@ -43,6 +46,11 @@ export async function openStorage(path, wasmUrl) {
       return { files: DiskFiles.open(runner.directory, false), open: (options) => new ExportedLog(exports, `${GUEST_PATH}/${name}`, options, runner) };
     },
     names: async () => readdirSync(path),
+    async stamp(name) {
+      if (!existsSync(join(path, name))) return undefined;
+      const stores = readdirSync(join(path, name)).filter((file) => file.endsWith(".store"));
+      return stores.map((file) => statSync(join(path, name, file))).map(({ size, mtimeMs }) => `${size} ${mtimeMs}`).join();
+    },
     async remove(name) {
       rmSync(join(path, name), { recursive: true, force: true });
       syncDirectory(path);
@@ -56,6 +64,7 @@ export async function openStorage(path, wasmUrl) {
  * @param {string | URL | undefined} wasmUrl
  */
 async function connect(path, wasmUrl) {
+  await closings.get(path);
   const { storage, end } = await openStorage(path, wasmUrl);
   const lock = DiskFiles.open(path, true);
   const hub = new Hub(storage);
@@ -65,12 +74,11 @@ async function connect(path, wasmUrl) {
   /** @type {import("../replica/client.js").Connection} */
   const connection = {
     async call(call, args) {
-      // The last replica is closed. Release the lock at once, because the next may be opened in the same moment.
-      if (call === "close") return void lock.close();
+      // The last replica is closed, and the next may be opened in the same moment.
+      if (call === "close") return closings.set(path, done.then(() => hub.close()).finally(() => lock.close())).get(path);
       const performed = done.then(() => hub.perform(call, args, post));
       done = performed.catch(() => {});
-      const result = await performed.catch((error) => Promise.reject(typed(error)));
-      return typeof result === "function" ? result() : result;
+      return performed.then((result) => (typeof result === "function" ? result() : result)).catch((error) => Promise.reject(typed(error)));
     },
     end,
   };

@@ -2,6 +2,7 @@
 
 import { ProglogError } from "../error.js";
 import { ReplicaBase, remove } from "../replica/base.js";
+import { DeviceBase } from "../replica/device.js";
 import { homeOf } from "./hub.js";
 
 export { ProglogError };
@@ -29,5 +30,15 @@ export class Replica extends ReplicaBase {
   /** @param {Options} [options] */
   static removeAll(options = {}) {
     return remove(null, options, homeOf);
+  }
+}
+
+export class Device extends DeviceBase {
+  /**
+   * @param {import("../replica/device.js").DeviceOptions} [options]
+   * @returns {Promise<Device>}
+   */
+  static open(options = {}) {
+    return new Promise((resolve) => new Device(options, homeOf, resolve));
   }
 }

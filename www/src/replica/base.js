@@ -1,46 +1,30 @@
 // The methods of an open replica. They are the same in browsers and in Node.js.
 
 import { isBytes } from "../../frame.js";
-import { checkNumber, checkOptions, invalid } from "../check.js";
-import { digest } from "../digest.js";
+import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
+import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
-import { Codec } from "./entries.js";
+import { Drain } from "./drain.js";
+import { Codec, asList, summaryOf } from "./entries.js";
+import { checkReplicaOptions, creationOf, targetOf } from "./options.js";
 import { NO_BYTES, encode } from "./records.js";
+import { Status as Observed, attempt } from "./status.js";
+import { Watch } from "./watch.js";
 
 /** @template [T=any] @typedef {import("./entries.js").Entry<T>} Entry */
 /** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
+/** @template [T=any] @typedef {import("./options.js").Options<T>} Options */
 /** @typedef {import("./client.js").Home} Home */
-/** @typedef {{ offset: bigint, bytes: import("../../frame.js").Bytes }} Summary the state of all records below the offset */
-/** @typedef {{ summary: Summary | undefined }} Missed says that records are gone, with the summary that has them, if any */
-
-/**
- * @template [T=any]
- * @typedef {object} Options
- * @property {string | (() => string | undefined | Promise<string | undefined>) | undefined} [token] a function is called again when
- *   the server refuses its token
- * @property {string} [user] each user has a copy and a connection of her own; "" by default
- * @property {string} [type] the stream's content type. Values are JSON by default, strings with "text/…", else `Uint8Array`s
- * @property {boolean | { compact?: boolean | "key", retainBytes?: number, retainSeconds?: number, ttlSeconds?: number }} [create]
- *   creates the stream if this device has never seen it, or if it has `ttlSeconds`
- * @property {boolean} [online] false opens it disconnected
- * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
- *   makes appends go only on top of what this device has seen. Gets the records that came first, and returns those to send
- *   instead. If some of the former are gone and it has no parameter `missed`, the pending records are set aside
- * @property {boolean | ((lost: Entry<T>[]) => Entry<T>[] | Promise<Entry<T>[]>)} [resend] which of this device's records are
- *   sent again if the server has lost them; none by default
- * @property {string} [directory] Node.js only, and required there: where the replicas are stored
- * @property {boolean} [persist] browsers only, like the following: see the options of a log
- * @property {string | URL} [wasmUrl]
- * @property {string | URL} [workerUrl] the URL of a module with `proglog/replica/worker`
- * @property {() => any} [worker]
- */
+/** @typedef {import("./entries.js").Summary} Summary */
 
 /**
  * @typedef {object} Status
  * @property {"offline" | "catching-up" | "live"} state
  * @property {number} pending how many records the server has not confirmed
  * @property {ProglogError | undefined} error why a `watch` has stopped or syncing fails, or else why the last record was set aside
+ * @property {true} [isStuck] with "catching-up": it was live, but its pending records do not get through, or new ones take long
+ * @property {true} [isInMemory] the browser stores no files, so the records last only as long as this page
  */
 
 /**
@@ -56,9 +40,6 @@ import { NO_BYTES, encode } from "./records.js";
  * @property {Entry<T>[]} pending all pending records, in order
  */
 
-const OPTIONS = ["token", "user", "type", "create", "online", "rebase", "resend", "directory", "persist", "wasmUrl", "workerUrl", "worker"];
-const LIMITS = { retainBytes: "stream-retain-bytes", retainSeconds: "stream-retain-seconds", ttlSeconds: "stream-ttl" };
-
 /**
  * A device's copy of a stream. Calls take effect in the order in which they are made.
  *
@@ -71,14 +52,15 @@ export class ReplicaBase {
   /** @type {Client} */
   #client = /** @type {any} */ (undefined);
   #target = { name: "", url: "" };
-  /** @type {Status} */
-  #status = { state: "offline", pending: 0, error: undefined };
-  /** The error that the hub has reported. @type {ProglogError | undefined} */
-  #syncError;
-  /** Why watches cannot render, by their reducing functions. @type {Map<unknown, ProglogError>} */
-  #watchErrors = new Map();
-  /** @type {Set<(status: Status) => void>} */
-  #statusListeners = new Set();
+  /** Keeps the order of the page's calls to this replica. @type {import("../queue.js").Queue} */
+  #queue = /** @type {any} */ (undefined);
+  #status = new Observed(/** @type {Status} */ ({ state: "offline", pending: 0, error: undefined }));
+  /** The status as the hub has reported it, also after the end. @type {Status} */
+  #reported = this.#status.value;
+  /** @type {Set<Watch<any>>} */
+  #watches = new Set();
+  /** The encoded appends that have no answer yet. @type {Set<import("../../frame.js").Bytes>} */
+  #unsaved = new Set();
   /** The functions that stop the subscribers. @type {Set<() => void>} */
   #stops = new Set();
   /** The confirmed end that the subscribers have got. */
@@ -98,20 +80,20 @@ export class ReplicaBase {
    */
   constructor(url, options, homeOf, resolve) {
     checkReplicaOptions(options);
-    const { type = "application/json", create, online = true } = (this.#options = options);
+    const { type = "application/json", create, revive, online = true } = (this.#options = options);
     this.#codec = new Codec(type);
     const callbacks = /** @type {const} */ (["token", "rebase", "resend"]).filter((name) => options[name]);
-    this.#wish = { id: "", isOnline: false, callbacks, create: create ? headersOf(type, create) : undefined };
+    this.#wish = { id: "", isOnline: false, isHeld: !online, callbacks, create: create ? creationOf(type, create) : undefined, revive };
     resolve(this.#open(url, homeOf, online));
   }
 
   /** The same object until the status changes. */
   get status() {
-    return this.#status;
+    return this.#status.value;
   }
 
   /**
-   * Appends a record. Returns its id once it is durable on this device, with or without a network.
+   * Appends a record. Returns its id once it is durable on this device, with or without a network. `watch` shows it at once.
    *
    * @param {T} value
    * @param {Pick<NewEntry, "key" | "headers">} [options]
@@ -134,8 +116,17 @@ export class ReplicaBase {
     const drafts = asArgument(() => Array.from(asList(records), (record) => this.#codec.draft(record, this.#client.newId())));
     const ids = drafts.map(({ id }) => id);
     const seen = this.#options.rebase && (this.#stops.size > 0 ? this.#seen : Number.MAX_SAFE_INTEGER);
-    const append = { target: this.#target, entries: asArgument(() => encode(drafts)), id: ids.at(-1), seen };
-    if (ids.length > 0) await this.#client.queue.append(/** @type {any} */ (append));
+    const append = { target: this.#target, entries: asArgument(() => encode(drafts)), id: ids.at(-1), seen, wish: this.#wish };
+    if (ids.length === 0) return ids;
+    const saved = this.#queue.append(/** @type {any} */ (append));
+    this.#unsaved.add(append.entries);
+    for (const watch of [...this.#watches]) watch.add(this.#codec.entries(append.entries.slice()));
+    try {
+      await saved;
+    } finally {
+      this.#unsaved.delete(append.entries);
+      for (const watch of this.#watches) watch.drop(ids);
+    }
     return ids;
   }
 
@@ -157,6 +148,11 @@ export class ReplicaBase {
    */
   subscribe(listener) {
     this.#check(listener);
+    return this.#subscribe((change) => listener(change));
+  }
+
+  /** @param {(change: Change<T>, appended: number | undefined) => void} listener also gets the number of this page's last stored record, after a reset */
+  #subscribe(listener) {
     const [client, codec] = [this.#client, this.#codec];
     const wish = { id: client.newId(), view: { next: 0, sent: 0 } };
     /** The pending entries and their sequences. Records of an earlier history come first, and stay until a reset. */
@@ -174,13 +170,13 @@ export class ReplicaBase {
       const redacted = reset ? reset.redacted.map((/** @type {number[]} */ gap) => gap.slice(0, 2).map(BigInt)) : [];
       [wish.view, this.#seen] = [view, view.next];
       if (reset || left + added.length + confirmed.length > 0) {
-        attempt(() => listener({ reset: Boolean(reset), summary, redacted, confirmed, added: reset ? pending : added, pending }));
+        attempt(() => listener({ reset: Boolean(reset), summary, redacted, confirmed, added: reset ? pending : added, pending }, reset ? changes?.appended : undefined));
       }
     };
     const stop = () => {
       if (!this.#stops.delete(stop)) return;
       client.listeners.delete(wish.id);
-      client.call("detach", this.#target, wish.id).catch(() => {});
+      this.#ask("detach", wish.id).catch(() => {});
     };
     client.listeners.set(wish.id, { hear, rejoin: () => this.#attach(wish, "leader"), end: stop });
     this.#stops.add(stop);
@@ -190,8 +186,8 @@ export class ReplicaBase {
 
   /**
    * Renders the state of everybody's records in the server's order, and then of this device's pending ones, soon and
-   * after each change. Returns a function that stops it. While the stream has a summary that it cannot read, it renders
-   * nothing, and `status.error` says so.
+   * after each change. An append of this object is rendered at once, and taken back if it cannot be stored. Returns a function
+   * that stops it. While the stream has a summary that it cannot read, it renders nothing, and `status.error` says so.
    *
    * @template S
    * @param {(state: S, entry: Entry<T>) => S} reduce must not change the state that it gets, unless `copy` is given. An entry
@@ -204,31 +200,19 @@ export class ReplicaBase {
    */
   watch(reduce, initial, render, options = {}) {
     checkOptions(options, "watch", ["fromSummary", "copy"]);
-    const { fromSummary, copy = (state) => state } = options;
-    for (const given of [reduce, render, copy]) this.#check(given);
-    const fold = (/** @type {S} */ state, /** @type {Entry[]} */ entries) => {
-      for (const entry of entries) attempt(() => (state = reduce(state, entry)));
-      return state;
-    };
-    let [base, shown, count] = [initial, initial, 0];
-    const stop = this.subscribe(({ reset, summary, confirmed, added, pending }) => {
-      try {
-        if (reset) base = summary ? (fromSummary ?? noSummary)(summary.bytes) : copy(initial);
-      } catch (error) {
-        this.#showWatchError(fold, invalid(`\`watch\` cannot read the stream's summary: ${/** @type {Error | undefined} */ (error)?.message ?? error}`));
-        throw error;
-      }
-      if (reset) this.#showWatchError(fold);
-      if (this.#watchErrors.has(fold)) return;
-      base = fold(base, confirmed);
-      const isOnTop = !reset && confirmed.length === 0 && pending.length === count + added.length;
-      shown = isOnTop ? fold(copy(shown), added) : fold(copy(base), pending);
-      count = pending.length;
-      render(shown);
+    for (const given of [reduce, render, options.copy ?? reduce]) this.#check(given);
+    const watch = new Watch(reduce, initial, render, options);
+    for (const entries of this.#unsaved) watch.add(this.#codec.entries(entries.slice()));
+    this.#watches.add(watch);
+    const stop = this.#subscribe((change, appended) => {
+      const { error } = watch;
+      attempt(() => watch.hear(change, (id) => Number(id.split(".")[1]) <= Number(appended)));
+      if (watch.error !== error) this.#show(this.#reported);
     });
     return () => {
       stop();
-      this.#showWatchError(fold);
+      watch.stop();
+      if (this.#watches.delete(watch) && watch.error) this.#show(this.#reported);
     };
   }
 
@@ -240,9 +224,7 @@ export class ReplicaBase {
    */
   onStatus(listener) {
     this.#check(listener);
-    const own = (/** @type {Status} */ status) => listener(status);
-    this.#statusListeners.add(own);
-    return () => void this.#statusListeners.delete(own);
+    return this.#status.listen(listener);
   }
 
   /**
@@ -253,11 +235,7 @@ export class ReplicaBase {
    */
   async settled() {
     await this.#call("look");
-    for (; this.#status.state !== "live" || this.#status.pending > 0; this.#check()) {
-      await new Promise((resolve) => {
-        const stop = this.onStatus(() => resolve(stop()));
-      });
-    }
+    for (this.#check(); this.status.state !== "live" || this.status.pending > 0; this.#check()) await this.#status.changed();
   }
 
   /**
@@ -288,7 +266,7 @@ export class ReplicaBase {
    * @returns {Promise<(Entry<T> & { reason: ProglogError })[]>}
    */
   async refused() {
-    /** @type {import("./copy.js").Aside[]} */
+    /** @type {import("./loss.js").Aside[]} */
     const aside = await this.#call("refused");
     return aside.map(({ id, bytes, reason = { kind: "Gap", message: "the stream was deleted" } }) => {
       const none = { value: undefined, key: undefined, headers: [], timestampMs: undefined, offset: undefined, isMine: true };
@@ -309,19 +287,19 @@ export class ReplicaBase {
   /** Stops syncing, unless another tab has the replica open and connected. */
   disconnect() {
     this.#check();
-    this.#wish.isOnline = false;
+    Object.assign(this.#wish, { isOnline: false, isHeld: true });
     this.#attach(this.#wish);
   }
 
   /** Syncs again. If an attempt has failed, makes the next one at once. */
   connect() {
     this.#check();
-    this.#wish.isOnline = true;
+    Object.assign(this.#wish, { isOnline: true, isHeld: false });
     this.#attach(this.#wish);
   }
 
   /**
-   * Closes the replica, after all earlier calls. Pending records are sent when it is open again.
+   * Closes the replica, after all earlier calls. If it is connected, its pending records are still sent.
    *
    * @returns {Promise<void>}
    */
@@ -339,22 +317,26 @@ export class ReplicaBase {
     const [target, home] = await Promise.all([targetOf(url), homeOf(this.#options)]);
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
-    [this.#target, wish.id] = [target, client.newId()];
+    [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
     const listener = { hear: (/** @type {any} */ news) => this.#hear(news), rejoin() {}, end: (/** @type {ProglogError} */ reason) => this.#end(reason) };
     client.listeners.set(wish.id, listener);
     try {
-      await client.call("attach", target, { ...wish }, "create");
+      await this.#ask("attach", { ...wish }, "create");
     } catch (error) {
       await this.close();
       throw error;
     }
-    listener.rejoin = () => this.#attach(wish, "leader");
+    listener.rejoin = () => {
+      // The new leader may take a while to get to this replica.
+      if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
+      this.#attach(wish, "leader");
+    };
     for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
     if (!isOnline) return this;
-    if (this.#status.state === "offline") this.#status = { ...this.#status, state: "catching-up" };
+    if (this.status.state === "offline") this.#show({ ...this.#reported, state: "catching-up" });
     wish.isOnline = true;
     // Connect one call later, so that a subscriber that comes at once gets what the device had before.
-    client.call("look").then(() => this.#attach(wish), () => {});
+    this.#ask("look").then(() => this.#attach(wish), () => {});
     return this;
   }
 
@@ -372,70 +354,30 @@ export class ReplicaBase {
       const args = [this.#target, { ...wish, view: wish.view && { ...wish.view } }, cause];
       return client.listeners.has(wish.id) && client.connection.call("attach", args);
     };
-    (cause === "leader" ? attach() : client.queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
+    (cause === "leader" ? attach() : this.#queue.change(attach)).catch((/** @type {ProglogError} */ error) => {
       if (error.kind === "Closed") return client.listeners.get(wish.id)?.hear({ removed: error });
       // The leader does not answer, or cannot open the files.
-      if (!this.#ended) this.#show({ ...this.#status, state: "offline", error });
+      this.#show({ pending: this.#reported.pending, state: "offline", error });
       if (!this.#ended) /** @type {any} */ (setTimeout(() => this.#attach(wish), 1000)).unref?.();
     });
   }
 
   /** @param {any} news */
-  async #hear({ status, removed, call, name, args, sources }) {
+  #hear(news) {
+    const [{ status, removed }, client] = [news, this.#client];
     // A connected replica is offline only because of an error. Without one, the hub has not heard of the wish yet.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
-    if (status) return this.#show({ ...status, error: status.error && receiveError(status.error) });
+    if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
     // Let the subscribers hear of it first.
-    if (removed) return this.#client.call("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
-    const [{ token, rebase, resend }, codec] = [this.#options, this.#codec];
-    let reply;
-    try {
-      const entries = name === "token" ? [] : codec.entries(args[0]);
-      if (name === "token") {
-        const result = await (typeof token === "function" ? token() : token);
-        if (result !== undefined && typeof result !== "string") throw new Error("it must return a string");
-        reply = { result };
-      } else if (name === "resend") {
-        reply = { result: asList(typeof resend === "function" ? await resend(entries) : entries).map(({ id }) => id) };
-      } else if (args[2] && Number(rebase?.length) < 3) {
-        // It would take the records that are gone for no conflict.
-        reply = { result: {} };
-      } else {
-        const unused = new Map(entries.map((entry) => [entry.id, entry]));
-        const missed = args[2] && { summary: summaryOf(args[2].summary) };
-        const drafts = asList(await rebase?.(entries, codec.entries(args[1], sources), missed)).map((record) => {
-          const { id = this.#client.newId(), timestampMs } = unused.get(record?.id) ?? {};
-          unused.delete(id);
-          return { ...codec.draft(record, id), timestampMs };
-        });
-        encode(drafts);
-        reply = { result: { drafts } };
-      }
-    } catch (error) {
-      reply = { error: `${/** @type {Error | undefined} */ (error)?.message ?? error}` };
-    }
-    await this.#client.connection.call("reply", [this.#target, call, reply]).catch(() => {});
-  }
-
-  /**
-   * @param {unknown} watch
-   * @param {ProglogError} [error] none if the watch renders again, or has ended
-   */
-  #showWatchError(watch, error) {
-    if (error) this.#watchErrors.set(watch, error);
-    else if (!this.#watchErrors.delete(watch)) return;
-    if (!this.#ended) this.#show({ ...this.#status, error: this.#syncError });
+    if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
+    return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId()));
   }
 
   /** @param {Status} reported */
   #show(reported) {
-    const { state, pending, error } = this.#status;
-    const [watchError] = this.#watchErrors.values();
-    const status = { ...reported, error: watchError ?? reported.error };
-    this.#syncError = reported.error;
-    if (status.state === state && status.pending === pending && status.error?.message === error?.message) return;
-    this.#status = status;
-    for (const listener of [...this.#statusListeners]) attempt(() => listener(status));
+    this.#reported = reported;
+    const error = [...this.#watches].find(({ error }) => error)?.error ?? reported.error;
+    if (!this.#ended) this.#status.set({ ...reported, error, ...this.#client.flags });
   }
 
   /** @param {{ frames: import("../../frame.js").Bytes[], sources?: string[], reset?: any }} changes */
@@ -452,7 +394,17 @@ export class ReplicaBase {
    */
   async #call(name, ...args) {
     this.#check();
-    return this.#client.call(name, name === "look" ? undefined : this.#target, ...args);
+    return this.#ask(name, ...args);
+  }
+
+  /**
+   * Makes a call after all earlier ones.
+   *
+   * @param {string} name
+   * @param {any[]} args
+   */
+  #ask(name, ...args) {
+    return this.#queue.change((call) => call(name, name === "look" ? undefined : this.#target, ...args));
   }
 
   /** Throws if the replica is closed, or an argument is no function. @param {unknown[]} functions */
@@ -470,11 +422,18 @@ export class ReplicaBase {
     const client = this.#client;
     this.#ended = reason;
     for (const type of ["online", "offline"]) globalThis.removeEventListener?.(type, this.#networkChanged);
+    this.#watches.forEach((watch) => watch.stop());
     this.#stops.forEach((stop) => stop());
-    client.listeners.delete(this.#wish.id);
-    this.#closed = client.call("detach", this.#target, this.#wish.id).catch(() => {}).then(() => client.release());
-    this.#status = { state: "offline", pending: isWanted ? this.#status.pending : 0, error: isWanted ? undefined : reason };
-    for (const listener of [...this.#statusListeners]) attempt(() => listener(this.#status));
+    const detach = async () => {
+      const [{ id, isOnline, create, revive }, { token, resend }] = [this.#wish, this.#options];
+      // By now the earlier appends are counted. The drain joins first, so that the connection stays.
+      const isSending = isWanted && isOnline && this.#reported.pending > 0;
+      if (isSending) await client.keep(new Drain(client, this.#target, { create, revive, resends: Boolean(resend) }, token));
+      client.listeners.delete(id);
+      await client.connection.call("detach", [this.#target, id]);
+    };
+    this.#closed = this.#queue.change(detach).catch(() => {}).then(() => client.release());
+    this.#status.set({ state: "offline", pending: isWanted ? this.status.pending : 0, error: isWanted ? undefined : reason, ...client.flags }, true);
   }
 }
 
@@ -489,67 +448,7 @@ export async function remove(url, options, homeOf) {
   checkReplicaOptions(options);
   const prefix = url === null ? "" : (await targetOf(url)).name;
   const client = await Client.take(await homeOf(options));
-  await client.call("remove", prefix).finally(() => client.release());
-}
-
-/** Returns a name for files, which does not show the text. @param {string} text */
-export async function nameOf(text) {
-  return (await digest(text)).slice(0, 32);
-}
-
-/** @param {string | URL} given */
-async function targetOf(given) {
-  let url = "";
-  try {
-    const { origin, pathname, username } = new URL(given, globalThis.location?.href);
-    // Each stream has one spelling.
-    if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
-  } catch {
-    // It is refused below.
-  }
-  if (!/^https?:.*\/v1\/stream\/./.test(url)) throw invalid("the URL is not that of a stream; give one like https://logs.example/v1/stream/NAME");
-  return { url, name: await nameOf(url) };
-}
-
-/** @param {Options} options */
-function checkReplicaOptions(options) {
-  checkOptions(options, "a replica", OPTIONS);
-  const types = { token: "string function", user: "string", type: "string", create: "boolean object", online: "boolean", rebase: "function", resend: "boolean function" };
-  for (const [name, allowed] of Object.entries(types)) {
-    const given = /** @type {any} */ (options)[name];
-    if (given !== undefined && !allowed.includes(typeof given)) throw invalid(`${name} must be of the type ${allowed.replace(" ", " or ")}`);
-  }
-}
-
-/**
- * Returns the headers that create a stream.
- *
- * @param {string} type
- * @param {any} create
- */
-function headersOf(type, create) {
-  /** @type {Record<string, string>} */
-  const headers = { "content-type": type };
-  if (create !== true) checkOptions(create, "create", ["compact", ...Object.keys(LIMITS)]);
-  if (![undefined, false, true, "key"].includes(create.compact)) throw invalid("compact must be true or false");
-  if (create.compact) headers["stream-compact"] = "key";
-  for (const [option, header] of Object.entries(LIMITS)) {
-    if (create[option] === undefined) continue;
-    checkNumber(create[option], option);
-    headers[header] = `${create[option]}`;
-  }
-  return headers;
-}
-
-/** @param {{ offset: number, bytes: Summary["bytes"] } | undefined} sent @returns {Summary | undefined} */
-function summaryOf(sent) {
-  return sent && { offset: BigInt(sent.offset), bytes: sent.bytes };
-}
-
-/** @param {unknown} records @returns {any[]} */
-function asList(records) {
-  if (!Array.isArray(records)) throw invalid("the records must be in an array");
-  return records;
+  await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
 }
 
 /**
@@ -564,18 +463,4 @@ function asArgument(task) {
   } catch (error) {
     throw invalid(/** @type {Error} */ (error).message);
   }
-}
-
-/** Runs a function of the application. Its error is logged, and stops nothing. @param {() => unknown} task */
-function attempt(task) {
-  try {
-    task();
-  } catch (error) {
-    console.error(error);
-  }
-}
-
-/** @returns {never} */
-function noSummary() {
-  throw invalid("give `watch` the option `fromSummary`");
 }

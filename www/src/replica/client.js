@@ -13,7 +13,15 @@ import { Queue } from "../queue.js";
  * @property {import("../queue.js").Listener | undefined} [listener]
  */
 
-/** @typedef {{ key: string, connect: () => Promise<Connection> }} Home where the hub is; `key` tells hubs apart */
+/**
+ * Where a hub is.
+ *
+ * @typedef {object} Home
+ * @property {string} key tells hubs apart
+ * @property {() => Promise<Connection>} connect
+ * @property {boolean} [isExclusive] whether it locks other programs out, and keeps its own from ending
+ * @property {boolean} [isInMemory]
+ */
 
 /** @type {Map<string, Promise<Client>>} */
 const clients = new Map();
@@ -25,8 +33,16 @@ export class Client {
   /** The name of this page in the ids of its records. A letter comes first, so that it is no number. */
   #writer = `r${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(9)))).replace(/[+/]/g, "_")}`;
   #records = 0;
+  #isExclusive;
+  /** By the name of the replica. @type {Map<string, Queue>} */
+  #queues = new Map();
+  /** The drains that do not count as users. @type {Set<import("./drain.js").Drain>} */
+  #drains = new Set();
+  /** @type {Promise<void> | undefined} */
+  #closed;
   connection;
-  queue;
+  /** For every status. @type {{ isInMemory?: true }} */
+  flags;
   /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
   listeners = new Map();
 
@@ -38,7 +54,7 @@ export class Client {
    */
   static async take(home) {
     const { key, connect } = home;
-    const connected = clients.get(key) ?? connect().then((connection) => new Client(key, connection));
+    const connected = clients.get(key) ?? connect().then((connection) => new Client(home, connection));
     clients.set(key, connected);
     connected.catch(() => clients.get(key) === connected && clients.delete(key));
     const client = await connected;
@@ -48,13 +64,16 @@ export class Client {
   }
 
   /**
-   * @param {string} key
+   * @param {Home} home
    * @param {Connection} connection
    */
-  constructor(key, connection) {
+  constructor({ key, isExclusive, isInMemory }, connection) {
     this.#key = key;
+    this.#isExclusive = isExclusive;
     this.connection = connection;
-    this.queue = new Queue(/** @type {any} */ (connection));
+    this.flags = isInMemory ? { isInMemory } : {};
+    // The records would end with the worker.
+    if (isInMemory) this.#users++;
     const { listeners } = this;
     connection.listener = {
       hear: (news) => listeners.get(news.id)?.hear(news),
@@ -71,20 +90,51 @@ export class Client {
     return `${this.#writer}.${this.#records++}`;
   }
 
+  /** Returns the queue of a replica, whose calls wait for no other's. @param {string} name */
+  queueOf(name) {
+    const queue = this.#queues.get(name) ?? new Queue(/** @type {any} */ (this.connection));
+    this.#queues.set(name, queue);
+    return queue;
+  }
+
+  /** Resolves when all calls so far are answered. */
+  async idle() {
+    await Promise.all(Array.from(this.#queues.values(), (queue) => queue.read(async () => {})));
+  }
+
   /**
-   * Makes a call after all earlier ones.
+   * Answers the hub's call of a function of the application.
    *
-   * @param {string} name
-   * @param {any[]} args
-   * @returns {Promise<any>}
+   * @param {import("./hub.js").Target} target
+   * @param {string} call
+   * @param {() => Promise<unknown>} task
    */
-  call(name, ...args) {
-    return this.queue.change((call) => call(name, ...args));
+  async reply(target, call, task) {
+    const reply = await task().then((result) => ({ result }), (error) => ({ error: `${error?.message ?? error}` }));
+    await this.connection.call("reply", [target, call, reply]).catch(() => {});
+  }
+
+  /**
+   * Keeps the connection for a drain: until it has ended, but an exclusive one only until it has stalled.
+   *
+   * @param {import("./drain.js").Drain} drain
+   */
+  async keep(drain) {
+    if (this.#isExclusive) this.#drains.add(drain);
+    else this.#users++;
+    void drain.ended.then(() => void (this.#drains.delete(drain) || this.release()));
+    await drain.begun;
   }
 
   async release() {
     if (--this.#users > 0) return;
+    for (const { stalled } of this.#drains) await stalled;
+    if (this.#users === 0) await (this.#closed ??= this.#close());
+  }
+
+  async #close() {
     this.#forget();
+    for (const drain of this.#drains) drain.end();
     await this.connection.call("close", []).catch(() => {});
     this.connection.end();
   }

@@ -1,23 +1,22 @@
 // A device's copy of a stream: the two logs, and the rules by which they change. It knows no network and no clock, and
 // every method is synchronous. After any error, `load` makes it what it would be after a crash.
 //
-// A record is *pending* from its append until the confirmed log has it, or has passed it. If the server's history turns
-// out to be another, the device's own records of the old one are *doubted*: they are set aside until the confirmed log
-// is up to date, and those that did not come again are then lost.
-//
-// A record that is rebased or sent again is a *copy*, with a new sequence. A backup or a late request may bring back an
-// earlier one, and a summary or a gap may hide it. Such a record is *uncertain*: it is reported, and never sent.
+// A record is *pending* from its append until the confirmed log has it, or has passed it. loss.js has what happens if the
+// server's history turns out to be another.
 
 import { Confirmed, Outbox } from "./logs.js";
+import { MAY_HAVE_LOST, Recovery } from "./loss.js";
 import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./logs.js").Kept} Kept */
+/** @typedef {import("./logs.js").Place} Place */
 /** @typedef {import("./records.js").Bytes} Bytes */
 /** @typedef {import("./records.js").Stored} Stored */
 /** @typedef {import("./records.js").Draft & { remaining: number }} Batched */
 
-/** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
+/** @typedef {import("./loss.js").Aside} Aside */
+/** @typedef {import("./loss.js").Last} Last */
 
 /**
  * What lies before the server's first record: the pending records up to `sequence`, and perhaps records whose first
@@ -26,14 +25,10 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @typedef {Last & { original: number, last: number }} Passed
  */
 
-/**
- * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
- *
- * @typedef {Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean, reason?: import("../error.js").SentError }} Aside
- */
+/** @typedef {import("./loss.js").LossState & LogState} State */
 
 /**
- * @typedef {object} State
+ * @typedef {object} LogState
  * @property {number[]} id of the source
  * @property {string | undefined} [source] the server's name for it
  * @property {string[]} sources all names that it has had
@@ -44,13 +39,6 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @property {number | undefined} [basis] with `rebase`: the confirmed end on top of which the pending records go
  * @property {boolean} [isBasisCut]
  * @property {Record<string, number>} writers for each page, the number of its last record
- * @property {Last} receipt the last record that has left the pending ones
- * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
- * @property {boolean} [isInDoubt] whether the server may have lost records of this device
- * @property {boolean} [hasLost] whether it ever has
- * @property {{ first: number, base: number }} [copies] the sequence of the first of the latest copies. A server whose last
- *   sequence is `base` has none of their records
- * @property {Aside[]} aside
  * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
  * @property {number} lifeFrom
  * @property {string | undefined} [revision] the server's removals up to this one are applied
@@ -58,7 +46,6 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
  * @property {number[][]} [redacted]
  * @property {number[] | undefined} [skipped] the offsets of records that were damaged on the server
- * @property {boolean} [isMissing] whether the stream is gone; undefined until it was seen
  * @property {number} epoch changes whenever subscribers have to begin again
  */
 
@@ -84,18 +71,13 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim }
 export const NONE = { sequence: -1, offset: -1 };
 /** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
 const WRITERS_MAX = 100;
-const CAUSES = "the stream was cut, restored from a backup or created again";
-const HAS_LOST = `the server has lost this record: ${CAUSES}`;
-const MAY_HAVE_LOST = `the server may have lost this record: ${CAUSES}`;
 const OF_BACKUP = "this device was restored from a backup, so it is unknown whether the server has this record";
-const LOST_OR_REDACTED = "the server has lost or redacted this record, so it is erased";
 /** The outbox is trimmed when it has this many bytes that it does not need. */
 const DEAD_BYTES_MAX = 256 << 10;
 /** The state is saved when this many records would have to be scanned on opening. */
 const UNSCANNED_MAX = 20_000;
 
 export class Copy {
-  #places;
   /** @type {Confirmed} */
   #confirmed = /** @type {any} */ (undefined);
   /** @type {Outbox} */
@@ -104,29 +86,28 @@ export class Copy {
   #saved = 0;
   /** @type {State} */
   state = /** @type {any} */ (undefined);
+  /** @type {Recovery} */
+  recovery = /** @type {any} */ (undefined);
   /** In order. @type {Stored[]} */
   pending = [];
-
-  /** @param {import("./logs.js").Place[]} places of the confirmed log and the outbox */
-  constructor(places) {
-    this.#places = /** @type {[import("./logs.js").Place, import("./logs.js").Place]} */ (places);
-  }
 
   /**
    * Opens the logs, and completes what a crash has interrupted. Gives up confirmed records from a damaged one on: the
    * server has them.
    *
+   * @param {Place[]} places of the confirmed log and the outbox
    * @param {any} [failure] the error that makes this necessary
    */
-  load(failure) {
+  load(places, failure) {
     this.close();
-    const confirmed = (this.#confirmed = new Confirmed(this.#places[0]));
-    const outbox = (this.#outbox = new Outbox(this.#places[1]));
+    const confirmed = (this.#confirmed = new Confirmed(/** @type {Place} */ (places[0])));
+    const outbox = (this.#outbox = new Outbox(/** @type {Place} */ (places[1])));
     const { state: found, records } = outbox.load();
     const zeros = { floor: 0, scanned: 0, trimmed: 0, guarded: 0, lifeFrom: 0, lowest: 0 };
     const fresh = { ...zeros, ...newSource(), sources: [], writers: {}, aside: [], epoch: Date.now() };
     /** @type {State} */
     const state = (this.state = found ?? fresh);
+    this.recovery = new Recovery(state);
     this.pending = [];
     this.#take(records.filter(({ offset }) => offset >= state.floor));
     for (const { frame, id, offset } of records) if (id ? offset < state.floor : offset < state.trimmed) outbox.deadBytes += frame.length;
@@ -144,14 +125,20 @@ export class Copy {
     } catch (error) {
       const offset = /** @type {any} */ (error).offset ?? (/** @type {ProglogError} */ (error).kind === "Corrupt" ? 0 : undefined);
       if (offset === undefined || offset >= failure?.offset) throw error;
-      this.load({ offset });
+      this.load(places, { offset });
     }
     if (!found) this.#save();
   }
 
+  /** Closes the logs. The state, the pending records and the cursor can still be read. */
   close() {
-    this.#confirmed?.log.free();
-    this.#outbox?.log.free();
+    this.#confirmed?.close();
+    this.#outbox?.close();
+  }
+
+  /** Opens the logs again after `close`. @param {Place[]} places */
+  resume(places) {
+    [this.#confirmed, this.#outbox].forEach((log, n) => log.resume(/** @type {Place} */ (places[n])));
   }
 
   /** The end of the confirmed log. */
@@ -164,9 +151,19 @@ export class Copy {
     return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
   }
 
-  /** The device's records of an earlier history, in order. */
-  get doubted() {
-    return this.state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
+  /** How many records the server has not confirmed. */
+  get unsent() {
+    return this.pending.length + (this.recovery.phase === "missing" ? 0 : this.recovery.doubted.length);
+  }
+
+  /** The records that are set aside for the application. */
+  get refused() {
+    return this.state.aside.filter(({ reason }) => reason || this.recovery.phase === "missing");
+  }
+
+  /** Returns whether `changes` may have to read the logs. @param {View} view */
+  isAheadOf({ epoch, next }) {
+    return epoch !== this.state.epoch || next < this.next;
   }
 
   /** Yields the confirmed records from an offset on. @param {number} from */
@@ -182,10 +179,12 @@ export class Copy {
 
   // Calls of the application.
 
-  /** Appends batches with one sync. Leaves out those that it has. @param {Append[]} appends */
+  /** Appends batches with one sync. Leaves out those that it has, and repetitions among them. @param {Append[]} appends */
   append(appends) {
     const [state, outbox] = [this.state, this.#outbox];
-    const fresh = appends.filter((append) => !this.has(append));
+    // A tab that is being closed sends its appends itself, and another tab sends those that it has kept.
+    const distinct = [...new Map(appends.map((append) => [append.id, append])).values()];
+    const fresh = distinct.filter((append) => !this.has(append));
     let basis = this.pending.length > 0 ? state.basis : undefined;
     for (const { seen } of fresh) if (seen !== undefined) basis = Math.min(basis ?? seen, seen, this.next);
     if (basis !== undefined || state.basis !== undefined) {
@@ -223,7 +222,7 @@ export class Copy {
    * @param {boolean} isHeld whether a new beginning can wait, because more is being downloaded
    */
   changes(view, isHeld) {
-    const { epoch, summary, lowest, floor, sources, redacted = [], isMissing } = this.state;
+    const { epoch, summary, lowest, floor, sources, redacted = [] } = this.state;
     const isStale = view.epoch !== epoch;
     // The subscriber may still show the originals of copies.
     const hasCopies = isStale && this.pending.slice(this.#indexFrom(view.sent)).some(({ original }) => original !== undefined);
@@ -232,7 +231,7 @@ export class Copy {
     const start = Math.max(summary?.offset ?? 0, lowest);
     const frames = isCurrent ? [...this.#confirmed.pieces(reset ? start : Math.max(view.next, start))] : [];
     const added = this.pending.slice(this.#indexFrom(reset ? 0 : view.sent));
-    const doubted = reset && !isMissing ? this.doubted.filter(({ offset = 0, isUncertain }) => offset >= start && !isUncertain) : [];
+    const doubted = reset && this.recovery.phase !== "missing" ? this.recovery.doubted.filter(({ offset = 0, isUncertain }) => offset >= start && !isUncertain) : [];
     Object.assign(view, { sent: (this.pending.at(-1)?.offset ?? -1) + 1 }, isCurrent && { epoch, next: this.next });
     return {
       view: { ...view },
@@ -261,7 +260,7 @@ export class Copy {
     const [state, from, { life, offset }] = [this.state, this.next, partsOf(cursor)];
     const end = isAtEnd ? frames.length : skim(frames).wholeBytes;
     if (life !== state.life) {
-      Object.assign(state, { life, lifeFrom: offset });
+      Object.assign(state, { life, lifeFrom: offset, lastLife: life });
       this.#save();
     }
     const whole = frames.subarray(0, end);
@@ -282,8 +281,9 @@ export class Copy {
   /** Notes that the server has refused the cursor. */
   doubt() {
     const { state } = this;
+    state.lastLife = state.life ?? state.lastLife;
     state.life = state.revision = undefined;
-    state.isInDoubt = state.receipt.sequence >= 0;
+    this.recovery.doubt();
     this.#save();
   }
 
@@ -297,11 +297,34 @@ export class Copy {
   /** Gives up all confirmed records, because the stream is gone. */
   clear() {
     const { state } = this;
-    if (state.isMissing !== false) return;
+    if (!this.recovery.hasStream) return;
+    state.lastLife = state.life ?? state.lastLife;
     this.diverge(0);
     this.#confirmed.cut(0);
-    Object.assign(state, { isMissing: true, summary: undefined, lowest: 0, scanned: 0, epoch: state.epoch + 1 });
+    this.recovery.vanish();
+    Object.assign(state, { summary: undefined, lowest: 0, scanned: 0, epoch: state.epoch + 1 });
     this.#trim();
+  }
+
+  /**
+   * Returns the lost records that may have come back and been redacted, before this device could pull them.
+   *
+   * @param {number[][]} redacted the first and the last offsets of the server's redacted records
+   */
+  suspects(redacted) {
+    if (redacted.length === 0 || this.recovery.reported.length === 0) return [];
+    const seen = coverOf([...Array.from(this.confirmed(0), ({ offset }) => [offset, offset]), ...(this.state.redacted ?? [])]);
+    return this.recovery.suspects([...redacted].sort(([a = 0], [b = 0]) => a - b).some(([first = 0, last = 0]) => !seen(first, last)));
+  }
+
+  /**
+   * Erases those of the suspects that the server may have had.
+   *
+   * @param {Aside[]} suspects
+   * @param {Last} last
+   */
+  erase(suspects, last) {
+    if (this.recovery.erase(suspects, last)) this.#trim();
   }
 
   /**
@@ -335,7 +358,8 @@ export class Copy {
     const isBehind = this.next < start;
     const lowest = isBehind ? start : Math.max(lowestOffset, Math.min(state.lowest, start));
     if (isBehind) Object.assign(state, { life: summary?.offset === start ? partsOf(summary.streamNextOffset).life : undefined, lifeFrom: start });
-    Object.assign(state, { erased, isMissing: false, redacted: [...redacted, ...gaps.filter((gap) => gap[2] === REDACTED)] });
+    Object.assign(state, { erased, redacted: redactedIn({ gaps, redacted }) });
+    this.recovery.see();
     if (isChanged || lowest !== state.lowest || passed) {
       if (summary?.id !== state.summary?.id) state.summary = summary ? { id: summary.id, offset: summary.offset, bytes: summary.bytes } : undefined;
       Object.assign(state, { lowest, scanned: Math.max(this.next, lowest), epoch: state.epoch + 1, revision: undefined });
@@ -357,7 +381,7 @@ export class Copy {
    */
   skip(frames, cursor) {
     const offset = partsOf(cursor).offset - 1;
-    this.#report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
+    this.recovery.report(`${offset}`, "Corrupt", `the server's record at offset ${offset} is damaged, and was skipped`);
     (this.state.skipped ??= []).push(offset);
     this.#save();
     this.store(frames, cursor, true);
@@ -414,31 +438,15 @@ export class Copy {
     this.#save();
   }
 
-  /**
-   * Returns the doubted records that the server has lost, and not removed. Marks the uncertain ones. Those that it may have
-   * redacted lose their bytes.
-   *
-   * @param {Last} last
-   */
+  /** Returns the doubted records that the server has lost, and not removed. @param {Last} last */
   lost(last) {
-    const held = new Set(this.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
-    this.#mark(held.size < this.next ? this.#mayHave(last.sequence, this.doubted) : []);
-    for (const one of this.doubted) {
-      const { offset = 0 } = one;
-      // Another record is in its place, so later redactions are those of another history.
-      if (held.has(offset)) break;
-      if (this.state.redacted?.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
-    }
-    return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
-      // Until the first loss, a server that has a sequence has had all earlier ones. Later only the offset tells.
-      const isPrefix = !this.state.hasLost && sequence >= 0;
-      return sequence > last.sequence || (!isPrefix && (offset >= this.next || held.has(offset)));
-    });
+    const held = new Set(this.recovery.doubted.length > 0 ? Array.from(this.confirmed(0), ({ offset }) => offset) : []);
+    return this.recovery.lost(last, held, this.next, this.state.redacted ?? []);
   }
 
   /** Returns whether a pending record is uncertain. @param {Last} last */
   isAmbiguous({ sequence }) {
-    if (!this.#hasOriginals(sequence) || !this.pending.some(({ original }) => Number(original) <= sequence)) return false;
+    if (!this.recovery.hasOriginals(sequence) || !this.pending.some(({ original }) => Number(original) <= sequence)) return false;
     return [...this.confirmed(0)].length < this.next;
   }
 
@@ -450,18 +458,9 @@ export class Copy {
    * @param {Set<string>} resent
    */
   conclude(last, lost, resent) {
-    const { state, doubted } = this;
     if (this.isAmbiguous(last)) this.#setCopiesAside(last.sequence);
-    for (const one of lost) {
-      if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length === 0 ? LOST_OR_REDACTED : one.isUncertain ? MAY_HAVE_LOST : HAS_LOST };
-    }
-    state.aside = state.aside.filter(({ reason }) => reason);
-    if (state.erased > last.sequence) {
-      this.#report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
-    }
-    state.hasLost ||= last.sequence < state.receipt.sequence;
-    const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
-    Object.assign(state, { erased, receipt: last, isInDoubt: false, epoch: state.epoch + Number(doubted.length > 0) });
+    if (this.recovery.doubted.length > 0) this.state.epoch++;
+    this.recovery.conclude(last, lost, resent);
     const again = lost.filter(({ id }) => resent.has(id)).flatMap(({ bytes }) => recordsIn(bytes));
     if (again.length > 0) this.#copy([...again, ...this.pending]);
     this.#trim();
@@ -512,25 +511,18 @@ export class Copy {
     return this.pending[this.#indexFrom(sequence)]?.offset === sequence;
   }
 
-  /**
-   * Reports something that has no record.
-   *
-   * @param {string} id
-   * @param {import("../error.js").Kind} kind
-   * @param {string} message
-   */
-  #report(id, kind, message) {
-    this.state.aside = [...this.state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
-  }
-
   /** Adds records of the outbox to the pending ones. @param {Iterable<Stored>} records */
   #take(records) {
     const { writers } = this.state;
+    let latest;
     for (const record of records) {
       if (!record.id) continue;
       this.pending.push(record);
       const [writer = "", number] = record.id.split(".");
-      writers[writer] = Math.max(writers[writer] ?? 0, Number(number));
+      const last = Math.max(writers[writer] ?? 0, Number(number));
+      // The page that has appended last is forgotten last.
+      if (writer !== latest) delete writers[(latest = writer)];
+      writers[writer] = last;
     }
     for (const writer of Object.keys(writers).slice(0, -WRITERS_MAX)) delete writers[writer];
   }
@@ -554,34 +546,6 @@ export class Copy {
     for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
   }
 
-  /** Returns whether the server may have records of the latest copies under earlier sequences. @param {number} last its last one */
-  #hasOriginals(last) {
-    const { first = 0, base = -1 } = this.state.copies ?? {};
-    return last < first && last !== base;
-  }
-
-  /**
-   * Returns the records that the server may have, under any of their sequences.
-   *
-   * @template {{ sequence?: number, original?: number }} T
-   * @param {number} last the server's last sequence
-   * @param {T[]} records in order
-   */
-  #mayHave(last, records) {
-    let next = last + 1;
-    return records.filter(({ sequence = -1, original = sequence }) => {
-      // Consecutive sequences were given at the same time, so the server has accepted `last` without this record.
-      if (sequence === next) return void next++;
-      return sequence <= last || (original <= last && (sequence < Number(this.state.copies?.first) || this.#hasOriginals(last)));
-    });
-  }
-
-  /** Marks these doubted records as uncertain, and no others. @param {Aside[]} uncertain */
-  #mark(uncertain) {
-    for (const one of this.doubted) one.isUncertain = false;
-    for (const one of uncertain) one.isUncertain = true;
-  }
-
   /** Sets the pending records aside, up to the last uncertain one. @param {number} original its first sequence is at most this */
   #setCopiesAside(original) {
     const count = this.pending.map((record) => Number(record.original) <= original).lastIndexOf(true) + 1;
@@ -591,8 +555,8 @@ export class Copy {
   /** Stops showing the records that a summary may or may not have. @param {Passed} passed */
   #hide({ sequence, original, last }) {
     if (last >= this.state.floor && !this.#isPending(last)) this.#setAside(this.#indexFrom(sequence + 1), { kind: "Gap", message: OF_BACKUP }, true);
-    if (this.#hasOriginals(last)) this.#setCopiesAside(original);
-    this.#mark(this.#mayHave(last, this.doubted).filter((one) => Number(one.original) <= original));
+    if (this.recovery.hasOriginals(last)) this.#setCopiesAside(original);
+    this.recovery.mark(this.recovery.mayHave(last, this.recovery.doubted).filter((one) => Number(one.original) <= original));
   }
 
   /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
@@ -656,7 +620,7 @@ export class Copy {
 
   /** The server's answers for a new source say nothing about the records of the earlier one. */
   #forgetSequences() {
-    for (const one of this.doubted) one.sequence = -1;
+    for (const one of this.recovery.doubted) one.sequence = -1;
     Object.assign(this.state, { receipt: NONE, erased: -1, epoch: this.state.epoch + 1 });
   }
 
@@ -674,7 +638,7 @@ export class Copy {
   #replace(drafts, records) {
     const [state, outbox] = [this.state, this.#outbox];
     const last = state.receipt.sequence;
-    const base = this.#mayHave(last, records.map((one) => ({ sequence: sequenceOf(one), original: originalOf(one) }))).length > 0 ? -1 : last;
+    const base = this.recovery.mayHave(last, records.map((one) => ({ sequence: sequenceOf(one), original: originalOf(one) }))).length > 0 ? -1 : last;
     this.#leave(Infinity);
     state.floor = outbox.rewrite(drafts);
     Object.assign(state, { guarded: outbox.next, copies: { first: state.floor, base } });
@@ -688,13 +652,10 @@ export class Copy {
    */
   #cut(offset, own) {
     const { state } = this;
-    for (const { id, frame, offset, sequence, source, original = sequence } of own) {
-      state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === state.source ? sequence : -1, original });
-    }
+    this.recovery.cut(own, state.source);
     if (Number(state.basis) > offset) Object.assign(state, { basis: offset, isBasisCut: true });
     Object.assign(state, { scanned: Math.min(state.scanned, offset), epoch: state.epoch + 1, life: undefined, revision: undefined });
     state.skipped = state.skipped?.filter((skipped) => skipped < offset);
-    state.isInDoubt ||= own.length > 0 || state.receipt.sequence >= 0;
     this.#save();
     this.#confirmed.cut(offset);
     this.#trim();
@@ -709,7 +670,7 @@ export class Copy {
   #repair({ message }, hasState) {
     const { state } = this;
     if (state.summary?.bytes.length === 0) state.summary = state.revision = undefined;
-    this.#report(`damage-${this.#outbox.next}`, "Corrupt", `records may be lost, because the outbox is damaged: ${message}`);
+    this.recovery.report(`damage-${this.#outbox.next}`, "Corrupt", `records may be lost, because the outbox is damaged: ${message}`);
     if (!hasState) this.refuse(Infinity, "the outbox is damaged, so it is unknown whether the server has this record");
     state.epoch++;
     this.#outbox.damage = undefined;
@@ -746,6 +707,11 @@ export class Copy {
     this.#confirmed.skipTo(lowest, SKIPPED);
     this.#confirmed.remove(lowest, gaps);
   }
+}
+
+/** Returns the first and the last offsets of all redacted records. @param {Pick<Removals, "gaps" | "redacted">} removals @returns {number[][]} */
+export function redactedIn({ gaps, redacted = [] }) {
+  return [...redacted, ...gaps.filter((gap) => gap[2] === REDACTED)];
 }
 
 /**

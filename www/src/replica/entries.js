@@ -29,6 +29,8 @@ import { NO_BYTES, RESERVED, recordsIn, textOf } from "./records.js";
  * @property {{ name: string, value: Uint8Array | string }[] | undefined} [headers]
  */
 
+/** @typedef {{ offset: bigint, bytes: import("../../frame.js").Bytes }} Summary the state of all records below the offset */
+
 /** Also those of an {@link Entry}, so that one can be appended again. */
 const FIELDS = ["value", "key", "headers", "id", "timestampMs", "offset", "isPending", "isMine", "reason"];
 
@@ -96,4 +98,15 @@ function checkJson(value, json) {
   const type = Object.prototype.toString.call(value).slice(8, -1);
   const isChanged = json === "null" ? value !== null : typeof value === "object" && !value.toJSON && type !== "Object" && type !== "Array";
   if (isChanged) throw invalid(`JSON cannot store this ${type}; give a finite number, a string, a boolean, null, an array or a plain object`);
+}
+
+/** @param {{ offset: number, bytes: Summary["bytes"] } | undefined} sent @returns {Summary | undefined} */
+export function summaryOf(sent) {
+  return sent && { offset: BigInt(sent.offset), bytes: sent.bytes };
+}
+
+/** @param {unknown} records @returns {any[]} */
+export function asList(records) {
+  if (!Array.isArray(records)) throw invalid("the records must be in an array");
+  return records;
 }

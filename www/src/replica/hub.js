@@ -1,169 +1,293 @@
-// All open replicas of a user, with one link for each server. In a browser it lives in the worker of the leader tab,
-// and performs the calls of all tabs, one after the other. In Node.js it lives beside its callers.
+// All replicas of a user: a session for each that is in use, a link for each server, and the catalogue. In a browser it
+// lives in the worker of the leader tab, and performs the calls of all tabs. In Node.js it lives beside its callers.
+//
+// Only appends and removals make later calls wait. A tab keeps the order of its calls to one replica itself.
 
 import { ProglogError, sendError } from "../error.js";
+import { Catalogue } from "./catalogue.js";
 import { Link } from "./link.js";
-import { Session } from "./session.js";
+import { APPEND, CALL, IDLE, OpenFiles } from "./open_files.js";
+import { Overview } from "./overview.js";
+import { CONFIRMED, OUTBOX, REMOVED, Session } from "./session.js";
 
 /** @typedef {import("../leader.js").Post} Post */
-/** @typedef {import("./logs.js").Place} Place */
-
-/**
- * Where the logs are.
- *
- * @typedef {object} Storage
- * @property {(name: string) => Promise<Place>} open creates the files if they are missing
- * @property {() => Promise<string[]>} names
- * @property {(name: string) => Promise<void>} remove
- */
-
+/** @typedef {import("./open_files.js").Storage} Storage */
+/** @typedef {import("./session.js").Wish} Wish */
 /** @typedef {{ name: string, url: string }} Target a replica: the beginning of the names of its logs, and its stream */
-
-const LOGS = [".confirmed", ".outbox"];
-const REMOVED = /** @type {const} */ ({ kind: "Closed", message: "the replica was removed; open it again" });
 
 export class Hub {
   #storage;
+  #catalogue;
+  #overview;
+  /** @type {import("./session.js").Surroundings} */
+  #surroundings;
   /** @type {Map<string, Session>} */
   #sessions = new Map();
   /** By the URL of the server. @type {Map<string, Link>} */
   #links = new Map();
+  /** The sessions that are being closed, by name. @type {Map<string, Promise<void>>} */
+  #closing = new Map();
+  /** Set while files are removed. @type {Promise<unknown> | undefined} */
+  #removal;
+  #isClosed = false;
   /** The leader passes these on, as it does for a log. */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
 
-  /** @param {Storage} storage */
-  constructor(storage) {
+  /**
+   * @param {Storage} storage
+   * @param {number} [openMax] how many replicas may have open files
+   */
+  constructor(storage, openMax) {
+    const files = new OpenFiles(storage, openMax);
     this.#storage = storage;
+    this.#catalogue = new Catalogue(files, storage);
+    this.#overview = new Overview(this.#catalogue, this.#sessions, { names: storage.names, stamp: (name) => this.#stamp(name), look: (name) => this.#look(name) });
+    this.#surroundings = { files, devices: this.#overview.devices, linkOf: (url) => this.#linkOf(url), changed: (session) => this.#changed(session) };
   }
 
   /**
    * @param {string} call
    * @param {any[]} args
    * @param {Post} post identifies the tab, and sends it news
-   * @returns {Promise<any>}
+   * @returns {Promise<any>} the result, or a function that waits for it
    */
   async perform(call, args, post) {
-    if (call === "leave") this.#sessions.forEach(({ handles }) => handles.forEach((handle) => handle.post === post && handles.delete(handle.id)));
-    if (call === "remove") return this.#remove(args[0]);
-    if (call === "append") return this.append(args[0]);
     const [target, first, second] = args;
-    try {
-      if (call === "detach") this.#sessions.get(target.name)?.handles.delete(first);
-      if (call === "reply") return this.#sessions.get(target.name)?.calls.get(first)?.settle(second);
-      if (call === "leave" || call === "detach") return this.#sessions.forEach((session) => session.update());
-      if (!target) return undefined;
-      const session = await this.#session(target, call === "attach" && second === "create");
-      const { copy, handles } = session;
-      switch (call) {
-        case "attach": {
-          const known = handles.get(first.id);
-          // The hub knows better than the tab what it has sent to a subscriber.
-          handles.set(first.id, { ...first, view: known?.post === post ? known.view : first.view, post });
-          return session.update(first.isOnline && (second === "network" || session.isFailing));
+    switch (call) {
+      case "append":
+        return this.append(args[0]);
+      case "remove":
+        return (this.#removal = this.#remove(args[0]).finally(() => (this.#removal = undefined)));
+      case "reply":
+        return this.#sessions.get(target.name)?.calls.get(first)?.settle(second);
+      case "leave":
+        for (const { handles } of [...this.#sessions.values(), { handles: this.#overview.devices }]) {
+          for (const handle of handles.values()) if (handle.post === post) handles.delete(handle.id);
         }
-        case "refused": {
-          const { aside, isMissing } = copy.state;
-          return aside.filter(({ reason }) => reason || isMissing);
-        }
-        case "dismiss":
-          return session.change(() => copy.dismiss(first));
-        case "contents": {
-          const { revision } = copy.state;
-          if (!revision) throw new ProglogError("Unavailable", "the replica has not caught up; wait for `settled()`");
-          return session.change(() => ({ ...copy.changes({ next: 0, sent: 0 }, false), query: { offset: copy.cursor, revision } }));
-        }
-        default:
-          return () => session.summarize(first, second);
-      }
-    } finally {
-      await this.#closeUnused();
+        return this.#sessions.forEach((session) => session.update());
+      case "open device":
+        return later(this.#overview.attach({ ...first, post }));
+      case "close device":
+        this.#overview.devices.delete(first);
+        return this.#sessions.forEach((session) => session.update());
+      default:
+        return target && later(this.#with(target, (session) => this.#ask(session, call, first, second, post)));
     }
   }
 
   /**
    * Appends batches. Those of a replica share a sync.
    *
-   * @param {(import("./copy.js").Append & { target: Target })[]} appends
+   * @param {(import("./copy.js").Append & { target: Target, wish?: Wish })[]} appends
    */
   async append(appends) {
     /** @type {Map<object, import("../error.js").SentError>} */
     const errors = new Map();
-    for (const [name, target] of new Map(appends.map(({ target }) => [target.name, target]))) {
+    const appendTo = async (/** @type {Session} */ session) => {
+      const { name, url, copy } = session;
       const own = appends.filter(({ target }) => target.name === name);
-      /** @type {Session | undefined} */
-      let session;
       try {
-        const { copy } = (session = await this.#session(target, false));
+        if (!session.isLoaded) await session.use(APPEND, () => {});
+        // The appends that a closed tab has kept come without an open replica.
+        const wishes = session.replicas.length > 0 ? [] : own.slice(-1).flatMap(({ wish }) => wish ?? []);
+        this.#catalogue.note(name, { url, stamp: "", ...(wishes.length > 0 && settingsOf(wishes)) });
+        await this.#catalogue.save(APPEND, name);
         // An earlier leader may have had the records confirmed. Subscribers must get them before the append returns.
-        session.change(() => copy.append(own), !own.some((append) => copy.isPast(append)));
+        await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
       } catch (error) {
-        for (const append of own) if (!session?.isOpen || !session.copy.has(append)) errors.set(append, sendError(error));
+        for (const append of own) if (!session.isUsable || !copy.has(append)) errors.set(append, sendError(error));
       }
-    }
-    await this.#closeUnused();
+    };
+    const targets = new Map(appends.map(({ target }) => [target.name, target]));
+    await Promise.all(Array.from(targets.values(), (target) => this.#with(target, appendTo)));
     return appends.map((append) => (errors.has(append) ? { error: /** @type {import("../error.js").SentError} */ (errors.get(append)) } : {}));
   }
 
   /** Does nothing: a replica opens its logs again by itself. */
   async reopen() {}
 
+  /** Calls that wait get no answer, so their tabs repeat them for the next leader. */
   async close() {
-    await Promise.all([...this.#sessions.values()].map((session) => session.close()));
+    this.#isClosed = true;
+    this.#overview.devices.clear();
+    await Promise.all([...Array.from(this.#sessions.values(), (session) => session.close()), ...this.#closing.values()]);
     this.#sessions.clear();
+    // Ignore errors: every entry that matters was saved before its append.
+    await this.#catalogue.save(CALL).catch(() => {});
+    await this.#surroundings.files.end();
   }
 
   /**
-   * @param {Target} target
-   * @param {boolean} mayCreate false for a tab that had the replica open before: it may have been removed since
+   * Performs a call that is about one replica.
+   *
+   * @param {Session} session
+   * @param {string} call
+   * @param {any} first
+   * @param {any} second
+   * @param {Post} post
    */
-  async #session({ name, url }, mayCreate) {
-    let session = this.#sessions.get(name);
-    if (session) return session;
-    const storage = this.#storage;
-    if (!mayCreate && !(await storage.names()).includes(name + LOGS[1])) throw new ProglogError(REMOVED.kind, REMOVED.message);
-    const open = async (/** @type {string} */ log) => {
-      try {
-        return await storage.open(name + log);
-      } catch (error) {
-        if (log !== LOGS[0] || sendError(error).kind !== "Corrupt") throw error;
-        // The server has these records.
-        await storage.remove(name + log);
-        return storage.open(name + log);
+  async #ask(session, call, first, second, post) {
+    const { copy, name } = session;
+    switch (call) {
+      case "attach":
+        return this.#attach(session, { ...first, post }, second);
+      case "detach":
+        session.handles.delete(first);
+        session.update();
+        // A device must find out whether it may send these records.
+        return void (session.isLoaded && copy.unsent > 0 && (await this.#catalogue.save(CALL, name).catch(() => {})));
+      case "refused":
+        if (!session.isLoaded) await session.use(CALL, () => {});
+        return copy.refused;
+      case "dismiss":
+        return session.change(CALL, () => copy.dismiss(first));
+      case "contents": {
+        const contents = await session.change(CALL, () => {
+          const { revision } = copy.state;
+          return revision && { ...copy.changes({ next: 0, sent: 0 }, false), query: { offset: copy.cursor, revision } };
+        });
+        if (!contents) throw new ProglogError("Unavailable", "the replica has not caught up; wait for `settled()`");
+        return contents;
       }
-    };
-    const opened = await Promise.allSettled(LOGS.map(open));
+      default:
+        return session.summarize(first, second);
+    }
+  }
+
+  /**
+   * @param {Session} session
+   * @param {import("./session.js").Handle} handle
+   * @param {"create" | "network" | "leader" | undefined} cause
+   */
+  async #attach(session, handle, cause) {
+    const { handles } = session;
+    const known = handles.get(handle.id);
+    session.mayCreate ||= cause === "create";
+    // The hub knows better than the tab what it has sent to a subscriber.
+    handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
+    // A disconnection also stops what closed replicas are sending.
+    const isHeld = session.replicas.length > 0 ? session.replicas.every(holds) : this.#catalogue.entries.get(session.name)?.isHeld;
+    for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
+    session.update(handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed)));
+    // A new leader opens the files when it has nothing more urgent to do.
+    if (cause !== "leader" && !session.isLoaded) await session.use(CALL, () => {});
+  }
+
+  /**
+   * Runs a task with a replica's session, which ends when nothing else uses it.
+   *
+   * @template T
+   * @param {{ name: string, url: string | undefined }} target
+   * @param {(session: Session) => Promise<T>} task
+   */
+  async #with(target, task) {
+    const session = this.#sessions.get(target.name) ?? new Session(target, this.#surroundings);
+    this.#sessions.set(target.name, session);
+    session.url ??= target.url;
+    session.users++;
+    try {
+      return await task(session);
+    } finally {
+      session.users--;
+      this.#closeIfUnused(session);
+    }
+  }
+
+  /** Reads a replica's outbox, so that its pending records are counted. @param {string} name */
+  async #look(name) {
+    const url = this.#catalogue.entries.get(name)?.url;
+    await this.#with({ name, url }, async (session) => session.isLoaded || session.use(IDLE, () => {}));
+  }
+
+  /**
+   * Returns the stamp of a replica's outbox, at a moment when no files are being removed.
+   *
+   * @param {string} name
+   * @returns {Promise<string | undefined>} never after the hub is closed
+   */
+  async #stamp(name) {
+    const removal = this.#removal;
+    const stamp = await this.#storage.stamp(name + OUTBOX);
+    if (this.#isClosed) return new Promise(() => {});
+    if (!removal && !this.#removal) return stamp;
+    await this.#removal?.catch(() => {});
+    return this.#stamp(name);
+  }
+
+  /** @param {Session} session */
+  #changed(session) {
+    const { name, url, replicas, handles } = session;
+    if (session.isLoaded && replicas.length > 0) {
+      const isSending = [...handles.values()].some(({ isClosed }) => isClosed);
+      this.#catalogue.note(name, { url, ...settingsOf(replicas), ...(isSending && { isHeld: false }) });
+    }
+    this.#overview.tell(name);
+    // Not within a task of the session.
+    if (handles.size === 0) queueMicrotask(() => this.#closeIfUnused(session));
+  }
+
+  /** @param {Session} session */
+  #closeIfUnused(session) {
+    const { name, copy, isUsable } = session;
+    if (session.users + session.handles.size > 0 || this.#sessions.get(name) !== session || this.#isClosed) return;
+    this.#sessions.delete(name);
+    if (isUsable) this.#catalogue.note(name, { pending: copy.unsent, refused: copy.refused.length });
+    const closing = session.close().then(async () => {
+      const stamp = isUsable && (await this.#storage.stamp(name + OUTBOX).catch(() => undefined));
+      if (this.#closing.get(name) !== closing) return;
+      this.#closing.delete(name);
+      if (stamp && !this.#sessions.has(name)) this.#catalogue.note(name, { stamp });
+    });
+    this.#closing.set(name, closing);
+    this.#overview.tell(name);
+  }
+
+  /** @param {string} url of a stream */
+  #linkOf(url) {
     const server = url.slice(0, url.indexOf("/v1/stream/"));
     const link = this.#links.get(server) ?? new Link();
     this.#links.set(server, link);
-    session = new Session(url, opened.flatMap((one) => (one.status === "fulfilled" ? [one.value] : [])), link);
-    try {
-      for (const one of opened) if (one.status === "rejected") throw one.reason;
-      session.copy.load();
-    } catch (error) {
-      await session.close();
-      throw error;
-    }
-    this.#sessions.set(name, session);
-    return session;
-  }
-
-  async #closeUnused() {
-    for (const [name, session] of this.#sessions) {
-      if (session.handles.size === 0 && this.#sessions.delete(name)) await session.close();
-    }
+    return link;
   }
 
   /** Removes the replicas whose names begin like this, also if tabs have them open. @param {string} prefix */
   async #remove(prefix) {
-    for (const [name, { handles }] of this.#sessions) {
-      if (!name.startsWith(prefix)) continue;
-      handles.forEach(({ id, post }) => post({ news: { id, removed: REMOVED } }));
-      handles.clear();
+    const [catalogue, removed] = [this.#catalogue, new ProglogError(REMOVED.kind, REMOVED.message)];
+    const sessions = [...this.#sessions.values()].filter(({ name }) => name.startsWith(prefix));
+    for (const session of sessions) {
+      session.dismiss();
+      this.#sessions.delete(session.name);
     }
-    await this.#closeUnused();
+    await Promise.all([...sessions.map((session) => session.close(removed)), ...this.#closing.values()]);
+    const names = prefix ? [prefix] : [...catalogue.entries.keys()];
+    if (!prefix) await catalogue.clear(removed);
     // The outbox goes last, because it marks the replica as present.
     for (const name of (await this.#storage.names()).sort()) {
-      if (name.startsWith(prefix) && LOGS.some((log) => name.endsWith(log))) await this.#storage.remove(name);
+      if (name.startsWith(prefix) && [CONFIRMED, OUTBOX].some((log) => name.endsWith(log))) await this.#storage.remove(name);
     }
+    try {
+      if (prefix) await catalogue.load(CALL);
+    } finally {
+      catalogue.drop(prefix);
+      names.forEach((name) => this.#overview.tell(name));
+    }
+    await catalogue.save(CALL);
   }
+}
+
+/** @param {Wish[]} wishes of a replica in all tabs @returns {import("./catalogue.js").Settings} */
+function settingsOf(wishes) {
+  const { create, revive } = wishes.find(({ create }) => create) ?? {};
+  return { create, revive, resends: wishes.some(({ callbacks }) => callbacks?.includes("resend")), isHeld: wishes.every(holds) };
+}
+
+/** Returns whether a replica is disconnected. Earlier versions say only whether it is online yet. @param {Wish} wish */
+function holds({ isHeld, isOnline }) {
+  return isHeld ?? !isOnline;
+}
+
+/** Returns a result for which later calls do not wait. @param {Promise<unknown>} result */
+function later(result) {
+  result.catch(() => {});
+  return () => result;
 }

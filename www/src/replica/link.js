@@ -1,150 +1,98 @@
-// One connection to a server, and one token, for any number of replicas.
+// Shares the few connections that a browser allows to a server among any number of replicas.
+//
+// One *live* connection carries the notices of all streams. A stream that has much to send leaves it for a connection of
+// its own, until it has caught up. At most two large downloads and two large uploads run at a time, so that one of six
+// connections is always free for small requests.
 
-import { Passing } from "../answer.js";
-import { retryMs } from "../sending.js";
-import { varied } from "../waiting.js";
-import { NO_BYTES } from "./records.js";
-import { checked, failure } from "./syncing.js";
+import { Slots } from "../waiting.js";
+import { Connection } from "./connection.js";
+import { Source } from "./tokens.js";
 
-/** @typedef {import("../answer.js").Answer} Answer */
-/** @typedef {import("./session.js").Session} Session */
+/** @typedef {import("./connection.js").Follower} Follower */
 
-/** The server sends a comment every 15 s. */
-export const SILENT_MS_MAX = 40_000;
-/** The connection is not read while a replica has more notices than this to handle. */
-const NOTICES_MAX = 64;
+/** From this size on, a transfer is large. */
+export const LARGE_BYTES = 64 << 10;
+const LARGE_AT_ONCE = 2;
+/** The server's limits for one request. */
+const STREAMS_MAX = 1000;
+const TOKENS_BYTES_MAX = 1 << 20;
+const NAME_BYTES_MAX = 1024;
+/** A stream that is no longer followed leaves its connection after this time, unless that is made again anyway. */
+const TIDIED_AFTER_MS = 1000;
 
 export class Link {
-  /** The replicas that it follows. @type {Set<Session>} */
+  /** The replicas that are connected. @type {Set<import("./session.js").Session>} */
   sessions = new Set();
-  #givers;
-  /** @type {Promise<string | undefined> | undefined} */
-  #token;
-  /** Counts the tokens that were of no use, so that the next one comes from another tab or replica. */
-  #turn = 0;
-  #connection = new AbortController();
+  shared = new Source();
+  downloads = new Slots(LARGE_AT_ONCE);
+  uploads = new Slots(LARGE_AT_ONCE);
+  /** Whether the server is of a version that takes one token for each request. */
+  isOld = false;
+  /** At a limit of the server, the first ones are served. @type {Set<Follower>} */
+  #followers = new Set();
+  /** @type {Map<string, Connection>} */
+  #connections = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
   #dueMs = Infinity;
-  #failures = 0;
-
-  /** @param {Session} [owner] the only replica whose token it uses */
-  constructor(owner) {
-    this.#givers = owner ? [owner] : this.sessions;
-  }
-
-  /** Returns the headers of a request. */
-  async headers() {
-    const givers = [...this.#givers].flatMap((session) => session.givers("token"));
-    const asked = (this.#token ??= givers[this.#turn % givers.length]?.([]));
-    try {
-      const token = await asked;
-      return token ? { authorization: `Bearer ${token}` } : {};
-    } catch (error) {
-      this.#forget(asked);
-      throw error;
-    }
-  }
+  /** A new live connection costs the server a read of each stream, so the next one waits a millisecond for each. */
+  #calmMs = 0;
 
   /**
-   * Makes a request. If a token that was used before is refused, repeats it with a new one.
-   *
-   * @template {Answer} A
-   * @param {() => Promise<A>} request
-   * @returns {Promise<A>}
+   * @param {Follower} follower
+   * @param {number} ms how long it may wait, so that others can join it
    */
-  async authorized(request) {
-    const old = this.#token;
-    const answer = await request();
-    if (answer.status !== 401) return answer;
-    this.#forget(old ?? this.#token);
-    return old ? this.authorized(request) : answer;
+  add(follower, ms) {
+    this.#followers.add(follower);
+    this.plan(ms);
   }
 
-  /** Makes the next request ask for a token. */
-  renew() {
-    this.#forget(this.#token);
+  /** @param {Follower} follower */
+  delete(follower) {
+    if (!this.#followers.delete(follower)) return;
+    this.#connections.forEach((connection) => connection.ignore(follower));
+    if (this.#followers.size === 0) this.#arrange();
+    else this.plan(follower.isLarge ? 0 : TIDIED_AFTER_MS);
   }
 
-  /** Connects again, unless that is due earlier. @param {number} ms */
-  restart(ms) {
-    const dueMs = performance.now() + ms;
+  /** Gives each follower a connection, within this time. @param {number} ms */
+  plan(ms) {
+    const nowMs = performance.now();
+    const dueMs = Math.max(nowMs + ms, this.#calmMs);
     if (dueMs >= this.#dueMs) return;
     clearTimeout(this.#timer);
     this.#dueMs = dueMs;
-    this.#timer = setTimeout(() => this.#follow(), varied(ms));
+    this.#timer = setTimeout(() => this.#arrange(), dueMs - nowMs);
   }
 
-  /** @param {Session} session */
-  leave(session) {
-    if (!this.sessions.delete(session)) return;
-    if (this.sessions.size > 0) return this.restart(0);
-    this.#failures = 0;
-    this.#token = undefined;
-    this.#disconnect();
-  }
-
-  /** @param {unknown} token */
-  #forget(token) {
-    if (token !== this.#token) return;
-    this.#token = undefined;
-    this.#turn++;
-  }
-
-  #disconnect() {
+  #arrange() {
     clearTimeout(this.#timer);
     this.#dueMs = Infinity;
-    this.#connection.abort();
-  }
-
-  async #follow() {
-    this.#disconnect();
-    const { signal } = (this.#connection = new AbortController());
-    const feeds = new Map([...this.sessions].map((session) => [session.stream, session.connect()]));
-    const body = JSON.stringify({ format: "frames", streams: Object.fromEntries([...feeds].map(([stream, { cursor }]) => [stream, cursor])) });
-    const decoder = new TextDecoder();
-    let [rest, isHeard] = ["", false];
-    const take = async (/** @type {Uint8Array} */ piece) => {
-      const lines = decoder.decode(piece, { stream: true }).split("\n");
-      lines[0] = rest + lines[0];
-      rest = lines.pop() ?? "";
-      for (const line of lines) {
-        if (!line.startsWith("data:")) continue;
-        const notice = JSON.parse(line.slice(5));
-        const feed = feeds.get(notice.stream);
-        // An event without a stream says that the token has ended.
-        if (!feed) this.renew();
-        if (notice.status || notice.streamClosed) feeds.delete(notice.stream);
-        [isHeard, this.#failures] = [true, 0];
-        feed?.hear({ ...notice, frames: notice.frames ? fromBase64(notice.frames) : NO_BYTES, atMs: performance.now() });
-      }
-      while (!signal.aborted && [...feeds.values()].some(({ notices }) => notices.length > NOTICES_MAX)) {
-        await new Promise((resolve) => setTimeout(resolve, 1));
-      }
-    };
-    let waitMs = 0;
-    try {
-      const [{ remote }] = /** @type {[Session]} */ ([...this.sessions]);
-      const answer = await this.authorized(() => remote(this).request("follow", { method: "POST", body }, SILENT_MS_MAX, signal, take));
-      if (answer.status === 404) throw failure(answer, "it is too old for replicas, or no `proglog serve`; upgrade it, or check the URL");
-      checked(answer);
-      if (!isHeard) throw new Passing("the server sends no events; check the URL, and that no proxy holds them back");
-      // Each replica whose stream has ended asks for a connection itself.
-      if (feeds.size === 0) return;
-    } catch (error) {
-      if (!signal.aborted) feeds.forEach(({ fail }) => fail(error));
-      if (error instanceof Passing) ({ waitMs } = error);
+    const groups = this.#groups();
+    for (const [key, connection] of this.#connections) {
+      if (!groups.has(key) && this.#connections.delete(key)) connection.end();
     }
-    if (!signal.aborted) this.restart(retryMs(this.#failures++) + 2 * waitMs);
+    for (const [key, followers] of groups) {
+      const connection = this.#connections.get(key) ?? new Connection(this);
+      this.#connections.set(key, connection);
+      if (connection.carry(followers, TIDIED_AFTER_MS)) this.#calmMs = Math.max(this.#calmMs, performance.now() + followers.length - 1);
+    }
   }
-}
 
-/** @param {string} base64 @returns {import("./records.js").Bytes} */
-function fromBase64(base64) {
-  const native = /** @type {any} */ (Uint8Array).fromBase64?.(base64);
-  if (native) return native;
-  const text = atob(base64);
-  const bytes = new Uint8Array(text.length);
-  for (let n = 0; n < text.length; n++) bytes[n] = text.charCodeAt(n);
-  return bytes;
+  /** Returns the followers of each connection. */
+  #groups() {
+    /** @type {Map<string, Follower[]>} */
+    const groups = new Map();
+    let [live, count, bytes] = [0, 0, 0];
+    for (const follower of this.#followers) {
+      const { stream, token, isLarge, isPaused } = follower;
+      if (isPaused) continue;
+      if (++count > STREAMS_MAX || (bytes += token.text?.length ?? 0) > TOKENS_BYTES_MAX) [live, count, bytes] = [live + 1, 1, 0];
+      // The server would refuse the whole request for such a name.
+      const isInvalid = stream.length > NAME_BYTES_MAX / 3 && new TextEncoder().encode(stream).length > NAME_BYTES_MAX;
+      const key = isLarge || isInvalid ? `alone ${stream}` : `live ${live} ${this.isOld ? token.text : ""}`;
+      if (!groups.get(key)?.push(follower)) groups.set(key, [follower]);
+    }
+    return groups;
+  }
 }

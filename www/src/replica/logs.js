@@ -1,4 +1,4 @@
-// The two logs of a replica. They have to be right after a crash between any two calls of the module.
+// The logs of a replica and of the catalogue. They have to be right after a crash between any two calls of the module.
 
 import { encodeBatch } from "../../frame.js";
 import { ProglogError } from "../error.js";
@@ -26,17 +26,34 @@ const WIDE_GAP = 5000;
 /** A log whose offsets are numbers. */
 class Base {
   #place;
-  log;
+  /** @type {import("../exported.js").ExportedLog | undefined} */
+  #log;
   #next;
 
   /** @param {Place} place */
   constructor(place) {
     this.#place = place;
-    this.log = place.open(OPTIONS);
+    this.#log = place.open(OPTIONS);
     this.#next = Number(this.log.nextOffset);
   }
 
-  /** The next offset. It can also be read after the log has failed. */
+  get log() {
+    if (!this.#log) throw new ProglogError("Io", "the replica's files could not be opened; try again");
+    return this.#log;
+  }
+
+  close() {
+    this.#log = void this.#log?.free();
+  }
+
+  /** Opens the log again after `close`. Fails if it is not as it was. @param {Place} place */
+  resume(place) {
+    this.#place = place;
+    this.#log = place.open(OPTIONS);
+    if (Number(this.log.nextOffset) !== this.#next) throw new ProglogError("Io", "the replica's files have changed while they were closed");
+  }
+
+  /** The next offset. It can also be read after the log has failed, and while it is closed. */
   get next() {
     return this.#next;
   }
@@ -52,6 +69,7 @@ class Base {
    * @param {number} from
    */
   *pieces(from) {
+    if (from >= this.next) return;
     for (let at = Math.max(from, Number(this.log.lowestOffset)); at < this.next; ) {
       let frames;
       try {
@@ -138,15 +156,10 @@ export class Confirmed extends Base {
   }
 }
 
-/**
- * The device's own records, whose offsets are their sequences. Between them are the replica's state as JSON, of which
- * the last counts, and the bytes that it refers to. Only a device's records have an id.
- */
-export class Outbox extends Base {
+/** A log that only this device has. So it reads on after damage. */
+export class OwnLog extends Base {
   /** @type {ProglogError | undefined} */
   damage;
-  /** How many bytes are no longer needed. */
-  deadBytes = 0;
 
   /**
    * @override
@@ -156,6 +169,27 @@ export class Outbox extends Base {
   damaged(_, error) {
     this.damage = error;
   }
+
+  /** Leaves a damaged segment, so that it can be removed as a whole. */
+  leaveDamage() {
+    if (this.damage) this.skipTo(this.next + WIDE_GAP, LOST);
+  }
+
+  /** Appends a batch, without a sync. Returns its first offset. @param {Uint8Array} entries */
+  append(entries) {
+    const first = this.log.appendEntries(entries, 0, -1n);
+    this.moved();
+    return Number(first);
+  }
+}
+
+/**
+ * The device's own records, whose offsets are their sequences. Between them are the replica's state as JSON, of which
+ * the last counts, and the bytes that it refers to. Only a device's records have an id.
+ */
+export class Outbox extends OwnLog {
+  /** How many bytes are no longer needed. */
+  deadBytes = 0;
 
   /** Returns the last state and all records. Undoes a `rewrite` that was not completed by a `save`. */
   load() {
@@ -167,20 +201,12 @@ export class Outbox extends Base {
       records = records.filter(({ offset }) => offset < last.offset);
     }
     const state = marks.filter(({ key }) => key === "state").at(-1);
-    // Leave the damaged segment, so that it can be removed as a whole.
-    if (this.damage) this.skipTo(this.next + WIDE_GAP, LOST);
+    this.leaveDamage();
     const values = new Map(records.map(({ offset, value }) => [offset, value]));
     const withBytes = (/** @type {string} */ _, /** @type {any} */ value) => {
       return typeof value?.at !== "number" ? value : { ...value, bytes: values.get(value.at)?.slice() ?? NO_BYTES };
     };
     return { state: state && JSON.parse(textOf(state.value), withBytes), records };
-  }
-
-  /** Appends a batch, without a sync. Returns its first offset. @param {Uint8Array} entries */
-  append(entries) {
-    const first = this.log.appendEntries(entries, 0, -1n);
-    this.moved();
-    return Number(first);
   }
 
   /**

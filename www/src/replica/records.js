@@ -180,6 +180,11 @@ export function partsOf(cursor) {
   return { life, offset: Number(offset) };
 }
 
+/** Returns the number of a cursor's life. The last four digits belong to the offset. @param {string} life */
+export function numberOf(life) {
+  return Number(life.slice(0, -4));
+}
+
 /**
  * @param {number} offset
  * @param {string} [life] by default the one that matches any

@@ -1,104 +1,87 @@
-// A replica that is open in at least one tab: performs the steps of syncing.js, and keeps the tabs up to date.
+// A replica that a tab has open, or that is still sending: performs the steps of syncing.js, and keeps the tabs up to date.
+// Its state is always in memory, but its files are open only while they are needed.
 
 import { Passing } from "../answer.js";
 import { ProglogError, sendError } from "../error.js";
-import { Remote, STREAM_PATH } from "../remote.js";
 import { newId } from "../scope.js";
-import { drive, isLate, varied, within } from "../waiting.js";
+import { within } from "../waiting.js";
 import { Copy } from "./copy.js";
-import { Link, SILENT_MS_MAX } from "./link.js";
-import { join } from "./records.js";
-import { Syncing, checked } from "./syncing.js";
+import { Online } from "./online.js";
+import { IDLE, SYNC, openOrReplace } from "./open_files.js";
 
 /** @typedef {import("../leader.js").Post} Post */
 
 /**
  * What a `Replica` of a tab wants, or one of its subscribers, which has only a view.
  *
- * @typedef {object} Wish
+ * @typedef {import("./catalogue.js").Settings & WishFields} Wish
+ *
+ * @typedef {object} WishFields
  * @property {string} id
  * @property {boolean} [isOnline]
+ * @property {boolean} [isClosed] whether it only sends what is pending; see drain.js
  * @property {string[]} [callbacks] the names of its functions
- * @property {Record<string, string> | undefined} [create] the headers that create the stream
  * @property {import("./copy.js").View} [view]
  */
 
 /** @typedef {Wish & { post: Post, told?: string }} Handle `told` identifies the last news */
 
+/**
+ * What a session needs of its hub.
+ *
+ * @typedef {object} Surroundings
+ * @property {import("./open_files.js").OpenFiles} files
+ * @property {(url: string) => import("./link.js").Link} linkOf
+ * @property {Map<string, Handle>} devices their tokens serve a replica that has none
+ * @property {(session: Session) => void} changed is called after each change of the status or the handles
+ */
+
+export const [CONFIRMED, OUTBOX] = [".confirmed", ".outbox"];
+export const REMOVED = /** @type {const} */ ({ kind: "Closed", message: "the replica was removed; open it again" });
 /** Time limit for a function of the application. After that, another tab's is called. */
 const CALLBACK_MS_MAX = 20_000;
-const UPLOAD_MS_MAX = 300_000;
-/** If the logs cannot be opened again, a new connection tries after this time. */
-const RELOADED_MS = 5000;
+/** If the logs cannot be opened, the next attempt is made after this time. */
+const RELOADED_MS = 1000;
 
 export class Session {
-  copy;
-  stream;
+  name;
+  /** Unknown for a replica of an earlier version, until the application opens it. */
+  url;
+  copy = new Copy();
   /** @type {Map<string, Handle>} */
   handles = new Map();
   /** The calls of the application's functions that have no reply yet. @type {Map<string, { post: Post, settle: (reply: any) => void }>} */
   calls = new Map();
-  #url;
-  #path;
+  /** How many calls of tabs are running. */
+  users = 0;
+  /** False for a tab that had the replica open before: it may have been removed since. */
+  mayCreate = false;
+  /** Whether the logs were read once. */
+  isLoaded = false;
+  #hub;
+  /** Set while the files are open. @type {import("./logs.js").Place[] | undefined} */
   #places;
-  #shared;
-  /** For a stream that the shared token may not use: a token, and if necessary a connection, of its own. */
-  #own = new Link(this);
-  /** The links that give the token and the notices. */
-  #signer;
-  #link;
-  /** @type {{ syncing: Syncing, stop: AbortController } | undefined} */
+  /** @type {Online | undefined} */
   #online;
-  /** @type {Set<() => void>} */
-  #waiting = new Set();
-  #turn = 0;
-  /** Why the logs could not be opened again. @type {unknown} */
+  /** Why the logs could not be opened. @type {unknown} */
   #failure;
+  /** @type {any} */
+  #reloading;
+  #isClosed = false;
 
   /**
-   * @param {string} url
-   * @param {import("./logs.js").Place[]} places
-   * @param {Link} link to the server
+   * @param {{ name: string, url: string | undefined }} target
+   * @param {Surroundings} hub
    */
-  constructor(url, places, link) {
-    this.#url = url;
-    this.#path = STREAM_PATH.exec(new URL(url).pathname)?.[2] ?? "";
-    this.stream = decodeURIComponent(this.#path);
-    this.#places = places;
-    this.#shared = this.#signer = this.#link = link;
-    this.copy = new Copy(places);
+  constructor({ name, url }, hub) {
+    this.name = name;
+    this.url = url;
+    this.#hub = hub;
   }
 
-  /** @param {Link} link */
-  remote = (link) => new Remote(this.#url, () => link.headers(), "token");
-
-  /**
-   * Starts or stops syncing, as the tabs want, and tells them what they lack.
-   *
-   * @param {boolean} [isNew] whether the network or a token may have changed, so that a new attempt is worth it
-   */
-  update(isNew = false) {
-    const isWanted = [...this.handles.values()].some(({ isOnline }) => isOnline);
-    if (this.#online && (!isWanted || isNew)) {
-      this.#online.stop.abort();
-      this.#online = undefined;
-      this.#link.leave(this);
-    }
-    if (isWanted && !this.#online) {
-      const create = () => [...this.handles.values()].find(({ create }) => create)?.create;
-      const { syncing, stop } = (this.#online = { syncing: new Syncing(this.copy, create), stop: new AbortController() });
-      this.#join((this.#signer = this.#shared));
-      for (const steps of [syncing.pull(), syncing.push()]) void drive(steps, (step) => this.#perform(step, stop.signal), stop.signal);
-    }
-    for (const { post, settle } of this.calls.values()) {
-      if (![...this.handles.values()].some((handle) => handle.post === post)) settle({ error: "its tab is gone" });
-    }
-    this.report();
-  }
-
-  /** Whether the logs can be used. */
-  get isOpen() {
-    return !this.#failure;
+  /** Whether `copy` agrees with the logs. */
+  get isUsable() {
+    return this.isLoaded && !this.#failure;
   }
 
   /** Whether syncing has an error. */
@@ -106,38 +89,49 @@ export class Session {
     return this.#online?.syncing.error !== undefined;
   }
 
-  /** Joins a new connection of the link. */
-  connect() {
-    const { syncing, stop } = /** @type {{ syncing: Syncing, stop: AbortController }} */ (this.#online);
-    const { cursor, notices } = syncing.connect();
-    const hear = (/** @type {import("./syncing.js").Notice} */ notice) => {
-      if (stop.signal.aborted) return;
-      if (notice.status === 403 && this.#link !== this.#own) return this.#join((this.#signer = this.#own));
-      if (notice.status === 403) this.#own.renew();
-      if (syncing.hear(notices, notice)) this.#wake();
-    };
-    const fail = (/** @type {unknown} */ error) => {
-      syncing.fail(error);
-      if (!stop.signal.aborted) this.report();
-    };
-    return { cursor, notices, hear, fail };
+  /** Why the logs cannot be used, or syncing fails. */
+  get error() {
+    return this.#failure ? sendError(this.#failure) : this.#online?.syncing.error;
+  }
+
+  /** The handles of the `Replica` objects that are open. */
+  get replicas() {
+    return [...this.handles.values()].filter(({ view, isClosed }) => !view && !isClosed);
+  }
+
+  /**
+   * Starts or stops syncing, as the tabs want, and tells them what they lack.
+   *
+   * @param {boolean} [isNew] whether the network or a token may have changed, so that a new attempt is worth it
+   */
+  update(isNew = false) {
+    const handles = [...this.handles.values()];
+    const isWanted = this.isLoaded && handles.some(({ isOnline }) => isOnline);
+    if (!isWanted || isNew) this.#online = void this.#online?.end();
+    if (isWanted && this.url) this.#online ??= new Online(this, this.url, this.#hub.linkOf(this.url));
+    for (const { post, settle } of this.calls.values()) {
+      if (![...handles, ...this.#hub.devices.values()].some((handle) => handle.post === post)) settle({ error: "its tab is gone" });
+    }
+    if (!this.isLoaded && handles.length > 0 && !this.#failure) this.use(IDLE, () => {}).catch(() => {});
+    this.report();
   }
 
   /**
    * Returns a function for each tab that has this callback.
    *
    * @param {string} name
-   * @returns {((args: unknown[]) => Promise<any>)[]}
+   * @returns {((args?: unknown[]) => Promise<any>)[]}
    */
   givers(name) {
-    const handles = [...this.handles.values()].filter(({ callbacks }) => callbacks?.includes(name));
-    return handles.map(({ id, post }) => async (args) => {
+    const has = (/** @type {Handle} */ { callbacks }) => callbacks?.includes(name);
+    const own = (name === "token" ? [...this.handles.values()] : this.replicas).filter(has);
+    return (own.length > 0 ? own : [...this.#hub.devices.values()].filter(has)).map(({ id, post }) => async (args = []) => {
       const call = newId();
       try {
         const { result, error } = await within({ signals: [], ms: CALLBACK_MS_MAX }, () => {
           return new Promise((settle) => {
             this.calls.set(call, { post, settle });
-            post({ news: { id, call, name, args, sources: this.copy.state.sources } });
+            post({ news: { id, call, name, args, sources: this.copy.state.sources, target: { name: this.name, url: this.url } } });
           });
         });
         if (error !== undefined) throw new Error(error);
@@ -149,23 +143,59 @@ export class Session {
   }
 
   /**
+   * Runs a task while the files are open.
+   *
+   * @template T
+   * @param {number} rank
+   * @param {() => T} task
+   */
+  async use(rank, task) {
+    let hasBegun = false;
+    try {
+      return await this.#hub.files.use(this, rank, () => ((hasBegun = true), task()));
+    } catch (error) {
+      if (!hasBegun) this.recover(error);
+      throw error;
+    }
+  }
+
+  /**
    * Runs a task on the copy, and tells the tabs.
    *
    * @template T
+   * @param {number} rank
    * @param {() => T} task
-   * @param {boolean} [mayHold] see `report`
+   * @param {() => boolean} [mayHold] see `report`
    */
-  change(task, mayHold = true) {
-    try {
-      if (this.#failure) this.#reload(this.#failure);
-      if (this.#failure) throw this.#failure;
-      return task();
-    } catch (error) {
-      this.#reload(error);
-      throw error;
-    } finally {
-      this.report(mayHold);
-    }
+  change(rank, task, mayHold = () => true) {
+    return this.use(rank, () => {
+      let isHeld = true;
+      try {
+        if (this.#failure) this.#reload(this.#failure);
+        if (this.#failure) throw this.#failure;
+        isHeld = mayHold();
+        return task();
+      } catch (error) {
+        this.#reload(error);
+        throw error;
+      } finally {
+        this.report(isHeld);
+      }
+    });
+  }
+
+  /** Opens the logs again after an error, unless it is that of a request. Tells the tabs. @param {unknown} error */
+  recover(error) {
+    if (this.#isClosed) return;
+    if (!this.isLoaded && sendError(error).kind === REMOVED.kind) this.dismiss();
+    else if (!(error instanceof Passing)) this.#reload(error);
+    this.report();
+  }
+
+  /** Tells the tabs that the replica was removed. */
+  dismiss() {
+    this.handles.forEach(({ id, post }) => post({ news: { id, removed: REMOVED } }));
+    this.handles.clear();
   }
 
   /**
@@ -174,33 +204,22 @@ export class Session {
    * @param {boolean} [mayHold] whether a subscriber's new beginning can wait until the replica has caught up
    */
   report(mayHold = true, isRepeated = false) {
-    const { copy } = this;
-    const syncing = this.#online?.syncing;
-    const state = this.#failure ? "offline" : (syncing?.state ?? "offline");
-    const { aside, isMissing } = copy.state;
-    const error = this.#failure ? sendError(this.#failure) : (syncing?.error ?? aside.filter(({ reason }) => reason).at(-1)?.reason);
-    const status = { state, pending: copy.pending.length + (isMissing ? 0 : copy.doubted.length), error };
-    this.#wake();
+    if (this.#isClosed) return;
+    const subscribers = this.isUsable ? [...this.handles.values()].filter(({ view }) => view) : [];
+    this.#online?.wake();
+    if (!this.#places && subscribers.some(({ view }) => view && this.copy.isAheadOf(view))) {
+      return void this.use(SYNC, () => this.report(mayHold)).catch(() => {});
+    }
     try {
-      for (const handle of this.#failure ? [] : this.handles.values()) {
-        const changes = handle.view && copy.changes(handle.view, mayHold && state === "catching-up");
-        if (!changes) continue;
-        const { reset, frames, added, floor } = changes;
-        if (!reset && frames.length + added.length === 0 && handle.told === `${floor}`) continue;
-        handle.told = `${floor}`;
-        handle.post({ news: { id: handle.id, changes } }, frames.map(({ buffer }) => buffer));
-      }
+      for (const handle of subscribers) this.#tell(handle, mayHold && this.#online?.syncing.state === "catching-up");
     } catch (error) {
       // Each repetition gives up more of a damaged log.
-      if (isRepeated && !(error instanceof ProglogError && error.kind === "Corrupt")) this.#failure = error;
+      if (isRepeated && !(error instanceof ProglogError && error.kind === "Corrupt")) this.#fail(error);
       else this.#reload(error);
       return void this.report(mayHold, true);
     }
-    const told = JSON.stringify(status);
-    for (const handle of this.handles.values()) {
-      if (!handle.view && handle.told !== told) handle.post({ news: { id: handle.id, status } });
-      if (!handle.view) handle.told = told;
-    }
+    if (this.isLoaded || this.#failure) this.#tellStatus();
+    this.#hub.changed(this);
   }
 
   /**
@@ -210,105 +229,101 @@ export class Session {
    * @param {Uint8Array} body
    */
   async summarize(query, body) {
-    const { stop } = this.#online ?? {};
     try {
-      if (!stop) throw new Error("the replica is disconnected");
-      const answer = await this.#fetch({ route: "summary", query, request: { method: "PUT", body } }, stop.signal);
-      return ![409, 412].includes(answer.status) && Boolean(checked(answer));
+      if (!this.isLoaded) await this.use(SYNC, () => {});
+      if (!this.#online) throw new Error("the replica is disconnected");
+      return await this.#online.summarize(query, body);
     } catch (error) {
       const { kind = "Unavailable", message } = /** @type {ProglogError} */ (error);
       throw new ProglogError(kind, message);
     }
   }
 
-  async close() {
+  /** @param {unknown} [error] for the calls that wait for the files; without one they get no answer */
+  async close(error) {
+    this.#isClosed = true;
     this.handles.clear();
-    this.#failure ??= new ProglogError("Closed", "the replica is closed");
-    if (this.copy.state) this.update();
+    clearTimeout(this.#reloading);
+    this.update();
+    await this.#hub.files.release(this, error);
+  }
+
+  /** @param {import("./open_files.js").Storage} storage */
+  async open(storage) {
+    const isThere = this.isLoaded || this.mayCreate || (await storage.stamp(this.name + OUTBOX)) !== undefined || this.mayCreate;
+    if (!isThere) throw new ProglogError(REMOVED.kind, REMOVED.message);
+    // The server has the confirmed records.
+    return [openOrReplace(storage, this.name + CONFIRMED), storage.open(this.name + OUTBOX)];
+  }
+
+  /** @param {import("./logs.js").Place[]} places */
+  opened(places) {
+    this.#places = places;
+    if (!this.isLoaded) {
+      this.copy.load(places);
+      [this.isLoaded, this.#failure] = [true, undefined];
+      return this.update();
+    }
+    try {
+      if (this.#failure) throw this.#failure;
+      this.copy.resume(places);
+    } catch (error) {
+      this.#reload(error);
+      this.report();
+      if (this.#failure) throw this.#failure;
+    }
+  }
+
+  closing() {
+    this.#places = undefined;
     this.copy.close();
-    await Promise.all(this.#places.map(({ files }) => files.close()));
   }
 
-  /** @param {Link} link */
-  #join(link) {
-    this.#link.leave(this);
-    this.#link = link;
-    link.sessions.add(this);
-    link.restart(0);
+  /**
+   * @param {Handle} handle of a subscriber
+   * @param {boolean} isHeld
+   */
+  #tell(handle, isHeld) {
+    const changes = this.copy.changes(/** @type {import("./copy.js").View} */ (handle.view), isHeld);
+    const { reset, frames, added, floor } = changes;
+    if (!reset && frames.length + added.length === 0 && handle.told === `${floor}`) return;
+    handle.told = `${floor}`;
+    const appended = reset && this.copy.state.writers[handle.id.split(".")[0] ?? ""];
+    handle.post({ news: { id: handle.id, changes: { ...changes, appended } } }, frames.map(({ buffer }) => buffer));
   }
 
-  #wake() {
-    this.#waiting.forEach((wake) => wake());
-    this.#waiting.clear();
+  #tellStatus() {
+    const { copy, error } = this;
+    const state = (!this.#failure && this.#online?.status) || { state: "offline" };
+    const counted = this.isLoaded && { pending: copy.unsent };
+    const aside = this.isLoaded ? copy.state.aside.filter(({ reason }) => reason).at(-1)?.reason : undefined;
+    for (const handle of this.handles.values()) {
+      if (handle.view) continue;
+      const status = { ...state, ...counted, error: error ?? (handle.isClosed ? undefined : aside) };
+      const told = JSON.stringify(status);
+      if (handle.told !== told) handle.post({ news: { id: handle.id, status } });
+      handle.told = told;
+    }
   }
 
   /** Opens the logs again after an error. @param {unknown} error */
   #reload(error) {
-    this.#online?.syncing.reload();
     try {
-      this.copy.load(error);
+      if (!this.#places) throw error;
+      this.copy.load(this.#places, error);
       this.#failure = undefined;
+      this.#online?.reload(true);
     } catch (failure) {
-      this.#failure = failure;
+      this.#fail(failure);
     }
-    // If it is offline, the next attempt is scheduled already.
-    if (this.#online && this.#online.syncing.state !== "offline") this.#link.restart(this.#failure ? RELOADED_MS : 0);
   }
 
-  /**
-   * @param {import("./syncing.js").Step} step
-   * @param {AbortSignal} ended
-   */
-  async #perform(step, ended) {
-    switch (step.do) {
-      case "request":
-        return this.#authorized((remote) => remote.ask(step.request, ended));
-      case "fetch":
-        return this.#fetch(step, ended);
-      case "call": {
-        const givers = this.givers(step.name);
-        return givers[this.#turn % givers.length]?.(step.args).catch(({ message }) => {
-          this.#turn++;
-          throw new Passing(`the function \`${step.name}\` has failed: ${message}`);
-        });
-      }
-      case "wait": {
-        const woken = new Promise((/** @type {(value: void) => void} */ wake) => this.#waiting.add(wake));
-        return step.ms ? isLate(within({ signals: [ended], ms: step.ms }, () => woken)) : woken;
-      }
-      case "pause":
-        return isLate(within({ signals: [ended], ms: varied(step.ms) }, () => new Promise(() => {})));
-      case "follow":
-        return this.#link.restart(step.ms);
-      case "reload":
-        this.#reload(step.error);
-    }
-    this.report();
-  }
-
-  /**
-   * @param {{ route: string, query?: string, request?: object }} what
-   * @param {AbortSignal} ended
-   */
-  async #fetch({ route, query, request }, ended) {
-    /** @type {Uint8Array[]} */
-    const pieces = [];
-    const path = `${route}/${this.#path}${query ? `?${query}` : ""}`;
-    const ms = request && "body" in request ? UPLOAD_MS_MAX : SILENT_MS_MAX;
-    const answer = await this.#authorized((remote) => remote.request(path, request ?? {}, ms, ended, (piece) => pieces.push(piece)));
-    return { ...answer, bytes: join(pieces) };
-  }
-
-  /**
-   * @param {(remote: Remote) => Promise<import("../answer.js").Answer>} request
-   * @returns {Promise<import("../answer.js").Answer>}
-   */
-  async #authorized(request) {
-    const signer = this.#signer;
-    const answer = await signer.authorized(() => request(this.remote(signer)));
-    if (answer.status !== 403) return answer;
-    this.#signer = this.#own;
-    this.#own.renew();
-    return signer === this.#own ? answer : this.#authorized(request);
+  /** @param {unknown} failure */
+  #fail(failure) {
+    this.#failure = failure;
+    this.#online?.reload(false);
+    clearTimeout(this.#reloading);
+    this.#reloading = setTimeout(() => this.#failure && this.change(SYNC, () => {}).catch(() => {}), RELOADED_MS);
+    if (!this.#online) this.#reloading.unref?.();
   }
 }

@@ -1,14 +1,14 @@
 // Decides what a replica asks of its server. This is a state machine without I/O, like ../pushing.js: `pull` and `push`
-// yield steps, and are resumed with each step's result or error. session.js performs them.
+// yield steps, and are resumed with each step's result or error. online.js performs them.
 
 import { Passing, isLoss } from "../answer.js";
 import { sendError } from "../error.js";
 import { Sending, retryMs } from "../sending.js";
-import { NONE } from "./copy.js";
-import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.js";
+import { NONE, redactedIn } from "./copy.js";
+import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "./records.js";
 
 /** @typedef {import("../answer.js").Answer} Answer */
-/** @typedef {import("./copy.js").Last} Last */
+/** @typedef {import("./loss.js").Last} Last */
 /** @typedef {import("./records.js").Bytes} Bytes */
 
 /**
@@ -16,7 +16,7 @@ import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.
  *
  * @typedef {{ streamNextOffset: string, lowestOffset: number, revision: string, upToDate?: boolean, streamClosed?: boolean,
  *   frames: Bytes, atMs: number, status?: number, kind?: string, error?: string, lowest_offset?: number,
- *   next_offset?: number, resumeOffset?: string }} Notice
+ *   next_offset?: number, resumeOffset?: string, isLarge?: boolean, removedLife?: number, removal?: "deleted" | "expired" }} Notice
  */
 
 /**
@@ -28,13 +28,20 @@ import { NO_BYTES, cursorOf, join, partsOf, recordsIn, textOf } from "./records.
 /**
  * - `request` pushes, and gives an {@link Answer}. `fetch` asks a route about the stream, and also gives `bytes`.
  * - `call` calls a function of the application, and gives its result, or undefined if no tab has one.
- * - `wait` waits for a change or a notice, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
- * - `follow` has the connection made again, within `ms`.
- * - `report` tells the tabs what has changed. `reload` first opens the logs again, after an error.
+ * - `open` must come before the logs are used. It holds until `rest`, which waits for a change or a notice, or `recover`.
+ * - `wait` waits like `rest`, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
+ * - `follow` has the stream followed anew, within `ms`.
+ * - `report` tells the tabs what has changed. `recover` first opens the logs again, if the error is theirs.
  *
- * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object }
- *   | { do: "call", name: "rebase" | "resend", args: unknown[] } | { do: "wait", ms?: number } | { do: "pause" | "follow", ms: number }
- *   | { do: "report" } | { do: "reload", error: unknown }} Step
+ * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object, bytes?: number }
+ *   | { do: "call", name: "rebase" | "resend", args: unknown[] } | { do: "wait" | "pause" | "follow", ms: number }
+ *   | { do: "open" | "rest" | "report" } | { do: "recover", error: unknown }} Step
+ */
+
+/**
+ * What the application wants. `isAwaited` says that the replica is closed, and that the application deals with losses.
+ *
+ * @typedef {Pick<import("./catalogue.js").Settings, "create" | "revive"> & { isAwaited: boolean }} Wishes
  */
 
 /**
@@ -52,11 +59,13 @@ const PULLED_WITHIN_MS = 5000;
 const CLOSED_MS = 60_000;
 /** The kinds of errors after which the server would never take the same records. */
 const FOR_GOOD = ["bad_request", "invalid_argument", "content_type", "too_large", "closed"];
-const REPORT = /** @type {const} */ ({ do: "report" });
+/** Those of a stream that the server does not have. */
+const GONE = ["not_found", "deleted"];
+const [OPEN, REST, REPORT] = /** @type {const} */ ([{ do: "open" }, { do: "rest" }, { do: "report" }]);
 
 export class Syncing {
   #copy;
-  #create;
+  #wishes;
   #sending = new Sending(BATCH_BYTES);
   /** @type {Feed | undefined} */
   #feed;
@@ -81,25 +90,34 @@ export class Syncing {
 
   /**
    * @param {import("./copy.js").Copy} copy
-   * @param {() => Record<string, string> | undefined} create gives the headers that create the stream, if that is wanted
+   * @param {() => Wishes} wishes
    */
-  constructor(copy, create) {
+  constructor(copy, wishes) {
     this.#copy = copy;
-    this.#create = create;
+    this.#wishes = wishes;
   }
 
   get state() {
     if (this.#pullError) return "offline";
-    return this.#isLive && (!this.#copy.state.isInDoubt || this.#pushError) ? "live" : "catching-up";
+    return this.#isLive && (!this.#isDoubting || this.#pushError) ? "live" : "catching-up";
   }
 
   get error() {
     return this.#pullError ?? (this.#isPushed ? undefined : this.#pushError);
   }
 
+  /** How many notices wait. */
+  get queued() {
+    return this.#feed?.notices.length ?? 0;
+  }
+
   /** Whether nothing is left to push. The pull may show this before the push has its answer. */
   get #isPushed() {
-    return this.#copy.pending.length === 0 && !this.#copy.state.isInDoubt;
+    return this.#copy.pending.length === 0 && !this.#isDoubting;
+  }
+
+  get #isDoubting() {
+    return this.#copy.recovery.phase === "doubting";
   }
 
   /** Begins a connection. Returns where it reads from, and its queue of notices. */
@@ -145,8 +163,8 @@ export class Syncing {
       const feed = this.#feed;
       const notice = feed?.notices.shift();
       try {
-        if (!feed || !notice) yield { do: "wait" };
-        else if (!(yield* (notice.status ? this.#refused(feed, notice) : this.#receive(feed, notice)))) {
+        if (!feed || !notice) yield REST;
+        else if (!(yield* this.#handle(feed, notice))) {
           this.#drop();
           // A few new connections in a row are usual.
           yield { do: "follow", ms: ++this.#pullFailures > 4 ? retryMs(this.#pullFailures - 5) : 0 };
@@ -154,7 +172,7 @@ export class Syncing {
         }
       } catch (error) {
         this.fail(error);
-        yield* this.#recover(error);
+        yield { do: "recover", error };
         yield { do: "follow", ms: Math.max(retryMs(this.#pullFailures++), error instanceof Passing ? error.waitMs : 0) };
       }
     }
@@ -166,12 +184,12 @@ export class Syncing {
       const isDone = this.#isPushed;
       try {
         if (isDone && this.#pushError) yield* this.#succeed();
-        else if (isDone || !this.#isLive) yield { do: "wait" };
+        else if (isDone || !this.#isLive) yield REST;
         else yield* this.#advance();
       } catch (error) {
         this.#last = undefined;
         this.#pushError = reasonOf(error);
-        yield* this.#recover(error);
+        yield { do: "recover", error };
         yield { do: "pause", ms: Math.max(retryMs(this.#pushFailures++), error instanceof Passing ? error.waitMs : 0) };
       }
     }
@@ -182,9 +200,41 @@ export class Syncing {
     this.#feed = undefined;
   }
 
-  /** @param {unknown} error @returns {Steps} */
-  *#recover(error) {
-    yield error instanceof Passing ? REPORT : { do: "reload", error };
+  /**
+   * Handles a notice. Returns false if the stream has to be followed anew.
+   *
+   * @param {Feed} feed
+   * @param {Notice} notice
+   * @returns {Steps<boolean>}
+   */
+  *#handle(feed, notice) {
+    // Each new connection brings a notice for every stream, and most have no news.
+    if (!notice.status && this.#isKnown(feed, notice)) {
+      [this.#isLive, this.#pullFailures, this.#pullError] = [true, 0, undefined];
+      yield REPORT;
+      return true;
+    }
+    const isGone = GONE.includes(`${notice.kind}`) && this.#copy.recovery.hasStream;
+    if (!notice.status || isGone || notice.next_offset !== undefined || notice.resumeOffset) yield OPEN;
+    if (feed !== this.#feed) return true;
+    return yield* (notice.status ? this.#refused(feed, notice) : this.#receive(feed, notice));
+  }
+
+  /**
+   * Returns whether a notice only says that the confirmed log is up to date.
+   *
+   * @param {Feed} feed
+   * @param {Notice} notice
+   */
+  #isKnown({ carried }, { frames, upToDate, streamNextOffset, revision, lowestOffset }) {
+    const [{ state, next }, { life, offset }] = [this.#copy, partsOf(streamNextOffset)];
+    const isEmpty = !this.#comparison && [frames, ...carried].every(({ length }) => length === 0);
+    return upToDate && isEmpty && offset === next && life === state.life && revision === state.revision && lowestOffset <= state.lowest;
+  }
+
+  /** Leaves a loss or a redaction alone until the application has seen what the device had before. */
+  #checkAttended() {
+    if (this.#wishes().isAwaited) throw refusal("the server has lost or redacted records; open the replica, so that it can deal with that");
   }
 
   /**
@@ -206,6 +256,7 @@ export class Syncing {
       const common = this.#compare(this.#comparison, notice, isAtEnd);
       if (common === undefined) return true;
       this.#comparison = undefined;
+      if (common < copy.next && isLastOnly) this.#checkAttended();
       if (common < copy.next && isLastOnly) return this.#doubt(lowestOffset, Infinity);
       if (common < copy.next) copy.diverge(common);
     }
@@ -235,6 +286,7 @@ export class Syncing {
    */
   *#refused(feed, notice) {
     const [copy, { kind, resumeOffset, lowest_offset = 0, next_offset }] = [this.#copy, notice];
+    if (next_offset !== undefined && kind !== "removed") this.#checkAttended();
     if (next_offset !== undefined) return this.#doubt(lowest_offset, next_offset);
     if (resumeOffset && this.#comparison) {
       this.#comparison.cursor = resumeOffset;
@@ -245,19 +297,36 @@ export class Syncing {
       this.#pullFailures = 0;
       return false;
     }
-    if (kind === "not_found" || kind === "deleted") {
-      const headers = this.#create();
-      this.#comparison = undefined;
-      copy.clear();
-      // A stream that was seen is created again only if it expires by itself.
-      if (headers && (!copy.state.isMissing || headers["stream-ttl"])) {
-        const answer = yield { do: "fetch", route: "stream", request: { method: "PUT", headers } };
-        if (answer.status === 501 && headers["stream-compact"]) throw failure(answer, "it cannot compact streams; leave `compact` out of the option `create`");
-        if (kindOf(answer) !== "exists") checked(answer);
-        return false;
-      }
+    if (GONE.includes(`${kind}`)) return yield* this.#create(notice);
+    throw failure({ status: Number(notice.status), text: "" }, `${notice.error}`);
+  }
+
+  /**
+   * Creates a stream that the server does not have, unless it was deleted on purpose or may have been.
+   *
+   * @param {Notice} notice
+   * @returns {Steps<boolean>}
+   */
+  *#create({ status = 404, error, removedLife = Infinity, removal }) {
+    const [copy, { create: headers, revive }] = [this.#copy, this.#wishes()];
+    if (copy.recovery.hasStream) this.#checkAttended();
+    this.#comparison = undefined;
+    copy.clear();
+    const [wasSeen, { lastLife }] = [copy.recovery.phase === "missing", copy.state];
+    // An earlier version of the package has not noted the life. The stream is then lost if the server has never removed one.
+    const isLost = wasSeen && (lastLife ? numberOf(lastLife) : 1) > removedLife;
+    const expires = Boolean(headers?.["stream-ttl"]);
+    const isWanted = revive ?? (!wasSeen || expires);
+    const isUndeleted = wasSeen ? isLost || (expires && removal === "expired") : removal !== "deleted";
+    if (!headers || !(isWanted || isUndeleted)) {
+      const cause = removal ? `it ${removal === "deleted" ? "was deleted" : "has expired"}` : "it may have been deleted on purpose";
+      const advice = headers ? `; ${cause}, so it is not created again without the option \`revive\`` : "";
+      throw failure({ status, text: "" }, `${error}${advice}`);
     }
-    throw failure({ status: Number(notice.status), text: JSON.stringify({ error: notice.error }) });
+    const answer = yield { do: "fetch", route: "stream", request: { method: "PUT", headers } };
+    if (answer.status === 501 && headers["stream-compact"]) throw failure(answer, "it cannot compact streams; leave `compact` out of the option `create`");
+    if (kindOf(answer) !== "exists") checked(answer);
+    return false;
   }
 
   /**
@@ -317,18 +386,21 @@ export class Syncing {
       gaps = gaps.concat(removals.gaps);
       redacted ??= removals.redacted;
     }
-    const { summary } = removals;
+    const [{ summary }, allRedacted] = [removals, redactedIn({ gaps, redacted })];
+    if (copy.next > 0 && countOf(allRedacted) > countOf(copy.state.redacted ?? [])) this.#checkAttended();
     const isNew = summary && summary.id !== copy.state.summary?.id;
     if (isNew) {
-      const answer = yield { do: "fetch", route: "summary" };
+      const answer = yield { do: "fetch", route: "summary", bytes: summary.bytes };
       if (answer.status === 404 || !checked(answer).etag?.includes(summary.id)) return false;
       summary.bytes = answer.bytes;
     }
     const start = Math.max(summary?.offset ?? 0, removals.lowestOffset);
     // After a doubt, even a summary below the confirmed end may have records that this device has never pulled.
     const isUnseen = start > copy.next || (isNew && !copy.state.revision);
-    const passed = isUnseen && !this.#isPushed && copy.state.source ? yield* this.#lastBelow(start) : undefined;
-    if ((passed && !(yield* this.#isCurrent(revision))) || copy.state.epoch !== epoch) return false;
+    const passed = isUnseen && (copy.pending.length > 0 || copy.recovery.isUnsure) && copy.state.source ? yield* this.#lastBelow(start) : undefined;
+    const last = copy.suspects(allRedacted).length > 0 ? yield* this.#ask(true) : undefined;
+    if (((passed || last) && !(yield* this.#isCurrent(revision))) || copy.state.epoch !== epoch) return false;
+    if (last) copy.erase(copy.suspects(allRedacted), last);
     this.#last = undefined;
     const next = copy.next;
     const isShort = copy.remove({ ...removals, gaps, redacted }, passed);
@@ -371,12 +443,14 @@ export class Syncing {
 
   /** Takes one step towards an empty outbox. @returns {Steps} */
   *#advance() {
+    yield OPEN;
+    if (this.#isPushed || !this.#isLive) return;
     const [copy, last] = [this.#copy, this.#last];
     const { state, next, pending } = copy;
     const first = pending[0]?.offset ?? Infinity;
     const isAhead = last !== undefined && last.sequence >= first;
     const hasConflict = copy.conflict() !== undefined;
-    if (!last || state.isInDoubt || hasConflict || (isAhead && last.offset < next)) return yield* this.#settle(hasConflict);
+    if (!last || this.#isDoubting || hasConflict || (isAhead && last.offset < next)) return yield* this.#settle(hasConflict);
     // A copy goes only on top of all that was pulled, so that it is dropped if its original has arrived.
     const cursor = state.basis !== undefined || first < state.guarded ? copy.cursor : undefined;
     const shipment = copy.shipment(last.sequence + 1, Math.min(this.#sending.bytesMax, this.#spaceBytes));
@@ -414,7 +488,7 @@ export class Syncing {
   *#settle(hasConflict) {
     const copy = this.#copy;
     const { next } = copy;
-    const { epoch, receipt, isInDoubt, revision } = copy.state;
+    const [{ epoch, receipt, revision }, isInDoubt] = [copy.state, this.#isDoubting];
     // After the answer, an original may arrive late and be removed, which changes only the revision.
     const isSame = () => this.#isLive && copy.state.epoch === epoch && copy.state.revision === revision;
     const last = yield* this.#ask();
@@ -442,6 +516,7 @@ export class Syncing {
       }
       const [lost, known] = [copy.lost(last), copy.state.receipt];
       const offered = lost.filter(({ bytes, isUncertain }) => bytes.length > 0 && !isUncertain);
+      if (offered.length > 0) this.#checkAttended();
       const resent = offered.length > 0 && (yield { do: "call", name: "resend", args: [join(offered.map(({ bytes }) => bytes))] });
       if (isSame() && copy.state.receipt === known) copy.conclude(last, lost, new Set(resent || []));
       this.#last = undefined;
@@ -534,7 +609,17 @@ export function failure(answer, reason = errorIn(answer).error ?? answer.text.sl
   const { status, waitMs = 0 } = answer;
   const isRefused = status < 408 || ([410, 413, 501].includes(status) && !waitMs);
   const error = new Passing(`the server answers with ${status}: ${reason}`);
-  return Object.assign(error, { waitMs, kind: status === 507 ? "StorageFull" : isRefused ? "Refused" : "Unavailable" });
+  return Object.assign(error, { waitMs, reason, kind: status === 507 ? "StorageFull" : isRefused ? "Refused" : "Unavailable" });
+}
+
+/** Returns an error that lasts until the application or the operator acts. @param {string} message */
+function refusal(message) {
+  return Object.assign(new Passing(message), { kind: "Refused" });
+}
+
+/** @param {number[][]} stretches the first and the last offset of each */
+function countOf(stretches) {
+  return stretches.reduce((sum, [first = 0, last = 0]) => sum + last - first + 1, 0);
 }
 
 /** @param {Answer} answer @returns {{ error?: string, kind?: string }} */

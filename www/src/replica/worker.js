@@ -1,5 +1,5 @@
 // The worker that a tab starts for all replicas of a user. Their logs are in one directory of the origin private file
-// system.
+// system, or in memory.
 
 import { Directory } from "../../dist/proglog.js";
 import { ExportedLog } from "../exported.js";
@@ -7,14 +7,18 @@ import { Files, logDirectory } from "../files.js";
 import { serve } from "../leading.js";
 import { whenUnlocked } from "../open_file.js";
 import { Hub } from "./hub.js";
+import { MemoryDirectory } from "./memory.js";
 
 /** An empty file. If it is missing later, the browser has deleted the data of the site. */
 const MARK = "mark";
+/** The file that has the records of a replica's log. */
+const DATA = "0";
 
 serve({
   file: MARK,
-  async open({ name }, module) {
-    const [exports, parent] = await Promise.all([module, logDirectory(name)]);
+  async open({ name, isInMemory }, module) {
+    const directory = isInMemory ? /** @type {FileSystemDirectoryHandle} */ (/** @type {unknown} */ (new MemoryDirectory())) : logDirectory(name);
+    const [exports, parent] = await Promise.all([module, directory]);
     parent.getFileHandle(MARK, { create: true }).catch(() => {});
     return new Hub({
       async open(name) {
@@ -25,6 +29,11 @@ serve({
         const names = [];
         for await (const name of parent.keys()) names.push(name);
         return names;
+      },
+      async stamp(name) {
+        const log = await parent.getDirectoryHandle(name).catch((error) => (error.name === "NotFoundError" ? undefined : Promise.reject(error)));
+        // A browser may refuse to look at a file that is open.
+        return log?.getFileHandle(DATA).then((file) => file.getFile()).then(({ size, lastModified }) => `${size} ${lastModified}`, () => "");
       },
       remove: (name) => whenUnlocked(() => parent.removeEntry(name, { recursive: true })),
     });

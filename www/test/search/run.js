@@ -1,5 +1,5 @@
-// One run of the seeded search: five devices write to a stream while everything goes wrong, and must then agree with the
-// server. A seed fixes the choices. The real server's timing can still change their order.
+// One run of the seeded search: five devices write to a stream and to notes while everything goes wrong, and must then agree
+// with the server. A seed fixes the choices. The real server's timing can still change their order.
 
 import assert from "node:assert/strict";
 import { readFileSync, readdirSync } from "node:fs";
@@ -8,6 +8,7 @@ import { setImmediate as tick, setTimeout as sleep } from "node:timers/promises"
 
 import { decodeFrames } from "../../frame.js";
 import { seeded } from "../order.js";
+import { Notes } from "./notes.js";
 import { Clock, Device, Host, Network } from "./world.js";
 
 /** @typedef {{ name: string, on: number, padding?: string }} Value `on` is the confirmed end that its tab had seen */
@@ -20,16 +21,21 @@ import { Clock, Device, Host, Network } from "./world.js";
  * @typedef {object} Page
  * @property {number} device
  * @property {Replica} [replica]
- * @property {Replica | undefined} [other] a replica of another stream, which shares the connection
+ * @property {boolean} hasDevice whether the device's tabs open it, so that it sends what closed replicas have saved
+ * @property {import("../../src/replica/device.js").DeviceBase} [opened]
  * @property {() => Promise<import("../../src/replica/client.js").Home>} homeOf
  * @property {() => void} kill
+ * @property {(stored: () => void) => void} close
+ * @property {string[]} [watched] what `watch` has rendered
  * @property {string[]} [confirmed] with those in the summary
  * @property {string[]} pending
  * @property {number} next
  */
 
 const DEVICES = 5;
-const STEPS = 70;
+const STEPS = 85;
+/** How often the clock advances, by up to 10 s, while only notes are unsent and no message is on its way. */
+const WAITS_MAX = 200;
 /** Real time, which only a run that fails uses up. */
 const CONVERGED_WITHIN_MS = Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000);
 
@@ -39,9 +45,11 @@ export class Run {
   #host;
   #clock;
   #network;
+  #notes;
+  #wasRestored = false;
   /** @type {Device[]} */
   #devices;
-  /** For each device, whether it rebases, and whether it sends lost records again. */
+  /** For each device, whether it rebases, whether it sends lost records again, and whether its tabs open it. */
   #modes;
   /** @type {Set<Page>} */
   #pages = new Set();
@@ -55,8 +63,6 @@ export class Run {
   #excused = new Set();
   /** Redacted since the server last lost records. @type {Set<string>} */
   #redacted = new Set();
-  /** Lost with the summary that had them. @type {Set<string>} */
-  #withdrawn = new Set();
   #hasOneHistory = true;
   /** The devices whose disk was full. @type {Set<number>} */
   #wasFull = new Set();
@@ -68,14 +74,16 @@ export class Run {
   /**
    * @param {import("./world.js").Package} modules
    * @param {string} directory an empty one
+   * @param {import("./world.js").Tokens} tokens
    * @param {number} seed
    */
-  constructor(modules, directory, seed) {
+  constructor(modules, directory, tokens, seed) {
     const below = (this.#below = seeded(seed));
     this.#package = modules;
-    this.#host = new Host(directory);
+    this.#host = new Host(directory, tokens);
+    this.#notes = new Notes(below, this.#host, (page, stream, options) => this.#openReplica(page, stream, options));
     this.#devices = Array.from({ length: DEVICES }, (_, n) => new Device(modules, join(directory, `device-${n}`), below));
-    this.#modes = this.#devices.map(() => ({ rebases: below(3) === 0, resends: below(2) === 0 }));
+    this.#modes = this.#devices.map(() => ({ rebases: below(3) === 0, resends: below(2) === 0, hasDevice: below(2) === 0 }));
     this.#clock = new Clock(below);
     this.#network = new Network(this.#host, below, this.#devices);
   }
@@ -84,7 +92,6 @@ export class Run {
     try {
       await this.#host.restart();
       await this.#create("s");
-      await this.#create("other");
       for (let device = 0; device < DEVICES; device++) this.#open(device);
       const losesRecords = this.#below(3) > 0;
       for (let step = 0; step < STEPS; step++) {
@@ -142,7 +149,10 @@ export class Run {
       [8, "all get their network", () => this.#devices.forEach((one) => (one.network = "up"))],
       [2, "disconnects", () => replica.disconnect()],
       [3, "connects", () => replica.connect()],
-      [2, "opens or closes another stream", () => this.#toggleOther(page)],
+      [20, "edits a note", () => this.story.push(`  ${this.#notes.edit(page)}`)],
+      [2, "closes its notes", () => this.#notes.close(page)],
+      [3, "appends while a tab is hidden", () => (this.#append(page), this.#notes.edit(page), (device.isYielding = true))],
+      [3, "appends while a tab is closed", () => this.#closeWhileAppending(page)],
       [2, "has its token expire", () => (device.token++, this.#network.interrupt(device, 'event: error\ndata:{"kind":"token_expired"}\n\n'))],
       [6, "waits", () => this.#clock.advance(below(4) ? 1000 : 45_000)],
       [4, "summarizes", () => this.#summarize(replica)],
@@ -155,7 +165,7 @@ export class Run {
       acts.push(
         [2, "the server is cut", lose((next) => remove(`after=${Math.max(next - 2 - below(6), 0)}`))],
         [2, "the server is backed up", () => host.restart("back up")],
-        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => host.restart("restore", below(host.backups)))],
+        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => ((this.#wasRestored = true), host.restart("restore", below(host.backups))))],
         [1, "the stream is created again", lose(() => this.#createAgain())],
       );
     }
@@ -168,10 +178,12 @@ export class Run {
   /** @param {number} device */
   #open(device) {
     const own = /** @type {Device} */ (this.#devices[device]);
+    const { rebases, resends, hasDevice } = this.#modes[device] ?? assert.fail();
     /** @type {Page} */
-    const page = { device, ...own.newTab(), pending: [], next: 0 };
+    const page = { device, hasDevice, ...own.newTab(), pending: [], next: 0 };
     this.#pages.add(page);
-    const { rebases, resends } = this.#modes[device] ?? assert.fail();
+    const token = (/** @type {string} */ url) => `${own.token} ${url.split("/v1/stream/")[1]}`;
+    if (hasDevice) new this.#package.DeviceBase({ token }, page.homeOf, (opened) => opened.then((device) => (page.opened = device), () => {}));
     /** @type {import("../../src/replica/base.js").Options<Value>["rebase"]} */
     const rebase = (pending, confirmed, missed) => {
       const on = Math.max(page.next, Number(missed?.summary?.offset ?? 0), Number(confirmed.at(-1)?.offset ?? -1) + 1, page.confirmed ? 0 : Number.MAX_SAFE_INTEGER);
@@ -188,27 +200,35 @@ export class Run {
           this.#failures.push(error);
         }
       });
+      const render = (/** @type {string[]} */ names) => {
+        if (twice((page.watched = names)).length > 0) this.#failures.push(new Error(`rendered twice on device ${device}: ${names}`));
+      };
+      replica.watch((names, entry) => [...names, nameOf(entry)], /** @type {string[]} */ ([]), render, { fromSummary: namesIn });
     };
     // It fails if the disk is full.
-    opened.then(subscribe).catch(() => this.#pages.delete(page) && this.#open(device));
+    opened.then(subscribe).catch(() => this.#pages.delete(page) && (page.kill(), this.#open(device)));
   }
 
   /**
    * @param {Page} page
    * @param {string} stream
-   * @param {import("../../src/replica/base.js").Options<Value>} options
+   * @param {import("../../src/replica/base.js").Options} options
    * @returns {Promise<Replica>}
    */
   #openReplica({ device, homeOf }, stream, options) {
-    const token = () => `${this.#devices[device]?.token}`;
+    const token = () => `${this.#devices[device]?.token} ${stream}`;
     return new Promise((resolve) => new this.#package.ReplicaBase(`http://127.0.0.1/${device}/v1/stream/${stream}`, { token, ...options }, homeOf, resolve));
   }
 
   /** @param {Page} page */
-  #toggleOther(page) {
-    if (page.other) void page.other.close();
-    else this.#openReplica(page, "other", {}).then((other) => (page.other = other), () => {});
-    page.other = undefined;
+  async #closeWhileAppending(page) {
+    const written = [this.#append(page)];
+    // The first append is on its way, and the second one waits for it.
+    await tick();
+    written.push(this.#append(page));
+    this.#pages.delete(page);
+    page.close(() => written.forEach((one) => (one.ids ??= [])));
+    this.#open(page.device);
   }
 
   /** @param {Page} page */
@@ -232,6 +252,8 @@ export class Run {
       if (missing.length > 0 && !this.#wasFull.has(device)) this.#failures.push(new Error(`${missing} is acknowledged before device ${device} shows it`));
     };
     replica?.appendBatch(records).then(acknowledge, () => {});
+    assert.ok(!page.watched || batch.every((name) => page.watched?.includes(name)), `${batch} is not rendered at once`);
+    return written;
   }
 
   /** @param {Replica} replica */
@@ -251,8 +273,7 @@ export class Run {
       if (!record) return;
       assert.equal((await remove(`offset=${record.offset}`)).status, 200);
       this.story.push(`  ${record.name} at ${record.offset}`);
-      // Its device may have set it aside as lost before it came back, and cannot tell that this gap is that record's.
-      if (!this.#lost.has(record.name)) this.#redacted.add(record.name);
+      this.#redacted.add(record.name);
     });
   }
 
@@ -280,7 +301,6 @@ export class Run {
     // A cut that withdraws a summary also takes the records below it that only the summary had.
     const isCut = gone === this.#lost && before.summary && !after.summary;
     for (const name of missing) (isCut && before.summarized.includes(name) ? this.#removed : gone).add(name);
-    for (const name of missing) if (isCut && before.summarized.includes(name)) this.#withdrawn.add(name);
     // A device that began at a summary has to download its records again.
     for (const name of [...missing, ...(before.summary?.id === after.summary?.id ? [] : before.summarized)]) this.#excused.add(name);
     this.story.push(`  gone: ${missing}; summary ${before.summary?.offset} -> ${after.summary?.offset}; end ${before.next} -> ${after.next}`);
@@ -327,25 +347,53 @@ export class Run {
     this.#network.isTroubled = false;
     for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined });
     const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];
-    for (let idle = 0; ; ) {
+    for (let idle = 0, waits = 0; ; ) {
       for (const { replica } of this.#pages) if (replica && !connected.has(replica) && connected.add(replica)) replica.connect();
       idle = (await this.#round()) ? 0 : idle + 1;
       if (idle < 2 && Date.now() < untilMs) continue;
       const { names, summary } = await this.#contents();
       const { revision } = JSON.parse(`${(await this.#host.ask("removals/s")).body}`);
-      const isDone = async (/** @type {Page} */ { replica, confirmed, pending, device }) => {
+      const isDone = async (/** @type {Page} */ { replica, confirmed, pending, watched, device }) => {
+        if (`${watched}` !== `${names}`) return false;
         if (replica?.status.state !== "live" || replica.status.pending + pending.length > 0 || `${confirmed}` !== `${names}`) return false;
         return (await this.#stored(device).catch(() => undefined))?.query.revision === revision;
       };
       const pages = [...this.#pages];
       const done = await Promise.all(pages.map(isDone));
       const page = pages[done.indexOf(false)];
-      if (!page) return;
-      const { state, pending, error } = page.replica?.status ?? {};
-      assert.ok(Date.now() < untilMs, `device ${page.device} does not converge: ${state}, ${pending}, ${error}: ${page.confirmed} | ${page.pending}, not ${names} (${summary?.offset})`);
+      const { state, pending, error } = page?.replica?.status ?? {};
+      const lack = page ? `device ${page.device} does not converge: ${state}, ${pending}, ${error}: ${page.confirmed} | ${page.pending}, not ${names} (${summary?.offset})` : await this.#unsent();
+      if (!lack) return;
+      assert.ok(Date.now() < untilMs && (page || ++waits < WAITS_MAX), lack);
       this.#clock.advance(Math.min(250 * 2 ** idle, 10_000));
       await sleep(1);
     }
+  }
+
+  /** Says which saved records are still unsent, or wrongly counted. A restored server may lack some that were sent. */
+  async #unsent() {
+    const [[value] = []] = await this.#notes.unsent(this.#pages);
+    if (value && !this.#wasRestored) return `${value} is saved, but not sent`;
+    for (const { device, hasDevice, opened } of this.#pages) {
+      const [{ min, max }, { pending = -1, error } = {}] = [this.#notes.held(device), opened?.status];
+      if (hasDevice && (pending < min || pending > max)) return `device ${device} counts ${pending} pending records instead of ${min} to ${max}: ${error}`;
+    }
+    return undefined;
+  }
+
+  /**
+   * Lets the world run until there is a result.
+   *
+   * @template T
+   * @param {Promise<T>} result
+   */
+  async #awaited(result) {
+    let isDone = false;
+    result.finally(() => (isDone = true)).catch(() => {});
+    for (const untilMs = Date.now() + CONVERGED_WITHIN_MS; !isDone; assert.ok(Date.now() < untilMs, "a call gets no answer")) {
+      if (!(await this.#round())) this.#clock.advance(100), await sleep(1);
+    }
+    return result;
   }
 
   /** Returns the frames and the summary in a device's files. @param {number} device */
@@ -356,6 +404,7 @@ export class Run {
   }
 
   async #checkEnd() {
+    await this.#notes.checkLost(this.#pages, (result) => this.#awaited(result));
     const { names, records, later, summarized } = await this.#contents();
     for (const [n, { directory }] of this.#devices.entries()) {
       const { frames, reset, sources } = await this.#stored(n);
@@ -364,24 +413,19 @@ export class Run {
       assert.deepEqual(stored, later.map(({ frame }) => frame), `device ${n} has other bytes`);
       assert.deepEqual(namesIn(reset.summary?.bytes), summarized);
 
-      /** @type {Awaited<ReturnType<Replica["refused"]>> | undefined} */
-      let refused;
-      void [...this.#pages].find(({ device }) => device === n)?.replica?.refused().then((all) => (refused = all));
-      while (!refused) await this.#round();
+      const refused = await this.#awaited([...this.#pages].find(({ device }) => device === n)?.replica?.refused() ?? assert.fail());
       const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ value }) => !value)];
       for (const [name, { device, batch, ids }] of this.#written) {
         if (device !== n || !ids || names.includes(name) || this.#removed.has(name)) continue;
         // One that a redaction may have removed is reported without its value.
-        const isErased = refused.some(({ id, reason }) => id === ids[batch.indexOf(name)] && /may have lost/.test(reason.message));
+        const isErased = refused.some(({ id, reason }) => id === (ids[batch.indexOf(name)] ?? id) && /may have lost|lost or redacted/.test(reason.message));
         assert.ok(reported.includes(name) || isErased || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
       }
       if (this.#hasOneHistory) assert.deepEqual(refused.filter(({ reason }) => !/413/.test(reason.message)), [], "a report has no reason");
 
-      // A record that was set aside as lost before it came back and was redacted stays until it is dismissed.
-      const erased = [...this.#redacted].filter((name) => !(this.#withdrawn.has(name) && reported.includes(name)));
       for (const file of readdirSync(directory, { recursive: true, encoding: "utf8" }).filter((file) => file.includes("/"))) {
         const bytes = readFileSync(join(directory, file));
-        for (const name of erased) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
+        for (const name of this.#redacted) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
       }
     }
     for (const { name, on, offset } of this.#hasOneHistory ? records : []) {

@@ -1,12 +1,13 @@
 // The surroundings of the replicas in the seeded search: a clock, a network to a real server, and devices whose workers
 // can be killed between any two calls of the file system.
 
+import { execFileSync } from "node:child_process";
 import { cpSync, rmSync } from "node:fs";
 import { Agent, request } from "node:http";
 import { join } from "node:path";
 import { setImmediate as tick } from "node:timers/promises";
 
-import { Server } from "../program.js";
+import { PROGRAM, Server } from "../program.js";
 
 /** @typedef {(end: number) => number} Below */
 
@@ -15,10 +16,23 @@ import { Server } from "../program.js";
  *
  * @typedef {object} Package
  * @property {typeof import("../../src/replica/base.js").ReplicaBase} ReplicaBase
+ * @property {typeof import("../../src/replica/device.js").DeviceBase} DeviceBase
  * @property {typeof import("../../src/replica/hub.js").Hub} Hub
  * @property {typeof import("../../src/node/hub.js").openStorage} openStorage
  * @property {typeof import("../../src/node/wasi.js").Wasi} Wasi
  */
+
+export const STREAMS = ["s", ...Array.from({ length: 20 }, (_, n) => `notes/${n}`)];
+
+/** @typedef {{ file: string, secrets: Record<string, string> }} Tokens for each stream one that has no right to another, and one for "*" */
+
+/** @param {string} file @returns {Tokens} */
+export function makeTokens(file) {
+  const make = (/** @type {string} */ stream, /** @type {number} */ n) => {
+    return [stream, execFileSync(PROGRAM, ["token", file, `token${n}`, "--admin", stream], { encoding: "utf8", stdio: "pipe" }).trim()];
+  };
+  return { file, secrets: Object.fromEntries([...STREAMS, "*"].map(make)) };
+}
 
 /** Replaces the timers and `Math.random`. Time passes only in `advance`. */
 export class Clock {
@@ -34,7 +48,7 @@ export class Clock {
       this.#timers.add(timer);
       return timer;
     };
-    Object.assign(globalThis, { setTimeout: set, clearTimeout: (/** @type {any} */ timer) => this.#timers.delete(timer) });
+    Object.assign(globalThis, { setTimeout: set, clearTimeout: (/** @type {any} */ timer) => void this.#timers.delete(timer) });
     performance.now = () => this.#nowMs;
     Math.random = () => below(1000) / 1000;
   }
@@ -61,9 +75,11 @@ export class Host {
   #server;
   #agent = new Agent({ keepAlive: true });
   backups = 0;
+  tokens;
 
-  /** @param {string} directory */
-  constructor(directory) {
+  /** @param {string} directory @param {Tokens} tokens */
+  constructor(directory, tokens) {
+    this.tokens = tokens;
     this.#directory = directory;
   }
 
@@ -83,7 +99,7 @@ export class Host {
       if (between === "back up") this.backups++;
     }
     const limits = ["--record-bytes-max", "2000", "--body-bytes-max", "1M", "--disk-reserve", "1M"];
-    this.#server = await Server.start(live, ["--engine", "native", ...limits], undefined, "ignore");
+    this.#server = await Server.start(live, ["--engine", "native", "--tokens", this.tokens.file, ...limits], undefined, "ignore");
   }
 
   async stop() {
@@ -99,6 +115,7 @@ export class Host {
    * @returns {Promise<import("node:http").IncomingMessage>}
    */
   begin(path, { method = "GET", headers = {}, body } = {}) {
+    headers = { authorization: `Bearer ${this.tokens.secrets["*"]}`, ...headers };
     return new Promise((resolve, reject) => {
       request(`${this.#server?.url}v1/${path}`, { method, headers, agent: this.#agent }, resolve).on("error", reject).end(body ?? undefined);
     });
@@ -202,7 +219,9 @@ export class Network {
     const [, number, path = ""] = /^\/(\d)\/v1\/(.*)$/.exec(url.pathname + url.search) ?? [];
     const device = /** @type {Device} */ (this.#devices[Number(number)]);
     const { authorization, ...headers } = init.headers instanceof Headers ? Object.fromEntries(init.headers) : init.headers;
-    const request = { method, headers, body };
+    /** Returns the server's token for one of a device, which has a number that expires and a stream. @param {string} token */
+    const secretOf = (token = "") => (token.split(" ")[0] === `${device.token}` ? this.#host.tokens.secrets[token.split(" ")[1] ?? ""] : undefined);
+    const withSecrets = (/** @type {string} */ key, /** @type {any} */ value) => (key === "token" ? (secretOf(value) ?? "expired") : value);
     return new Promise((resolve, reject) => {
       const fail = () => reject(new Error("the network fails"));
       const answer = (/** @type {number} */ status, /** @type {any} */ headers, /** @type {Body} */ body) => {
@@ -215,7 +234,10 @@ export class Network {
       };
       const go = async () => {
         if (device.network !== "up") return device.network === "down" ? fail() : undefined;
-        if (authorization !== `Bearer ${device.token}`) return whole({ status: 401, headers: {}, body: Buffer.from("{}") });
+        const secret = secretOf(authorization?.replace("Bearer ", ""));
+        if (!secret) return whole({ status: 401, headers: {}, body: Buffer.from("{}") });
+        const request = { method, headers: { ...headers, authorization: `Bearer ${secret}` }, body };
+        if (path === "follow") request.body = JSON.stringify(JSON.parse(body, withSecrets));
         if (this.#happens(40)) return fail();
         if (path === "follow") return signal.aborted || answer(200, {}, await this.#follow(device, request, signal));
         // The request arrives long after its sender has given up, or a second time.
@@ -279,6 +301,10 @@ export class Device {
   fault;
   /** Whether the worker is dead, and only its JavaScript has not noticed. */
   isDying = false;
+  /** Whether the worker is about to close its files, as when its tab is hidden. */
+  isYielding = false;
+  /** For each closed tab, the appends that it has kept, as the calls that bring them. @type {Set<{ appends: object[], stored: () => void, isSent?: boolean }>} */
+  #kept = new Set();
 
   /**
    * @param {Package} modules
@@ -316,7 +342,7 @@ export class Device {
     return this.isDying ? EIO : ENOSPC;
   }
 
-  /** Returns where a new tab finds its hub, and a function that kills the tab. */
+  /** Returns where a new tab finds its hub, a function that kills the tab, and one that closes it. */
   newTab() {
     const tab = new Tab(this);
     this.#tabs.add(tab);
@@ -326,19 +352,31 @@ export class Device {
       this.#perform("leave", [], tab.post).catch(() => {});
       tab.kill();
     };
-    return { homeOf: async () => home, kill };
+    /** Does what src/kept.js does. The leader may get the tab's own message and those of other tabs at once. @param {() => void} stored */
+    const close = (stored) => {
+      const own = tab.unsent.filter(({ call }) => call === "append" && this.#below(2)).flatMap(({ args }) => args[0]);
+      this.#kept.add({ appends: [...own, ...tab.unanswered, ...(this.#below(2) ? tab.unanswered : [])], stored });
+      kill();
+    };
+    return { homeOf: async () => home, kill, close };
   }
 
   /** Carries the messages between the tabs and the worker, which it replaces if it is dead. Returns whether there were any. */
   async deliver() {
-    if (this.isDying || !this.#worker) await this.#replaceWorker();
-    let isBusy = false;
+    if (this.isDying || this.isYielding || !this.#worker) await this.#replaceWorker();
+    let isBusy = this.#kept.size > 0;
+    for (const kept of [...this.#kept].filter(({ isSent }) => !isSent)) {
+      kept.isSent = true;
+      void this.ask("append", structuredClone(kept.appends)).then((/** @type {{ error?: object }[]} */ results) => {
+        kept.isSent = false;
+        if (!this.isDying && !results.some(({ error }) => error) && this.#kept.delete(kept)) kept.stored();
+      });
+    }
     for (const tab of this.#tabs) {
       const { post } = tab;
       for (const { id, call, args } of tab.unsent.splice(0)) {
         isBusy = true;
-        const performed = this.#perform(call, structuredClone(args), post).then((result) => (typeof result === "function" ? result() : result));
-        performed.then((result) => post({ id, result }), (error) => post({ id, error }));
+        this.#perform(call, structuredClone(args), post).then((result) => post({ id, result }), (error) => post({ id, error }));
       }
       if (this.#below(4) > 0) isBusy = tab.receive() || isBusy;
       else isBusy ||= tab.inbox.length > 0;
@@ -367,7 +405,7 @@ export class Device {
     const worker = this.#worker;
     const performed = worker?.done.then(() => worker.hub.perform(call, args, post));
     if (worker && performed) worker.done = performed.catch(() => {});
-    return performed;
+    return performed?.then((result) => (typeof result === "function" ? result() : result));
   }
 
   async #endWorker() {
@@ -381,8 +419,8 @@ export class Device {
     await this.#endWorker();
     const { storage, end } = await this.#package.openStorage(this.directory);
     const isFirst = !this.#worker;
-    this.#worker = { hub: new this.#package.Hub(storage), end, done: Promise.resolve() };
-    this.isDying = false;
+    this.#worker = { hub: new this.#package.Hub(storage, 1 + this.#below(4)), end, done: Promise.resolve() };
+    this.isDying = this.isYielding = false;
     for (const tab of this.#tabs) tab.follow(isFirst || this.#below(2) === 0);
   }
 }
@@ -395,6 +433,8 @@ class Tab {
   unsent = [];
   /** @type {any[]} */
   inbox = [];
+  /** @type {Set<object>} */
+  unanswered = new Set();
   /** @type {Map<number, { call: string, args: any[], resolve: (result: any) => void, reject: (error: unknown) => void }>} */
   #waiting = new Map();
   #calls = 0;

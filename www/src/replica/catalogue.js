@@ -1,0 +1,168 @@
+// The list of a device's replicas, in a log of its own. Each record is an entry as JSON, and the last one of a name counts.
+//
+// An entry says how many records are pending, but only while its *stamp* is that of the outbox's files. A replica is *marked*,
+// by an empty stamp, before its outbox gets a record. Earlier versions of the package set no mark, but they change the files.
+
+import { encodeBatch } from "../../frame.js";
+import { sendError } from "../error.js";
+import { OwnLog } from "./logs.js";
+import { SYNC, openOrReplace } from "./open_files.js";
+import { textOf } from "./records.js";
+
+/**
+ * What a replica's last opening has asked for. It never has a token.
+ *
+ * @typedef {object} Settings
+ * @property {Record<string, string> | undefined} [create] the headers that create the stream
+ * @property {boolean | undefined} [revive]
+ * @property {boolean} [resends] whether the application decides what happens after a loss
+ * @property {boolean} [isHeld] whether the application has disconnected it
+ */
+
+/** @typedef {Settings & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
+
+/** Changes that nobody waits for share a write after this time. */
+const SAVED_AFTER_MS = 500;
+/** The log is rewritten when it has this many records more than twice its entries. */
+const DEAD_RECORDS_MAX = 100;
+
+export class Catalogue {
+  /** Earlier versions remove all logs with this ending when the user logs out. */
+  name = "catalogue.outbox";
+  /** Complete after `load`. @type {Map<string, Entry>} */
+  entries = new Map();
+  #files;
+  #storage;
+  /** @type {OwnLog | undefined} */
+  #log;
+  /** The JSON that the log has for each name, once it is read. @type {Map<string, string> | undefined} */
+  #stored;
+  /** @type {Set<string>} */
+  #changed = new Set();
+  /** How many records the log has. */
+  #records = 0;
+  #mustRewrite = false;
+  /** @type {any} */
+  #timer;
+
+  /**
+   * @param {import("./open_files.js").OpenFiles} files
+   * @param {import("./open_files.js").Storage} storage
+   */
+  constructor(files, storage) {
+    this.#files = files;
+    this.#storage = storage;
+  }
+
+  /** @param {number} rank */
+  async load(rank) {
+    if (!this.#stored) await this.#use(rank, () => {});
+  }
+
+  /**
+   * Changes an entry, and stores it soon.
+   *
+   * @param {string} name
+   * @param {Entry} fields
+   */
+  note(name, fields) {
+    this.entries.set(name, { ...this.entries.get(name), ...fields });
+    if (this.#isStored(name)) return;
+    this.#changed.add(name);
+    // Ignore errors: the next append needs the entry, and reports them.
+    this.#timer ??= setTimeout(() => this.save(SYNC).catch(() => {}), SAVED_AFTER_MS);
+    this.#timer.unref?.();
+  }
+
+  /**
+   * Makes the changes durable.
+   *
+   * @param {number} rank
+   * @param {string} [name] of the only entry that matters
+   */
+  async save(rank, name) {
+    if (name !== undefined && this.#isStored(name)) return;
+    this.#timer = clearTimeout(this.#timer);
+    if (this.#changed.size > 0 || this.#mustRewrite) await this.#use(rank, () => this.#write());
+  }
+
+  /** Drops an entry. The next `save` erases its URL. Call `load` first. @param {string} name */
+  drop(name) {
+    this.#changed.delete(name);
+    this.#mustRewrite = this.entries.delete(name) || this.#mustRewrite;
+  }
+
+  /** Forgets all entries, and closes the files so that they can be removed. @param {unknown} error for those who wait */
+  async clear(error) {
+    this.#timer = clearTimeout(this.#timer);
+    [this.entries, this.#stored, this.#changed, this.#mustRewrite] = [new Map(), new Map(), new Set(), false];
+    await this.#files.release(this, error);
+  }
+
+  /** @param {import("./open_files.js").Storage} storage */
+  async open(storage) {
+    return [openOrReplace(storage, this.name)];
+  }
+
+  /** @param {import("./logs.js").Place[]} places */
+  opened([place]) {
+    const log = (this.#log = new OwnLog(/** @type {import("./logs.js").Place} */ (place)));
+    if (this.#stored) return;
+    const stored = new Map();
+    for (const { key, value } of log.records(0)) if (key && ++this.#records) stored.set(key, textOf(value));
+    for (const [name, json] of stored) this.entries.set(name, { ...JSON.parse(json), ...this.entries.get(name) });
+    this.#stored = stored;
+    // A lost record may have been a mark, or a disconnection.
+    if (log.damage) this.#distrust();
+  }
+
+  closing() {
+    this.#log?.close();
+  }
+
+  /** @param {string} name */
+  #isStored(name) {
+    return this.#stored?.get(name) === JSON.stringify(this.entries.get(name) ?? {});
+  }
+
+  #distrust() {
+    for (const entry of this.entries.values()) entry.stamp = "";
+    this.#stored &&= new Map();
+    this.#mustRewrite = true;
+  }
+
+  /**
+   * Runs a task on the log. Replaces a log that is too damaged, because no append could be marked.
+   *
+   * @param {number} rank
+   * @param {() => void} task
+   */
+  async #use(rank, task, mayReplace = true) {
+    try {
+      await this.#files.use(this, rank, task);
+    } catch (error) {
+      await this.#files.release(this, error);
+      if (!mayReplace || sendError(error).kind !== "Corrupt") throw error;
+      await this.#storage.remove(this.name);
+      this.#distrust();
+      await this.#use(rank, task, false);
+    }
+  }
+
+  #write() {
+    const [log, { entries }] = [/** @type {OwnLog} */ (this.#log), this];
+    const isWhole = this.#mustRewrite || this.#records > 2 * entries.size + DEAD_RECORDS_MAX;
+    const names = isWhole ? [...entries.keys()] : [...this.#changed].filter((name) => !this.#isStored(name));
+    const records = names.map((key) => ({ key, value: JSON.stringify(entries.get(key)) }));
+    log.leaveDamage();
+    log.damage = undefined;
+    const first = records.length > 0 ? log.append(encodeBatch(records)) : log.next;
+    if (records.length > 0) log.log.sync();
+    if (isWhole) log.remove(first, []);
+    if (isWhole) [this.#stored, this.#records] = [new Map(), 0];
+    this.#records += records.length;
+    for (const { key, value } of records) this.#stored?.set(key, value);
+    this.#changed.clear();
+    this.#mustRewrite = false;
+  }
+}

@@ -1,0 +1,218 @@
+// A request to `/v1/follow`. When its streams change it is made again, and each goes on after its last notice.
+
+import { Passing } from "../answer.js";
+import { retryMs } from "../sending.js";
+import { varied } from "../waiting.js";
+import { NO_BYTES } from "./records.js";
+import { checked, failure } from "./syncing.js";
+
+/** @typedef {import("./syncing.js").Notice} Notice */
+/** @typedef {import("./tokens.js").Token} Token */
+
+/**
+ * A replica's stream, with one token.
+ *
+ * @typedef {object} Follower
+ * @property {string} stream
+ * @property {Token} token
+ * @property {import("../remote.js").Remote} remote makes requests with that token
+ * @property {() => string} begin drops the notices that are not handled yet, and returns the cursor to read from
+ * @property {(notice: Notice) => void} hear
+ * @property {(error: unknown) => void} fail
+ * @property {string | undefined} [cursor] after its last notice; none before `begin`
+ * @property {boolean} [isLarge] whether it has too much to read for the live connection
+ * @property {boolean} [isPaused] whether its replica has too many notices to handle
+ */
+
+/** The server sends a comment every 15 s. */
+const SILENT_MS_MAX = 19_000;
+/** A change of the streams waits for the end of a notice, unless its bytes have stopped for this long. */
+const FLOWING_MS = 2000;
+/** The server sends no larger notice on the live connection. */
+const NOTICE_BYTES_MAX = 64 << 10;
+
+export class Connection {
+  #link;
+  #request = new AbortController();
+  /** The followers that get the request's notices, by their streams. @type {Map<string, Follower>} */
+  #followers = new Map();
+  /** Since when the server has sent notices that nobody wants. */
+  #unwantedMs = Infinity;
+  /** The unfinished line, and when its last bytes came. */
+  #rest = "";
+  #heardMs = 0;
+  /** The followers that wait for the end of that line. @type {Follower[] | undefined} */
+  #next;
+  /** It runs on when the request is made again, or frequent changes would hide a dead network. @type {any} */
+  #silence;
+  #failures = 0;
+
+  /** @param {import("./link.js").Link} link */
+  constructor(link) {
+    this.#link = link;
+  }
+
+  /**
+   * Makes the request again if it lacks one of these followers. Returns whether it did.
+   *
+   * @param {Follower[]} followers
+   * @param {number} unwantedMsMax how long other streams may stay in it
+   */
+  carry(followers, unwantedMsMax) {
+    const nowMs = performance.now();
+    const wanted = new Set(followers);
+    for (const follower of this.#followers.values()) if (!wanted.has(follower)) this.ignore(follower);
+    const staysMs = followers.length > this.#followers.size ? 0 : this.#unwantedMs + unwantedMsMax - nowMs;
+    const flowsMs = this.#rest && this.#followers.size > 0 ? this.#heardMs + FLOWING_MS - nowMs : 0;
+    this.#next = staysMs <= 0 ? followers : undefined;
+    if (staysMs > 0 || flowsMs > 0) {
+      if (staysMs < Infinity) this.#link.plan(Math.max(staysMs, flowsMs));
+      return false;
+    }
+    void this.#follow(followers);
+    return true;
+  }
+
+  /** Gives a follower no more notices. @param {Follower} follower */
+  ignore(follower) {
+    this.#next &&= this.#next.filter((other) => other !== follower);
+    if (this.#followers.get(follower.stream) !== follower) return;
+    this.#followers.delete(follower.stream);
+    this.#unwantedMs = Math.min(this.#unwantedMs, performance.now());
+  }
+
+  end() {
+    this.#request.abort();
+    this.#silence = clearTimeout(this.#silence);
+    [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(), "", undefined, Infinity];
+  }
+
+  /** @param {Follower[]} followers at least one */
+  async #follow(followers) {
+    this.#request.abort();
+    const [link, { signal }] = [this.#link, (this.#request = new AbortController())];
+    [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), "", undefined, Infinity];
+    const withToken = followers.filter(({ token }) => token.text);
+    const first = /** @type {Follower} */ (withToken.find(({ token }) => token.hasWorked) ?? withToken[0] ?? followers[0]);
+    const { isOld } = link;
+    const decoder = new TextDecoder();
+    let isHeard = false;
+    const take = (/** @type {Uint8Array} */ piece) => (isHeard = this.#take(decoder.decode(piece, { stream: true }), first.token) || isHeard);
+    const request = () => {
+      if (!this.#silence) this.#watch();
+      return first.remote.request("follow", { method: "POST", body: bodyOf(followers, first, isOld) }, undefined, signal, take);
+    };
+    try {
+      const answer = await (first.isLarge ? link.downloads.run(signal, request) : request());
+      if (signal.aborted) return;
+      if (answer.status === 404) throw failure(answer, "it is too old for replicas, or no `proglog serve`; upgrade it, or check the URL");
+      if (answer.status === 401) return this.#refuse(first.token, failure(answer).reason);
+      if (answer.status === 400 && !isOld && /unknown field/.test(answer.text)) {
+        link.isOld = true;
+        this.end();
+        return link.plan(0);
+      }
+      checked(answer);
+      if (!isHeard) throw new Passing("the server sends no events; check the URL, and that no proxy holds them back");
+      this.#fail(undefined);
+    } catch (error) {
+      if (!signal.aborted) this.#fail(error);
+    }
+  }
+
+  /**
+   * Handles a piece of the answer. Returns whether it has completed a notice.
+   *
+   * @param {string} text
+   * @param {Token} token of the request
+   */
+  #take(text, token) {
+    const [{ signal }, lines] = [this.#request, text.split("\n")];
+    lines[0] = this.#rest + lines[0];
+    [this.#rest, this.#heardMs] = [lines.pop() ?? "", performance.now()];
+    this.#watch();
+    const notices = lines.filter((line) => line.startsWith("data:")).map((line) => JSON.parse(line.slice(5)));
+    for (const notice of notices) {
+      if (signal.aborted) break;
+      this.#failures = 0;
+      token.hasWorked = true;
+      // An event without a stream says that the request's token has ended.
+      if (notice.stream === undefined) this.#refuse(token, notice.error);
+      else this.#deliver(notice);
+    }
+    if (notices.length > 0 && this.#next?.length) void this.#follow(this.#next);
+    return notices.length > 0;
+  }
+
+  /** @param {any} notice */
+  #deliver(notice) {
+    const follower = this.#followers.get(notice.stream);
+    if (!follower) return;
+    const isLast = notice.status || notice.streamClosed;
+    // After these two the server would try again, and the stream would count against its limits.
+    if (isLast && ![429, 503].includes(notice.status)) this.#followers.delete(notice.stream);
+    if (isLast) this.#link.delete(follower);
+    follower.cursor = notice.streamNextOffset ?? follower.cursor;
+    follower.hear({ ...notice, frames: notice.frames ? fromBase64(notice.frames) : NO_BYTES, atMs: performance.now() });
+    const isLarge = notice.isLarge ?? (follower.isLarge && !notice.upToDate);
+    if (isLast || (Boolean(isLarge) === Boolean(follower.isLarge) && !follower.isPaused)) return;
+    follower.isLarge = isLarge;
+    this.ignore(follower);
+    this.#link.plan(0);
+  }
+
+  /**
+   * Ends the request because of its token. The followers that have another go on.
+   *
+   * @param {Token} token
+   * @param {string} error
+   */
+  #refuse(token, error) {
+    const followers = [...this.#followers.values()].filter((one) => !one.token.text || one.token.text === token.text);
+    for (const { stream } of followers) this.#deliver({ stream, status: 401, error });
+    this.end();
+    this.#link.plan(0);
+  }
+
+  /** Begins again after a pause. The server may be another by then. @param {unknown} error none if the answer has ended */
+  #fail(error) {
+    const [followers, hasNext] = [[...this.#followers.values()], this.#next];
+    this.end();
+    if (followers.length === 0) return hasNext && this.#link.plan(0);
+    this.#link.isOld &&= !error;
+    for (const follower of followers) {
+      follower.cursor = undefined;
+      if (error) follower.fail(error);
+    }
+    this.#link.plan(varied(retryMs(this.#failures++) + 2 * (error instanceof Passing ? error.waitMs : 0)));
+  }
+
+  #watch() {
+    clearTimeout(this.#silence);
+    this.#silence = setTimeout(() => this.#fail(new Passing(`the server has sent nothing for ${SILENT_MS_MAX / 1000} s`)), SILENT_MS_MAX);
+  }
+}
+
+/**
+ * @param {Follower[]} followers
+ * @param {Follower} first its token is that of the request
+ * @param {boolean} isOld
+ */
+function bodyOf(followers, first, isOld) {
+  const list = followers.map((follower) => {
+    const { stream, token: { text } } = follower;
+    return { stream, offset: (follower.cursor ??= follower.begin()), token: text === first.token.text ? undefined : text || undefined };
+  });
+  if (isOld) return JSON.stringify({ format: "frames", streams: Object.fromEntries(list.map(({ stream, offset }) => [stream, offset])) });
+  return JSON.stringify({ format: "frames", list, bytesMax: first.isLarge ? undefined : NOTICE_BYTES_MAX });
+}
+
+/** @param {string} base64 @returns {import("./records.js").Bytes} */
+function fromBase64(base64) {
+  const native = /** @type {any} */ (Uint8Array).fromBase64?.(base64);
+  if (native) return native;
+  const text = atob(base64);
+  const bytes = new Uint8Array(text.length);
+  for (let n = 0; n < text.length; n++) bytes[n] = text.charCodeAt(n);
+  return bytes;
+}

@@ -1,0 +1,89 @@
+// Keeps a replica that is not open connected until the server has its pending records. A replica that is closed leaves a
+// drain behind, and a device starts one for each replica that needs it.
+
+import { receiveError } from "../error.js";
+import { tokenOf } from "./callbacks.js";
+
+/** @typedef {import("../error.js").ProglogError} ProglogError */
+
+/** A drain has stalled when no record was confirmed for this long. */
+const STALLED_AFTER_MS = 10_000;
+
+export class Drain {
+  #client;
+  #target;
+  #wish;
+  /** @type {any} */
+  #timer;
+  /** @type {number | undefined} */
+  #pending;
+  #stall = () => {};
+  #finish = () => {};
+  /** Resolves when it has ended, has had an error, or makes no progress. */
+  stalled = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#stall = resolve));
+  /** Resolves when it has ended. */
+  ended = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#finish = resolve));
+  /** Resolves when the hub knows of it. */
+  begun;
+  /** Gets each error. The drain goes on. @type {(error: ProglogError) => void} */
+  onError = () => {};
+
+  /**
+   * @param {import("./client.js").Client} client
+   * @param {import("./hub.js").Target} target
+   * @param {import("./catalogue.js").Settings} settings
+   * @param {import("./options.js").Options["token"]} [token] without one, that of the device
+   */
+  constructor(client, target, { create, revive, resends = false }, token) {
+    this.#client = client;
+    this.#target = target;
+    // The leader of an earlier version would set lost records aside if no tab had `resend`.
+    const callbacks = [...(token ? ["token"] : []), ...(resends ? ["resend"] : [])];
+    const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, callbacks, create, revive, resends });
+    const hear = (/** @type {any} */ { status, call, name }) => {
+      if (call) return client.reply(target, call, async () => (name === "token" ? tokenOf(token) : Promise.reject(new Error("the replica is closed"))));
+      if (!status || (status.pending === 0 && !status.error)) return this.end();
+      if (status.pending !== this.#pending) this.#progress(status.pending);
+      if (status.error) this.#fail(receiveError(status.error));
+      if (status.pending === 0) this.end();
+    };
+    client.listeners.set(wish.id, { hear, rejoin: () => this.#attach("leader"), end: () => this.end() });
+    globalThis.addEventListener?.("online", this.#networkChanged);
+    this.#progress(undefined);
+    this.begun = this.#attach(undefined);
+  }
+
+  end() {
+    const { id } = this.#wish;
+    if (!this.#client.listeners.delete(id)) return;
+    clearTimeout(this.#timer);
+    globalThis.removeEventListener?.("online", this.#networkChanged);
+    const finish = () => (this.#stall(), this.#finish());
+    this.begun.then(() => this.#client.connection.call("detach", [this.#target, id])).then(finish, finish);
+  }
+
+  #networkChanged = () => void this.#attach("network");
+
+  /** @param {"network" | "leader" | undefined} cause */
+  async #attach(cause) {
+    try {
+      await this.#client.connection.call("attach", [this.#target, this.#wish, cause]);
+    } catch (error) {
+      if (/** @type {ProglogError} */ (error).kind === "Closed") this.end();
+      else this.#fail(/** @type {ProglogError} */ (error));
+    }
+  }
+
+  /** @param {number | undefined} pending */
+  #progress(pending) {
+    this.#pending = pending;
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(this.#stall, STALLED_AFTER_MS);
+  }
+
+  /** @param {ProglogError} error */
+  #fail(error) {
+    this.#stall();
+    this.onError(error);
+  }
+}

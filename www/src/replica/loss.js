@@ -1,0 +1,221 @@
+// How a replica recovers when the server no longer has what it had. This only changes the state; copy.js stores it.
+//
+//     unseen ──see──► agreed ──doubt, cut──► doubting ──conclude──► agreed
+//                     agreed, doubting ──vanish──► missing ──see──► doubting, or agreed if the device has sent nothing
+//
+// A cut moves the device's own records of the old history aside, as *doubted* ones. Those that the server's present history
+// brings again are dropped there. The others are *lost* when the doubt is concluded: they are sent again, or reported.
+//
+// A record that is rebased or sent again is a *copy*, with a new sequence. A backup or a late request may bring back an
+// earlier one, and a summary or a gap may hide it. Such a record is *uncertain*: it is reported, and never sent.
+
+import { NO_BYTES } from "./records.js";
+
+/** @typedef {import("./records.js").Stored} Stored */
+/** @typedef {"unseen" | "agreed" | "doubting" | "missing"} Phase */
+/** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
+
+/**
+ * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
+ * `mayBeBack` marks a lost one if the server's history has changed again since.
+ *
+ * @typedef {import("./logs.js").Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean,
+ *   mayBeBack?: boolean, reason?: import("../error.js").SentError }} Aside
+ */
+
+/**
+ * The part of a replica's state that is about losses. The phase is stored as two flags, which earlier versions share.
+ *
+ * @typedef {object} LossState
+ * @property {boolean} [isMissing] undefined in the phase "unseen"
+ * @property {boolean} [isInDoubt] whether the server may have lost records of this device
+ * @property {boolean} [hasLost] whether it ever has
+ * @property {string | undefined} [lastLife] the latest life in which this device has seen the stream
+ * @property {Last} receipt the last record that has left the pending ones
+ * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
+ * @property {{ first: number, base: number }} [copies] the sequence of the first of the latest copies. A server whose last
+ *   sequence is `base` has none of their records
+ * @property {Aside[]} aside
+ */
+
+const CAUSES = "the stream was cut, restored from a backup or created again";
+const HAS_LOST = `the server has lost this record: ${CAUSES}`;
+export const MAY_HAVE_LOST = `the server may have lost this record: ${CAUSES}`;
+const LOST_OR_REDACTED = "the server has lost or redacted this record, so it is erased";
+
+export class Recovery {
+  #state;
+
+  /** @param {LossState} state */
+  constructor(state) {
+    this.#state = state;
+  }
+
+  /** @returns {Phase} */
+  get phase() {
+    const { isMissing, isInDoubt } = this.#state;
+    return isMissing ? "missing" : isInDoubt ? "doubting" : isMissing === undefined ? "unseen" : "agreed";
+  }
+
+  /** Whether the device has the stream, as far as it knows. */
+  get hasStream() {
+    return this.#state.isMissing === false;
+  }
+
+  /** Whether it is doubting, or will be once the missing stream is back. */
+  get isUnsure() {
+    return Boolean(this.#state.isInDoubt);
+  }
+
+  /** The device's records of an earlier history, in order. */
+  get doubted() {
+    return this.#state.aside.filter(({ reason }) => !reason).sort((a, b) => Number(a.sequence) - Number(b.sequence));
+  }
+
+  /** The records that were set aside as lost, and still have their bytes. */
+  get reported() {
+    return this.#state.aside.filter(({ reason, bytes }) => reason?.kind === "Gap" && bytes.length > 0);
+  }
+
+  // The transitions.
+
+  /** The stream is there, and the device has applied its removals. */
+  see() {
+    this.#state.isMissing = false;
+    for (const one of this.reported) one.mayBeBack = false;
+  }
+
+  /** The server has refused the cursor. */
+  doubt() {
+    this.#state.isInDoubt = this.#state.receipt.sequence >= 0;
+    for (const one of this.reported) one.mayBeBack = true;
+  }
+
+  /**
+   * The confirmed log gives up records.
+   *
+   * @param {Stored[]} own the device's among them
+   * @param {string | undefined} present its present source
+   */
+  cut(own, present) {
+    const state = this.#state;
+    for (const { id, frame, offset, sequence, source, original = sequence } of own) {
+      state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === present ? sequence : -1, original });
+    }
+    state.isInDoubt ||= own.length > 0 || state.receipt.sequence >= 0;
+    for (const one of this.reported) one.mayBeBack = true;
+  }
+
+  /** The stream is gone, and the confirmed log was cut to nothing. */
+  vanish() {
+    this.#state.isMissing = true;
+  }
+
+  /**
+   * The confirmed log is up to date, and the server has named its last record. Reports the lost records that are not sent again.
+   *
+   * @param {Last} last
+   * @param {Aside[]} lost
+   * @param {Set<string>} resent
+   */
+  conclude(last, lost, resent) {
+    const [state, { doubted }] = [this.#state, this];
+    for (const one of lost) {
+      if (!resent.has(one.id)) one.reason = { kind: "Gap", message: one.bytes.length === 0 ? LOST_OR_REDACTED : one.isUncertain ? MAY_HAVE_LOST : HAS_LOST };
+    }
+    state.aside = state.aside.filter(({ reason }) => reason);
+    if (state.erased > last.sequence) {
+      this.report(`lost-${state.erased}`, "Gap", "the server has lost records of this device, which no longer has all of them");
+    }
+    state.hasLost ||= last.sequence < state.receipt.sequence;
+    const erased = doubted.length > lost.length ? last.sequence : Math.min(state.erased, last.sequence);
+    Object.assign(state, { erased, receipt: last, isInDoubt: false });
+  }
+
+  // What the server may have.
+
+  /**
+   * Returns the doubted records that the server has lost, and not removed. Marks the uncertain ones. Those that it may have
+   * redacted lose their bytes.
+   *
+   * @param {Last} last
+   * @param {Set<number>} held the offsets of the confirmed records
+   * @param {number} next the confirmed end
+   * @param {number[][]} redacted
+   */
+  lost(last, held, next, redacted) {
+    this.mark(held.size < next ? this.mayHave(last.sequence, this.doubted) : []);
+    for (const one of this.doubted) {
+      const { offset = 0 } = one;
+      // Another record is in its place, so later redactions are those of another history.
+      if (held.has(offset)) break;
+      if (redacted.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
+    }
+    return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
+      // Until the first loss, a server that has a sequence has had all earlier ones. Later only the offset tells.
+      const isPrefix = !this.#state.hasLost && sequence >= 0;
+      return sequence > last.sequence || (!isPrefix && (offset >= next || held.has(offset)));
+    });
+  }
+
+  /**
+   * Returns the reported records that may have come back, and been redacted before this device could pull them.
+   *
+   * @param {boolean} hasNewRedaction whether the server has redacted a record that the device has not seen
+   */
+  suspects(hasNewRedaction) {
+    // A late request can bring a record back only until the server has a later one.
+    return this.reported.filter(({ mayBeBack, sequence = -1 }) => mayBeBack || (hasNewRedaction && sequence > this.#state.receipt.sequence));
+  }
+
+  /**
+   * Erases those of the suspects that the server may have had. Returns whether there were any.
+   *
+   * @param {Aside[]} suspects
+   * @param {Last} last
+   */
+  erase(suspects, last) {
+    const erased = suspects.filter(({ sequence = -1, original = sequence }) => Math.min(sequence, original) <= last.sequence);
+    for (const one of erased) Object.assign(one, { bytes: NO_BYTES, reason: { kind: "Gap", message: LOST_OR_REDACTED } });
+    return erased.length > 0;
+  }
+
+  /** Returns whether the server may have records of the latest copies under earlier sequences. @param {number} last its last one */
+  hasOriginals(last) {
+    const { first = 0, base = -1 } = this.#state.copies ?? {};
+    return last < first && last !== base;
+  }
+
+  /**
+   * Returns the records that the server may have, under any of their sequences.
+   *
+   * @template {{ sequence?: number, original?: number }} T
+   * @param {number} last the server's last sequence
+   * @param {T[]} records in order
+   */
+  mayHave(last, records) {
+    let next = last + 1;
+    return records.filter(({ sequence = -1, original = sequence }) => {
+      // Consecutive sequences were given at the same time, so the server has accepted `last` without this record.
+      if (sequence === next) return void next++;
+      return sequence <= last || (original <= last && (sequence < Number(this.#state.copies?.first) || this.hasOriginals(last)));
+    });
+  }
+
+  /** Marks these doubted records as uncertain, and no others. @param {Aside[]} uncertain */
+  mark(uncertain) {
+    for (const one of this.doubted) one.isUncertain = false;
+    for (const one of uncertain) one.isUncertain = true;
+  }
+
+  /**
+   * Reports something that has no record.
+   *
+   * @param {string} id
+   * @param {import("../error.js").Kind} kind
+   * @param {string} message
+   */
+  report(id, kind, message) {
+    this.#state.aside = [...this.#state.aside.filter((one) => one.id !== id), { id, bytes: NO_BYTES, reason: { kind, message } }];
+  }
+}

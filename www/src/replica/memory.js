@@ -1,0 +1,78 @@
+// Files in memory, for a browser that stores none. They have those methods of the origin private file system that a hub uses.
+
+export class MemoryDirectory {
+  /** @type {Map<string, MemoryDirectory | MemoryFile>} */
+  #entries = new Map();
+
+  /** @param {string} name @param {{ create?: boolean }} [options] */
+  async getDirectoryHandle(name, options) {
+    return this.#entry(name, options?.create && MemoryDirectory);
+  }
+
+  /** @param {string} name @param {{ create?: boolean }} [options] */
+  async getFileHandle(name, options) {
+    return this.#entry(name, options?.create && MemoryFile);
+  }
+
+  /** @param {string} name */
+  async removeEntry(name) {
+    this.#entries.delete(name);
+  }
+
+  keys() {
+    return this.#entries.keys();
+  }
+
+  /** @param {string} name @param {typeof MemoryDirectory | typeof MemoryFile | false | undefined} Missing creates a missing entry */
+  #entry(name, Missing) {
+    if (Missing && !this.#entries.has(name)) this.#entries.set(name, new Missing());
+    if (!this.#entries.has(name)) throw new DOMException(`there is no ${name}`, "NotFoundError");
+    return this.#entries.get(name);
+  }
+}
+
+/** A file, and its own access handle. */
+class MemoryFile {
+  #bytes = new Uint8Array();
+  size = 0;
+  /** Counts the writes. */
+  lastModified = 0;
+
+  async getFile() {
+    return this;
+  }
+
+  async createSyncAccessHandle() {
+    return this;
+  }
+
+  getSize() {
+    return this.size;
+  }
+
+  /** @param {Uint8Array} buffer @param {{ at: number }} options */
+  read(buffer, { at }) {
+    const part = this.#bytes.subarray(at, Math.min(at + buffer.length, this.size));
+    buffer.set(part);
+    return part.length;
+  }
+
+  /** @param {Uint8Array} bytes @param {{ at: number }} options */
+  write(bytes, { at }) {
+    this.truncate(Math.max(this.size, at + bytes.length));
+    this.#bytes.set(bytes, at);
+    return bytes.length;
+  }
+
+  /** @param {number} size */
+  truncate(size) {
+    const old = this.#bytes.fill(0, size, this.size);
+    if (size > old.length) (this.#bytes = new Uint8Array(Math.max(size, 2 * old.length))).set(old);
+    this.size = size;
+    this.lastModified++;
+  }
+
+  flush() {}
+
+  close() {}
+}

@@ -1,0 +1,280 @@
+// A replica while it is connected: performs the steps of syncing.js on the network.
+
+import { Passing } from "../answer.js";
+import { Remote, STREAM_PATH } from "../remote.js";
+import { retryMs } from "../sending.js";
+import { drive, isLate, varied, within } from "../waiting.js";
+import { LARGE_BYTES } from "./link.js";
+import { SYNC } from "./open_files.js";
+import { join } from "./records.js";
+import { Syncing, checked } from "./syncing.js";
+import { Signer, Source, headersOf } from "./tokens.js";
+
+/** @typedef {import("../answer.js").Answer} Answer */
+/** @typedef {import("./connection.js").Follower} Follower */
+/** @typedef {import("./syncing.js").Step} Step */
+
+const SILENT_MS_MAX = 40_000;
+const UPLOAD_MS_MAX = 300_000;
+/** A replica is stuck when no pending record has been confirmed for this long, or it has waited as long for the stream's end. */
+const STUCK_AFTER_MS = 5000;
+/** A replica that has more notices than this to handle gets none until it is done. */
+const NOTICES_MAX = 64;
+
+export class Online {
+  syncing;
+  #session;
+  #url;
+  #path;
+  #link;
+  #signer;
+  #stop = new AbortController();
+  /** @type {Follower | undefined} */
+  #follower;
+  /** Ends the wait for the next follower. */
+  #joining = new AbortController();
+  #tokenFailures = 0;
+  /** @type {Set<() => void>} */
+  #waiting = new Set();
+  #turn = 0;
+  #push;
+  #pull;
+
+  /**
+   * @param {import("./session.js").Session} session
+   * @param {string} url
+   * @param {import("./link.js").Link} link to the server
+   */
+  constructor(session, url, link) {
+    this.#session = session;
+    this.#url = url;
+    this.#path = STREAM_PATH.exec(new URL(url).pathname)?.[2] ?? "";
+    this.#link = link;
+    this.#signer = new Signer(link.shared, () => session.givers("token"), () => [...link.sessions].flatMap((other) => other.givers("token")));
+    this.#push = new Deadline(() => session.report());
+    this.#pull = new Deadline(() => session.report());
+    this.syncing = new Syncing(session.copy, () => {
+      const handles = [...session.handles.values()];
+      const { create, revive } = session.replicas.find(({ create }) => create) ?? handles.find(({ create }) => create) ?? {};
+      return { create, revive, isAwaited: session.replicas.length === 0 && handles.some(({ resends }) => resends) };
+    });
+    link.sessions.add(session);
+    void this.#follow(0);
+    for (const steps of [this.syncing.pull(), this.syncing.push()]) this.#drive(steps);
+  }
+
+  /** The state that the application sees. It is not "live" while records are stuck. */
+  get status() {
+    const [{ state, error }, { copy }] = [this.syncing, this.#session];
+    const isSending = state === "live" && copy.pending.length > 0;
+    this.#push.await(isSending ? copy.state.floor : undefined);
+    const isStuck = state === "live" && ((isSending && (error || this.#push.isOver)) || this.#pull.isOver);
+    return isStuck ? { state: "catching-up", isStuck: true } : { state };
+  }
+
+  /** Resumes the steps that wait for a change. */
+  wake() {
+    this.#waiting.forEach((wake) => wake());
+    this.#waiting.clear();
+  }
+
+  /** Notes that the logs were opened again, or could not be. @param {boolean} isOpen */
+  reload(isOpen) {
+    this.syncing.reload();
+    // If it is offline, the next attempt is scheduled already.
+    if (isOpen && this.syncing.state !== "offline") void this.#follow(0);
+  }
+
+  /**
+   * @param {string} query
+   * @param {Uint8Array} body
+   */
+  async summarize(query, body) {
+    const answer = await this.#fetch({ route: "summary", query, request: { method: "PUT", body } });
+    return ![409, 412].includes(answer.status) && Boolean(checked(answer));
+  }
+
+  end() {
+    const link = this.#link;
+    this.#stop.abort();
+    this.#leave();
+    for (const deadline of [this.#push, this.#pull]) deadline.await(undefined);
+    link.sessions.delete(this.#session);
+    if (link.sessions.size === 0) link.shared = new Source();
+  }
+
+  /** Between the steps "open" and "rest", a machine is resumed only while the files are open. @param {import("./syncing.js").Steps} steps */
+  #drive(steps) {
+    let needsFiles = false;
+    const perform = (/** @type {Step} */ step) => {
+      needsFiles = step.do === "open" || (needsFiles && step.do !== "rest" && step.do !== "recover");
+      return this.#perform(step);
+    };
+    void drive(steps, perform, this.#stop.signal, (resume) => (needsFiles ? this.#session.use(SYNC, resume) : resume()));
+  }
+
+  /** @param {Step} step */
+  async #perform(step) {
+    const [session, ended] = [this.#session, this.#stop.signal];
+    switch (step.do) {
+      case "request": {
+        const ask = () => this.#authorized((remote) => remote.ask(step.request, ended));
+        return Number(step.request.body?.length) > LARGE_BYTES ? this.#link.uploads.run(ended, ask) : ask();
+      }
+      case "fetch":
+        return this.#fetch(step);
+      case "call": {
+        const givers = session.givers(step.name);
+        return givers[this.#turn % givers.length]?.(step.args).catch(({ message }) => {
+          this.#turn++;
+          throw new Passing(`the function \`${step.name}\` has failed: ${message}`);
+        });
+      }
+      case "rest":
+        this.#resume();
+        return this.#woken();
+      case "wait":
+        return isLate(within({ signals: [ended], ms: step.ms }, () => this.#woken()));
+      case "pause":
+        return pause(step.ms, ended);
+      case "follow":
+        return void this.#follow(step.ms);
+      case "recover":
+        return session.recover(step.error);
+      case "report":
+        return session.report();
+    }
+  }
+
+  #woken() {
+    return new Promise((/** @type {(value: void) => void} */ wake) => this.#waiting.add(wake));
+  }
+
+  #leave() {
+    this.#joining.abort();
+    if (this.#follower) this.#link.delete(this.#follower);
+    this.#follower = undefined;
+  }
+
+  /** Lets a follower go on that was paused, once its notices are handled. */
+  #resume() {
+    if (!this.#follower?.isPaused || this.syncing.queued > 0) return;
+    this.#follower.isPaused = false;
+    this.#link.plan(0);
+  }
+
+  /** Follows the stream from the confirmed end, within this time. @param {number} ms */
+  async #follow(ms) {
+    this.#leave();
+    const { signal } = (this.#joining = new AbortController());
+    try {
+      // The link spends the last quarter, so that the attempts of several replicas share a request.
+      if (ms > 0) await pause(0.75 * ms, signal);
+      this.#pull.await(true);
+      const token = await this.#signer.take();
+      this.#tokenFailures = 0;
+      if (!signal.aborted) this.#link.add((this.#follower = this.#followerWith(token)), ms / 4);
+    } catch (error) {
+      if (signal.aborted) return;
+      this.#fail(error);
+      void this.#follow(retryMs(this.#tokenFailures++));
+    }
+  }
+
+  /** @param {import("./tokens.js").Token} token */
+  #followerWith(token) {
+    const { syncing } = this;
+    /** @type {import("./syncing.js").Notice[]} */
+    let notices = [];
+    /** @type {Follower} */
+    const follower = {
+      stream: decodeURIComponent(this.#path),
+      token,
+      remote: this.#remote(token),
+      begin() {
+        const feed = syncing.connect();
+        ({ notices } = feed);
+        return feed.cursor;
+      },
+      hear: (notice) => {
+        if (follower !== this.#follower) return;
+        if (this.#signer.note(token, notice.status)) return void this.#follow(0);
+        this.#pull.await(notice.upToDate || notice.streamClosed ? undefined : true);
+        if (notice.isLarge || !syncing.hear(notices, notice)) return;
+        follower.isPaused = notices.length > NOTICES_MAX;
+        this.wake();
+      },
+      fail: (error) => void (follower === this.#follower && this.#fail(error)),
+    };
+    return follower;
+  }
+
+  /** @param {unknown} error */
+  #fail(error) {
+    this.syncing.fail(error);
+    this.#session.report();
+  }
+
+  /** @param {{ route: string, query?: string, request?: any, bytes?: number }} what `bytes` is the expected size of the answer */
+  async #fetch({ route, query, request = {}, bytes = 0 }) {
+    const [link, ended] = [this.#link, this.#stop.signal];
+    /** @type {Uint8Array[]} */
+    const pieces = [];
+    const path = `${route}/${this.#path}${query ? `?${query}` : ""}`;
+    const ms = request.body ? UPLOAD_MS_MAX : SILENT_MS_MAX;
+    const ask = () => this.#authorized((remote) => remote.request(path, request, ms, ended, (piece) => pieces.push(piece)));
+    const slots = bytes > LARGE_BYTES ? link.downloads : request.body?.length > LARGE_BYTES ? link.uploads : undefined;
+    const answer = await (slots?.run(ended, ask) ?? ask());
+    return { ...answer, bytes: join(pieces) };
+  }
+
+  /**
+   * Makes a request. Repeats it if its token is refused, and another may do.
+   *
+   * @param {(remote: Remote) => Promise<Answer>} request
+   * @returns {Promise<Answer>}
+   */
+  async #authorized(request) {
+    const token = await this.#signer.take();
+    const answer = await request(this.#remote(token));
+    return this.#signer.note(token, answer.status) ? this.#authorized(request) : answer;
+  }
+
+  /** @param {import("./tokens.js").Token} token */
+  #remote(token) {
+    return new Remote(this.#url, headersOf(token), "token");
+  }
+}
+
+/** Notices when the same thing has been awaited for `STUCK_AFTER_MS`. */
+class Deadline {
+  isOver = false;
+  #onOver;
+  /** @type {unknown} */
+  #awaited;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+
+  /** @param {() => void} onOver */
+  constructor(onOver) {
+    this.#onOver = onOver;
+  }
+
+  /** @param {unknown} awaited undefined for nothing */
+  await(awaited) {
+    if (awaited === this.#awaited) return;
+    clearTimeout(this.#timer);
+    [this.#awaited, this.isOver] = [awaited, false];
+    if (awaited !== undefined) this.#timer = setTimeout(() => ((this.isOver = true), this.#onOver()), STUCK_AFTER_MS);
+  }
+}
+
+/**
+ * Waits up to this time. Fails if the signal is aborted first.
+ *
+ * @param {number} ms
+ * @param {AbortSignal} signal
+ */
+function pause(ms, signal) {
+  return isLate(within({ signals: [signal], ms: varied(ms) }, () => new Promise(() => {})));
+}

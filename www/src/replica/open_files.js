@@ -1,0 +1,177 @@
+// Opens the files of a hub's logs when they are needed, and closes them again. Chromium charges a megabyte of quota for
+// each open file, and opening takes time, so only a few logs are open at once.
+
+import { sendError } from "../error.js";
+
+/** @typedef {import("./logs.js").Place} Place */
+
+/**
+ * Where the logs are.
+ *
+ * @typedef {object} Storage
+ * @property {(name: string) => Promise<Place>} open creates the files if they are missing
+ * @property {() => Promise<string[]>} names
+ * @property {(name: string) => Promise<string | undefined>} stamp returns a text that changes when the log is written to, or
+ *   undefined if there is no such log
+ * @property {(name: string) => Promise<void>} remove
+ */
+
+/**
+ * A replica or the catalogue. Its files stay open only during a synchronous task.
+ *
+ * @typedef {object} Owner
+ * @property {string} name
+ * @property {(storage: Storage) => Promise<Promise<Place>[]>} open begins to open its files
+ * @property {(places: Place[]) => void} opened opens its logs
+ * @property {() => void} closing closes its logs
+ */
+
+/** @typedef {{ task: () => any, resolve: (result: any) => void, reject: (error: unknown) => void }} Task */
+
+/** The ranks of tasks, most urgent first: an append, another call of a tab, syncing, and work that nobody waits for. */
+export const [APPEND, CALL, SYNC, IDLE] = [0, 1, 2, 3];
+/** For each rank, its tasks wait while the files of this many owners are being opened. */
+const OPENING_MAX = [4, 3, 2, 1];
+const OPEN_MAX = 8;
+/** After this time without a task an owner's files are closed, unless it is among the latest `KEPT`. */
+const UNUSED_MS = 2000;
+const KEPT = 3;
+
+export class OpenFiles {
+  #storage;
+  #openMax;
+  /** Least recently used first. @type {Map<Owner, { places: Place[], usedMs: number }>} */
+  #open = new Map();
+  /** @type {Map<Owner, { rank: number, tasks: Task[] }>} */
+  #waiting = new Map();
+  /** By name, because a closed replica's files may still be opening when it is opened again. @type {Map<string, Promise<void>>} */
+  #opening = new Map();
+  /** @type {any} */
+  #timer;
+  #isEnded = false;
+
+  /**
+   * @param {Storage} storage
+   * @param {number} [openMax] how many owners may have open files
+   */
+  constructor(storage, openMax = OPEN_MAX) {
+    this.#storage = storage;
+    this.#openMax = openMax;
+  }
+
+  /**
+   * Runs a task while the owner's files are open: at once if they are.
+   *
+   * @template T
+   * @param {Owner} owner
+   * @param {number} rank
+   * @param {() => T} task
+   * @returns {Promise<T>}
+   */
+  async use(owner, rank, task) {
+    const open = this.#open.get(owner);
+    if (open) {
+      this.#open.delete(owner);
+      this.#open.set(owner, { ...open, usedMs: performance.now() });
+      return task();
+    }
+    const waiting = this.#waiting.get(owner) ?? { rank, tasks: [] };
+    waiting.rank = Math.min(waiting.rank, rank);
+    this.#waiting.set(owner, waiting);
+    // Not now, because that could close the files of the caller.
+    queueMicrotask(() => this.#openNext());
+    return new Promise((resolve, reject) => waiting.tasks.push({ task, resolve, reject }));
+  }
+
+  /**
+   * Closes an owner's files at once. Resolves when none are being opened either.
+   *
+   * @param {Owner} owner
+   * @param {unknown} [error] for its waiting tasks; without one they never end
+   */
+  async release(owner, error) {
+    if (error) this.#waiting.get(owner)?.tasks.forEach(({ reject }) => reject(error));
+    this.#waiting.delete(owner);
+    this.#close(owner);
+    if (this.#open.size === 0) this.#timer = clearTimeout(this.#timer);
+    await this.#opening.get(owner.name);
+  }
+
+  /** Closes all files, and opens none again. */
+  async end() {
+    this.#isEnded = true;
+    await Promise.all([...this.#open.keys(), ...this.#waiting.keys()].map((owner) => this.release(owner)));
+    await Promise.all(this.#opening.values());
+  }
+
+  #openNext() {
+    if (this.#isEnded) return;
+    /** @type {[Owner, number] | undefined} */
+    let next;
+    for (const [owner, { rank }] of this.#waiting) {
+      // Of the replicas that a new leader inherits, the user most likely looks at the latest.
+      if (!this.#opening.has(owner.name) && (!next || rank < next[1] || next[1] === IDLE)) next = [owner, rank];
+    }
+    if (!next || this.#opening.size >= Math.min(Number(OPENING_MAX[next[1]]), this.#openMax)) return;
+    const [[owner], [oldest]] = [next, this.#open.keys()];
+    if (oldest && this.#open.size + this.#opening.size >= this.#openMax) this.#close(oldest);
+    const opening = this.#openFor(owner).finally(() => {
+      this.#opening.delete(owner.name);
+      this.#openNext();
+    });
+    this.#opening.set(owner.name, opening);
+    this.#openNext();
+  }
+
+  /** @param {Owner} owner */
+  async #openFor(owner) {
+    const opened = await Promise.allSettled(await owner.open(this.#storage).catch((error) => [Promise.reject(error)]));
+    const places = opened.flatMap((one) => (one.status === "fulfilled" ? [one.value] : []));
+    const { tasks } = this.#waiting.get(owner) ?? {};
+    this.#waiting.delete(owner);
+    this.#open.set(owner, { places, usedMs: performance.now() });
+    try {
+      if (!tasks) return this.#close(owner);
+      for (const one of opened) if (one.status === "rejected") throw one.reason;
+      owner.opened(places);
+    } catch (error) {
+      this.#close(owner);
+      return tasks?.forEach(({ reject }) => reject(error));
+    }
+    for (const { task, resolve, reject } of tasks) this.use(owner, APPEND, task).then(resolve, reject);
+    this.#closeUnused();
+  }
+
+  #closeUnused() {
+    const unusedMs = performance.now() - UNUSED_MS;
+    for (const [owner, { usedMs }] of this.#open) if (this.#open.size > KEPT && usedMs <= unusedMs) this.#close(owner);
+    clearTimeout(this.#timer);
+    this.#timer = this.#open.size > KEPT ? setTimeout(() => this.#closeUnused(), UNUSED_MS / 2) : undefined;
+    this.#timer?.unref?.();
+  }
+
+  /** @param {Owner} owner */
+  #close(owner) {
+    const { places } = this.#open.get(owner) ?? {};
+    if (!this.#open.delete(owner)) return;
+    owner.closing();
+    // Ignore errors: all that counts was synced before.
+    places?.forEach(({ files }) => files.close().catch(() => {}));
+  }
+}
+
+/**
+ * Opens the files of a log that the device can do without. Begins anew if their list is damaged.
+ *
+ * @param {Storage} storage
+ * @param {string} name
+ */
+export async function openOrReplace(storage, name) {
+  try {
+    return await storage.open(name);
+  } catch (error) {
+    if (sendError(error).kind !== "Corrupt") throw error;
+    await storage.remove(name);
+    return storage.open(name);
+  }
+}

@@ -1,0 +1,87 @@
+// Checks and converts the URL and the options with which a replica is opened.
+
+import { checkNumber, checkOptions, invalid } from "../check.js";
+import { digest } from "../digest.js";
+
+/** @template [T=any] @typedef {import("./entries.js").Entry<T>} Entry */
+/** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
+/** @typedef {{ summary: import("./entries.js").Summary | undefined }} Missed says that records are gone, with the summary that has them, if any */
+
+/**
+ * @template [T=any]
+ * @typedef {object} Options
+ * @property {string | (() => string | undefined | Promise<string | undefined>) | undefined} [token] a function is called again when
+ *   the server refuses its token
+ * @property {string} [user] each user has a copy and a connection of her own; "" by default
+ * @property {string} [type] the stream's content type. Values are JSON by default, strings with "text/…", else `Uint8Array`s
+ * @property {boolean | { compact?: boolean | "key", retainBytes?: number, retainSeconds?: number, ttlSeconds?: number }} [create]
+ *   creates the stream if this device has never seen it, or if the server has lost it
+ * @property {boolean} [revive] whether `create` also creates a stream that was deleted on purpose. By default it does if the stream
+ *   has `ttlSeconds`, or if this device has never seen it
+ * @property {boolean} [online] false opens it disconnected
+ * @property {(pending: Entry<T>[], confirmed: Entry<T>[], missed: Missed | undefined) => NewEntry<T>[] | Promise<NewEntry<T>[]>} [rebase]
+ *   makes appends go only on top of what this device has seen. Gets the records that came first, and returns those to send
+ *   instead. If some of the former are gone and it has no parameter `missed`, the pending records are set aside
+ * @property {boolean | ((lost: Entry<T>[]) => Entry<T>[] | Promise<Entry<T>[]>)} [resend] which of this device's records are
+ *   sent again if the server has lost them; none by default
+ * @property {string} [directory] Node.js only, and required there: where the replicas are stored
+ * @property {boolean} [memory] browsers only, like the following: if the browser stores no files, keeps the replica in this tab's memory
+ * @property {boolean} [persist] see the options of a log
+ * @property {string | URL} [wasmUrl]
+ * @property {string | URL} [workerUrl] the URL of a module with `proglog/replica/worker`
+ * @property {() => any} [worker]
+ */
+
+/** The options that say where a user's replicas are. */
+export const HOME_OPTIONS = ["user", "directory", "memory", "persist", "wasmUrl", "workerUrl", "worker"];
+const OPTIONS = ["token", "type", "create", "revive", "online", "rebase", "resend", ...HOME_OPTIONS];
+const LIMITS = { retainBytes: "stream-retain-bytes", retainSeconds: "stream-retain-seconds", ttlSeconds: "stream-ttl" };
+
+/** Returns a name for files, which does not show the text. @param {string} text */
+export async function nameOf(text) {
+  return (await digest(text)).slice(0, 32);
+}
+
+/** @param {string | URL} given */
+export async function targetOf(given) {
+  let url = "";
+  try {
+    const { origin, pathname, username } = new URL(given, globalThis.location?.href);
+    // Each stream has one spelling.
+    if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
+  } catch {
+    // It is refused below.
+  }
+  if (!/^https?:.*\/v1\/stream\/./.test(url)) throw invalid("the URL is not that of a stream; give one like https://logs.example/v1/stream/NAME");
+  return { url, name: await nameOf(url) };
+}
+
+/** @param {object} options */
+export function checkReplicaOptions(options) {
+  checkOptions(options, "a replica", OPTIONS);
+  const types = { token: "string function", user: "string", type: "string", create: "boolean object", revive: "boolean", online: "boolean", memory: "boolean", rebase: "function", resend: "boolean function" };
+  for (const [name, allowed] of Object.entries(types)) {
+    const given = /** @type {any} */ (options)[name];
+    if (given !== undefined && !allowed.includes(typeof given)) throw invalid(`${name} must be of the type ${allowed.replace(" ", " or ")}`);
+  }
+}
+
+/**
+ * Returns the headers that create a stream.
+ *
+ * @param {string} type
+ * @param {any} create
+ */
+export function creationOf(type, create) {
+  /** @type {Record<string, string>} */
+  const headers = { "content-type": type };
+  if (create !== true) checkOptions(create, "create", ["compact", ...Object.keys(LIMITS)]);
+  if (![undefined, false, true, "key"].includes(create.compact)) throw invalid("compact must be true or false");
+  if (create.compact) headers["stream-compact"] = "key";
+  for (const [option, header] of Object.entries(LIMITS)) {
+    if (create[option] === undefined) continue;
+    checkNumber(create[option], option);
+    headers[header] = `${create[option]}`;
+  }
+  return headers;
+}

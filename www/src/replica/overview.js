@@ -1,0 +1,92 @@
+// Tells the tabs that have the device open about all its replicas, open or closed. device.js is their side.
+
+import { sendError } from "../error.js";
+import { CALL } from "./open_files.js";
+import { OUTBOX } from "./session.js";
+
+/** @typedef {import("./session.js").Handle} Handle */
+
+/**
+ * A replica, as a device hears of it.
+ *
+ * @typedef {Omit<import("./catalogue.js").Entry, "stamp"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
+ */
+
+export class Overview {
+  /** @type {Map<string, Handle>} */
+  devices = new Map();
+  #catalogue;
+  #sessions;
+  #outboxes;
+  /** Resolves when every entry of the catalogue is right. @type {Promise<void> | undefined} */
+  #checked;
+  /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
+  #errors = new Map();
+  /** The JSON that the devices have for each name. @type {Map<string, string>} */
+  #told = new Map();
+
+  /**
+   * @param {import("./catalogue.js").Catalogue} catalogue
+   * @param {Map<string, import("./session.js").Session>} sessions
+   * @param {Pick<import("./open_files.js").Storage, "names" | "stamp"> & { look: (name: string) => Promise<void> }} outboxes `stamp` and
+   *   `look` take the name of a replica. `look` counts its pending records
+   */
+  constructor(catalogue, sessions, outboxes) {
+    this.#catalogue = catalogue;
+    this.#sessions = sessions;
+    this.#outboxes = outboxes;
+  }
+
+  /** Resolves to true once the device has heard of all replicas. @param {Handle} device */
+  async attach(device) {
+    this.devices.set(device.id, device);
+    const checked = (this.#checked ??= this.#check());
+    checked.catch(() => (this.#checked = undefined));
+    await checked;
+    const replicas = Array.from(this.#catalogue.entries.keys(), (name) => [name, this.#listed(name)]);
+    this.#told.clear();
+    device.post({ news: { id: device.id, replicas, isAll: true } });
+    return true;
+  }
+
+  /** Tells the devices of a replica, if it has changed. @param {string} name */
+  tell(name) {
+    if (this.devices.size === 0) return;
+    const listed = this.#listed(name);
+    const told = JSON.stringify(listed ?? null);
+    if (this.#told.get(name) === told) return;
+    this.#told.set(name, told);
+    for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [[name, listed]] } });
+  }
+
+  /** @param {string} name @returns {Listed | undefined} */
+  #listed(name) {
+    const [entry, session] = [this.#catalogue.entries.get(name), this.#sessions.get(name)];
+    if (!entry) return undefined;
+    const { stamp, ...listed } = entry;
+    if (session?.isLoaded) this.#errors.delete(name);
+    const counts = session?.isLoaded && { pending: session.copy.unsent, refused: session.copy.refused.length };
+    return { ...listed, ...counts, isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
+  }
+
+  /** Makes the catalogue agree with the files, which a crash or an earlier version may have left ahead of it. */
+  async #check() {
+    const catalogue = this.#catalogue;
+    await catalogue.load(CALL);
+    const outboxes = (await this.#outboxes.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name);
+    const names = new Set([...catalogue.entries.keys(), ...outboxes.map((name) => name.slice(0, -OUTBOX.length))]);
+    const isUrgent = (/** @type {string} */ name) => Number(!catalogue.entries.get(name)?.stamp || Boolean(catalogue.entries.get(name)?.pending));
+    for (const name of [...names].sort((a, b) => isUrgent(b) - isUrgent(a))) {
+      try {
+        const stamp = await this.#outboxes.stamp(name);
+        if (stamp === undefined && !this.#sessions.has(name)) catalogue.drop(name);
+        if (stamp !== undefined && !catalogue.entries.has(name)) catalogue.note(name, {});
+        if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
+      } catch (error) {
+        if (sendError(error).kind === "Closed") catalogue.drop(name);
+        else this.#errors.set(name, sendError(error));
+      }
+      this.tell(name);
+    }
+  }
+}

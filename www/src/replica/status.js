@@ -1,0 +1,52 @@
+// A status that the application can read and listen to.
+
+/** @template {{ error: Error | undefined }} S */
+export class Status {
+  /** The same object until it changes. */
+  value;
+  /** @type {Set<(status: S) => void>} */
+  #listeners = new Set();
+
+  /** @param {S} value */
+  constructor(value) {
+    this.value = value;
+  }
+
+  /**
+   * @param {S} status
+   * @param {boolean} [isLast] whether to call the listeners even if it is the same
+   */
+  set(status, isLast = false) {
+    if (!isLast && textOf(status) === textOf(this.value)) return;
+    this.value = status;
+    for (const listener of [...this.#listeners]) attempt(() => listener(status));
+  }
+
+  /** Returns a function that stops the listener. @param {(status: S) => void} listener */
+  listen(listener) {
+    const own = (/** @type {S} */ status) => listener(status);
+    this.#listeners.add(own);
+    return () => void this.#listeners.delete(own);
+  }
+
+  /** Resolves at the next change. */
+  changed() {
+    return new Promise((resolve) => {
+      const stop = this.listen(() => resolve(stop()));
+    });
+  }
+}
+
+/** Runs a function of the application. Its error is logged, and stops nothing. @param {() => unknown} task */
+export function attempt(task) {
+  try {
+    task();
+  } catch (error) {
+    console.error(error);
+  }
+}
+
+/** @param {{ error: Error | undefined }} status */
+function textOf(status) {
+  return JSON.stringify({ ...status, error: status.error?.message }, Object.keys(status).sort());
+}

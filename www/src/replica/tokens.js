@@ -1,0 +1,90 @@
+// Chooses the token of a replica's requests. The replicas of a server share one, until the server refuses it for a stream.
+
+import { Passing } from "../answer.js";
+import { within } from "../waiting.js";
+
+/** @typedef {() => Promise<string | undefined>} Giver calls a function of the application */
+/** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean }} Token */
+
+/** If a function has given no token after this time, the next replica that needs one calls its own. */
+const PATIENCE_MS = 500;
+
+/** Keeps a token until it is refused. */
+export class Source {
+  /** @type {Token | undefined} */
+  token;
+  /** Resolves when the latest call of a function has ended, or is late. @type {Promise<unknown> | undefined} */
+  #asking;
+
+  /** @param {() => Promise<Token>} ask */
+  async take(ask) {
+    while (!this.token && this.#asking) await this.#asking;
+    if (this.token) return this.token;
+    const asked = ask().then((token) => (this.token ??= token));
+    const done = () => (this.#asking = undefined);
+    this.#asking = within({ signals: [], ms: PATIENCE_MS }, () => asked).then(done, done);
+    return asked;
+  }
+}
+
+export class Signer {
+  #givers;
+  #borrowed;
+  #own = new Source();
+  #source;
+  /** Counts the tokens that were of no use, so that the next one comes from another tab. */
+  #turn = 0;
+
+  /**
+   * @param {Source} shared
+   * @param {() => Giver[]} givers those of this replica
+   * @param {() => Giver[]} borrowed those of the server's other replicas, for one that has none
+   */
+  constructor(shared, givers, borrowed) {
+    this.#source = shared;
+    this.#givers = givers;
+    this.#borrowed = borrowed;
+  }
+
+  /** @throws {Passing} */
+  take() {
+    const source = this.#source;
+    return source.take(async () => {
+      const own = this.#givers();
+      const givers = own.length > 0 ? own : this.#borrowed();
+      try {
+        const text = await givers[this.#turn % givers.length]?.();
+        // The error of `Headers` would repeat the token.
+        if (text && /[\0\r\n]|[^\0-\xff]/.test(text.trim())) throw new Error("HTTP does not allow its result; check the token for line breaks");
+        return { text: text?.trim(), source, asker: this, hasWorked: false };
+      } catch (error) {
+        this.#turn++;
+        throw new Passing(`the function \`token\` has failed: ${/** @type {Error} */ (error).message}`);
+      }
+    });
+  }
+
+  /**
+   * Notes the server's answer to a token. Returns whether another token is worth an attempt at once.
+   *
+   * @param {Token} token
+   * @param {number} [status]
+   */
+  note(token, status) {
+    const { source, asker, hasWorked } = token;
+    if (status !== 401) token.hasWorked = true;
+    if (status !== 401 && status !== 403) return false;
+    const [isShared, hasOwn] = [source !== this.#own, this.#givers().length > 0];
+    // A shared token that lacks a right may still serve the other replicas.
+    if (source.token === token && (status === 401 || !isShared || !token.text)) source.token = undefined;
+    this.#turn++;
+    if (status === 401 && hasWorked) return true;
+    if (hasOwn) this.#source = this.#own;
+    return isShared && hasOwn && (status === 403 || asker !== this);
+  }
+}
+
+/** @param {Token | undefined} token @returns {Record<string, string>} */
+export function headersOf(token) {
+  return token?.text ? { authorization: `Bearer ${token.text}` } : {};
+}

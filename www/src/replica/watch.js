@@ -1,0 +1,135 @@
+// Computes the state that `watch` renders: the confirmed entries, then the pending ones, then this replica's appends that
+// are not durable yet.
+
+import { isBytes } from "../../frame.js";
+import { invalid } from "../check.js";
+import { attempt } from "./status.js";
+
+/** @typedef {import("./entries.js").Entry} Entry */
+
+/** Of the appends that are made without a pause, this many are rendered one by one, and the others together. */
+const RENDERED_SINGLY_MAX = 64;
+
+/** @template S */
+export class Watch {
+  /** Why it cannot render. @type {import("../error.js").ProglogError | undefined} */
+  error;
+  #reduce;
+  #initial;
+  #render;
+  #fromSummary;
+  #copy;
+  /** The states after the confirmed entries, after the pending ones, and as it was last rendered. */
+  #confirmed;
+  #stored;
+  #shown;
+  /** How many entries are pending; undefined before the first change. @type {number | undefined} */
+  #count;
+  /** The appends that the subscription has not brought yet, by id and in order. @type {Map<string, Entry>} */
+  #unsaved = new Map();
+  /** Those of them that `#shown` lacks; undefined if it has some that were taken back. @type {Entry[] | undefined} */
+  #unshown = [];
+  #burst = 0;
+
+  /**
+   * @param {(state: S, entry: Entry) => S} reduce
+   * @param {S} initial
+   * @param {(state: S) => void} render
+   * @param {{ fromSummary?: (bytes: import("../../frame.js").Bytes) => S, copy?: (state: S) => S }} options
+   */
+  constructor(reduce, initial, render, { fromSummary, copy }) {
+    // Without `this`, which a function such as `structuredClone` refuses.
+    this.#reduce = reduce.bind(undefined);
+    this.#initial = this.#confirmed = this.#stored = this.#shown = initial;
+    this.#render = render.bind(undefined);
+    this.#fromSummary = (/** @type {import("../../frame.js").Bytes} */ bytes) => (fromSummary ?? noSummary)(bytes);
+    this.#copy = copy?.bind(undefined);
+  }
+
+  /**
+   * Takes a change of the stored entries.
+   *
+   * @param {import("./base.js").Change} change
+   * @param {(id: string) => boolean} isStored whether a summary may have an append that has no answer yet
+   */
+  hear({ reset, summary, confirmed, added, pending }, isStored) {
+    for (const entries of this.#unsaved.size > 0 ? [confirmed, added] : []) for (const { id } of entries) this.#unsaved.delete(id);
+    for (const id of reset ? this.#unsaved.keys() : []) if (isStored(id)) this.#unsaved.delete(id);
+    this.#unshown = undefined;
+    try {
+      if (reset) [this.#confirmed, this.error] = [summary ? this.#fromSummary(summary.bytes) : this.#copied(this.#initial), undefined];
+    } catch (error) {
+      this.error = invalid(`\`watch\` cannot read the stream's summary: ${/** @type {Error | undefined} */ (error)?.message ?? error}`);
+      throw error;
+    }
+    if (this.error) return;
+    for (const entry of confirmed) attempt(() => (this.#confirmed = this.#reduce(this.#confirmed, entry)));
+    const isOnTop = !reset && confirmed.length === 0 && pending.length === Number(this.#count) + added.length;
+    this.#stored = isOnTop ? this.#onTop(this.#stored, added) : this.#onTop(this.#confirmed, pending);
+    this.#count = pending.length;
+    this.#show();
+  }
+
+  /** Shows an append before it is durable. @param {Entry[]} entries */
+  add(entries) {
+    for (const entry of entries) {
+      this.#unsaved.set(entry.id, entry);
+      this.#unshown?.push(entry);
+    }
+    this.#showSoon();
+    if (this.#burst <= RENDERED_SINGLY_MAX) attempt(() => this.#show());
+  }
+
+  /** Takes back an append that has its answer, unless the subscription has brought it. @param {string[]} ids */
+  drop(ids) {
+    if (ids.filter((id) => this.#unsaved.delete(id)).length === 0) return;
+    this.#unshown = undefined;
+    this.#showSoon();
+  }
+
+  stop() {
+    this.#render = () => {};
+  }
+
+  #showSoon() {
+    if (this.#burst++ > 0) return;
+    queueMicrotask(() => {
+      this.#burst = 0;
+      if (this.#unshown?.length !== 0) attempt(() => this.#show());
+    });
+  }
+
+  #show() {
+    if (this.#count === undefined || this.error) return;
+    const [below, entries] = this.#unshown ? [this.#shown, this.#unshown] : [this.#stored, [...this.#unsaved.values()]];
+    [this.#shown, this.#unshown] = [entries.length > 0 ? this.#onTop(below, entries) : below, []];
+    this.#render(this.#shown);
+  }
+
+  /**
+   * Reduces entries that will be reduced again. A reducer that may change its state may keep an entry's value there, and
+   * change that too, so it gets a copy each time.
+   *
+   * @param {S} below stays as it is
+   * @param {Entry[]} entries
+   */
+  #onTop(below, entries) {
+    let state = this.#copied(below);
+    for (const entry of entries) {
+      const { value } = entry;
+      const own = this.#copy ? { ...entry, value: isBytes(value) ? value.slice() : structuredClone(value), headers: [...entry.headers] } : entry;
+      attempt(() => (state = this.#reduce(state, own)));
+    }
+    return state;
+  }
+
+  /** @param {S} state */
+  #copied(state) {
+    return this.#copy ? this.#copy(state) : state;
+  }
+}
+
+/** @returns {never} */
+function noSummary() {
+  throw invalid("give `watch` the option `fromSummary`");
+}

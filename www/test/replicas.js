@@ -1,0 +1,134 @@
+// A real server, and replicas in Node.js, for replica.test.js and device.test.js.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { cpSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { after, afterEach, before } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Replica } from "../src/node/replica.js";
+import { PROGRAM, Scratch, Server } from "./program.js";
+
+/** @typedef {import("../src/replica.js").Options} Options */
+
+export const scratch = new Scratch();
+const tokens = join(scratch.path, "tokens");
+export const admin = execFileSync(PROGRAM, ["token", tokens, "admin", "--admin", "*"], { encoding: "utf8" }).trim();
+/** @type {Server} */
+export let server;
+/** They are closed after each test. @type {{ close: () => Promise<void> }[]} */
+export const opened = [];
+
+export const start = async (listen = "127.0.0.1:0", /** @type {string[]} */ ...more) => {
+  const args = ["--engine", "native", "--tokens", tokens, "--record-bytes-max", "100K", "--stream-bytes-max", "8M", "--disk-reserve", "1M", ...more];
+  server = await Server.start(join(scratch.path, "server"), args, listen, "ignore");
+};
+
+before(() => start());
+afterEach(() => Promise.all(opened.splice(0).map((replica) => replica.close())));
+after(async () => {
+  await server?.kill();
+  await scratch.remove();
+});
+
+/**
+ * @param {string} method
+ * @param {string} path
+ * @param {unknown} [json]
+ * @param {object} [more] headers
+ */
+export async function ask(method, path, json, more) {
+  const headers = { authorization: `Bearer ${admin}`, "content-type": "application/json", ...more };
+  const answer = await fetch(`${server.url}v1/${path}`, { method, headers, body: json === undefined ? null : JSON.stringify(json) });
+  const text = await answer.text();
+  assert.ok(answer.ok, `${method} ${path}: ${text}`);
+  return text && JSON.parse(text);
+}
+
+export const messages = (/** @type {string} */ stream) => ask("GET", `stream/${stream}?offset=-1`);
+export const tokenFor = async (/** @type {object} */ rights) => (await ask("POST", "tokens", rights)).token;
+
+/**
+ * Opens a replica, and keeps `shown` equal to its values. A pending one has a question mark.
+ *
+ * @param {string} stream
+ * @param {string} device
+ * @param {Options} [options]
+ */
+export async function open(stream, device, options) {
+  const replica = await Replica.open(`${server.url}v1/stream/${stream}`, { directory: join(scratch.path, device), token: admin, create: true, ...options });
+  opened.push(replica);
+  const seen = Object.assign(replica, { shown: /** @type {any[]} */ (["nothing yet"]) });
+  const add = (/** @type {any[]} */ all, /** @type {import("../src/replica.js").Entry} */ { value, isPending }) => (all.push(isPending ? `${value}?` : value), all);
+  replica.watch(add, [], (all) => (seen.shown = all), { copy: (all) => [...all], fromSummary: (bytes) => [`${Buffer.from(bytes)}`] });
+  await until(() => seen.shown[0] !== "nothing yet");
+  return seen;
+}
+
+/** @param {() => unknown} holds */
+export async function until(holds) {
+  for (const end = Date.now() + Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000); !(await holds()); await sleep(5)) assert.ok(Date.now() < end, `${holds}`);
+}
+
+/** Disconnects a replica, and waits until its hub has heard of it. @param {Replica} replica */
+export async function disconnect(replica) {
+  replica.disconnect();
+  await until(() => replica.status.state === "offline");
+}
+
+/** Stops the server, copies one of its directories over another, and starts it. @param {string} from @param {string} to */
+async function copyServer(from, to) {
+  await server.stop();
+  rmSync(join(scratch.path, to), { recursive: true, force: true });
+  cpSync(join(scratch.path, from), join(scratch.path, to), { recursive: true });
+  await start(new URL(server.url).host);
+}
+
+export const backUp = (name = "backup") => copyServer("server", name);
+export const restore = (name = "backup") => copyServer(name, "server");
+
+/** Replaces a stream by one with these messages. @param {string} stream @param {string[]} [values] */
+export async function createAgain(stream, values) {
+  await ask("DELETE", `stream/${stream}`);
+  await ask("PUT", `stream/${stream}`, values);
+}
+
+/** Connects a replica until it has settled. @param {Replica} replica */
+export async function sync(replica) {
+  replica.connect();
+  await replica.settled();
+  await disconnect(replica);
+}
+
+/** Returns whether a request pushes records. @param {string} url @param {RequestInit} init */
+export function hasRecords(url, { body }) {
+  return url.includes("/producers/") && /** @type {Uint8Array} */ (body).length > 0;
+}
+
+/**
+ * Lets a function answer in the server's place, or return undefined. Returns a function that ends this.
+ *
+ * @param {import("node:test").TestContext} t
+ * @param {(url: string, init: RequestInit, real: () => Promise<Response>) => Response | undefined | Promise<Response | undefined>} answer
+ */
+export function intercept(t, answer) {
+  const real = fetch;
+  const { mock } = t.mock.method(globalThis, "fetch", async (/** @type {URL} */ url, /** @type {RequestInit} */ init) => {
+    return (await answer(`${url}`, init, () => real(url, init))) ?? real(url, init);
+  });
+  return () => mock.restore();
+}
+
+/** Returns the files of a device that have a text. @param {string} device @param {string} text */
+export function filesWith(device, text) {
+  const files = readdirSync(join(scratch.path, device), { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
+  return files.map((entry) => join(entry.parentPath, entry.name)).filter((file) => readFileSync(file).includes(text));
+}
+
+/** Flips a bit of a text wherever a device's files have it. @param {string} device @param {string} text @param {RegExp} where */
+export function damage(device, text, where) {
+  const files = filesWith(device, text).filter((file) => where.test(file));
+  assert.ok(files.length > 0);
+  for (const file of files) writeFileSync(file, readFileSync(file, "latin1").replace(text, text.toUpperCase()), "latin1");
+}

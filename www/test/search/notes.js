@@ -1,0 +1,115 @@
+// The notes of the seeded search: twenty more streams that tabs open, append to and close. Whatever was saved must reach the
+// server once, without being opened again.
+
+import assert from "node:assert/strict";
+
+import { STREAMS } from "./world.js";
+
+/** @typedef {import("./run.js").Page} Page */
+/** @typedef {import("../../src/replica/base.js").ReplicaBase<string>} Replica */
+/** @typedef {{ stream: string, page: Page, isSaved: boolean }} Written */
+
+const NOTES = STREAMS.filter((name) => name.startsWith("notes/"));
+/** It is only ever opened disconnected. */
+const HELD = /** @type {string} */ (NOTES.at(-1));
+
+export class Notes {
+  #below;
+  #host;
+  #open;
+  /** By value. @type {Map<string, Written>} */
+  #written = new Map();
+  /** @type {Map<Page, Map<string, Promise<Replica>>>} */
+  #opened = new Map();
+
+  /**
+   * @param {import("./world.js").Below} below
+   * @param {import("./world.js").Host} host
+   * @param {(page: Page, stream: string, options: import("../../src/replica/base.js").Options) => Promise<any>} open
+   */
+  constructor(below, host, open) {
+    this.#below = below;
+    this.#host = host;
+    this.#open = open;
+  }
+
+  /** Appends to a note, which it opens if necessary, and mostly closes at once. @param {Page} page */
+  edit(page) {
+    const below = this.#below;
+    const opened = this.#opened.get(page) ?? new Map();
+    const stream = /** @type {string} */ (NOTES[below(NOTES.length)]);
+    const replica = opened.get(stream) ?? this.#openNote(page, stream);
+    const [value, closes] = [`note ${this.#written.size}`, below(3) > 0];
+    const written = { stream, page, isSaved: false };
+    this.#written.set(value, written);
+    this.#opened.set(page, opened.set(stream, replica));
+    if (closes) opened.delete(stream);
+    const use = (/** @type {Replica} */ note) => {
+      note.append(value).then(() => (written.isSaved = true), () => {});
+      if (closes) void note.close();
+    };
+    // It fails if the disk is full.
+    replica.then(use, () => opened.get(stream) === replica && opened.delete(stream));
+    return `${value} in ${stream}${closes ? ", closed" : ""}`;
+  }
+
+  /** Closes a page's notes. @param {Page} page */
+  close(page) {
+    for (const replica of this.#opened.get(page)?.values() ?? []) replica.then((note) => note.close(), () => {});
+    this.#opened.delete(page);
+  }
+
+  /**
+   * Returns the saved records that the server lacks, although their tab or their device is open.
+   *
+   * @param {Set<Page>} pages the open ones
+   * @returns {Promise<[string, Written][]>}
+   */
+  async unsent(pages) {
+    const arrived = await this.#arrived();
+    return [...this.#written].filter(([value, { stream, page, isSaved }]) => {
+      return isSaved && stream !== HELD && (pages.has(page) || page.hasDevice) && !arrived.includes(value);
+    });
+  }
+
+  /** Returns at least and at most how many records wait in a device's disconnected note. @param {number} device */
+  held(device) {
+    const all = [...this.#written.values()].filter(({ stream, page }) => stream === HELD && page.device === device);
+    return { min: all.filter(({ isSaved }) => isSaved).length, max: all.length };
+  }
+
+  /**
+   * Opens the notes whose records a restored server lacks. Each must then arrive or be reported.
+   *
+   * @param {Set<Page>} pages
+   * @param {<T>(result: Promise<T>) => Promise<T>} awaited lets the world run until there is a result
+   */
+  async checkLost(pages, awaited) {
+    const reports = new Map();
+    for (const [value, { stream, page }] of await this.unsent(pages)) {
+      const tab = [...pages].find(({ device }) => device === page.device) ?? assert.fail();
+      const refused = this.#openNote(tab, stream).then((note) => note.settled().then(() => note.refused()));
+      reports.set(value, await awaited(refused));
+    }
+    for (const [value] of await this.unsent(pages)) {
+      assert.ok(reports.get(value)?.some((/** @type {any} */ report) => report.value === value), `${value} is lost without a report`);
+    }
+  }
+
+  /** @param {Page} page @param {string} stream @returns {Promise<Replica>} */
+  #openNote(page, stream) {
+    return this.#open(page, stream, { create: true, revive: true, online: stream !== HELD });
+  }
+
+  async #arrived() {
+    /** @type {string[]} */
+    const all = [];
+    for (const stream of new Set(Array.from(this.#written.values(), ({ stream }) => stream))) {
+      const { status, body } = await this.#host.ask(`stream/${stream}?offset=-1`);
+      assert.ok(stream !== HELD || status === 404, "a disconnected replica has reached the server");
+      if (status !== 404) all.push(...JSON.parse(`${body}`));
+    }
+    assert.deepEqual(all.filter((value, n) => all.indexOf(value) !== n), [], "the server has a note's record twice");
+    return all;
+  }
+}
