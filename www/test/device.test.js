@@ -8,6 +8,7 @@ import { setImmediate as tick } from "node:timers/promises";
 
 import { openStorage } from "../src/node/hub.js";
 import { Device, Replica } from "../src/node/replica.js";
+import { Queue } from "../src/queue.js";
 import { Hub } from "../src/replica/hub.js";
 import { Link } from "../src/replica/link.js";
 import { encode } from "../src/replica/records.js";
@@ -97,6 +98,29 @@ test("an append that arrives twice in one call is stored once, also after a hund
   await hub.append([third, appendOf("a", "last.0")]);
   await hub.append([third]);
   assert.equal(news.at(-1).status.pending, 103);
+});
+
+test("an append is stored although a rebase adds a record before it reaches the hub", async (t) => {
+  await ask("PUT", "stream/overtaken", ["first"]);
+  const real = Queue.prototype.append;
+  /** @type {Promise<string> | undefined} */
+  let appended;
+  /** @type {NonNullable<import("../src/replica.js").Options["rebase"]>} */
+  const rebase = (pending) => {
+    // The append waits in its tab, as it does behind an earlier one.
+    t.mock.method(Queue.prototype, "append", /** @this {Queue} @param {any} append */ async function (append) {
+      await replica.settled();
+      return real.call(this, append);
+    });
+    appended ??= replica.append("late");
+    return [...pending, { value: "added" }];
+  };
+  const replica = await open("overtaken", "overtaken", { online: false, rebase });
+  await replica.append("mine");
+  await sync(replica);
+  await appended;
+  await sync(replica);
+  assert.deepEqual(await messages("overtaken"), ["first", "mine", "added", "late"]);
 });
 
 test("few replicas have open files, and a new leader first opens those of an append", async (t) => {

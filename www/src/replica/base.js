@@ -370,7 +370,7 @@ export class ReplicaBase {
     if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
     // Let the subscribers hear of it first.
     if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
-    return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId()));
+    return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
   }
 
   /** @param {Status} reported */

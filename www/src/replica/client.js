@@ -85,9 +85,13 @@ export class Client {
     };
   }
 
-  /** Returns an id that no other record, replica or subscriber has. */
-  newId() {
-    return `${this.#writer}.${this.#records++}`;
+  /**
+   * Returns an id that no other record, replica or subscriber has.
+   *
+   * @param {string} [series] the hub must get the records of a series in the order of their ids, or it takes some for repetitions
+   */
+  newId(series = "") {
+    return `${this.#writer}${series}.${this.#records++}`;
   }
 
   /** Returns the queue of a replica, whose calls wait for no other's. @param {string} name */
