@@ -148,7 +148,7 @@ test("a page's last replica sends its records after it is closed", async () => {
   await becomes(() => messages("last").catch(() => []), ["saved"]);
 });
 
-test("open replicas take little quota", IN_CHROMIUM, async () => {
+test("open replicas take little quota", async () => {
   const page = await site.newProfile();
   await page.goto(site.origin);
   for (let n = 0; n < 20; n++) await open(page, `quota${n}`, { user: "g", online: false }), await run(page, `replicas.quota${n}.append("x")`);
