@@ -37,7 +37,7 @@ test(`five devices converge on the server's records, whatever happens, with ${SE
 });
 
 for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
-  test(`it finds a planted bug: ${bug}`, async () => {
+  test(`it finds a planted bug: ${bug}`, async (t) => {
     const copy = join(scratch, `bug-${n}`);
     for (const name of ["src", "frame.js", "package.json"]) cpSync(join(WWW, name), join(copy, name), { recursive: true });
     symlinkSync(join(WWW, "dist"), join(copy, "dist"));
@@ -47,7 +47,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
     const modules = await load(copy);
     // It takes a few seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
-      if (await search(modules, seed).catch((error) => failure.test(error.cause.message))) return;
+      if (await search(modules, seed).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }
     assert.fail("no seed finds it");
   });
