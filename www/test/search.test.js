@@ -47,7 +47,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
     const modules = await load(copy);
     // It takes a few seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
-      if (await search(modules, seed).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
+      if (await search(modules, seed, file === "base.js").catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }
     assert.fail("no seed finds it");
   });
@@ -66,9 +66,9 @@ async function load(www) {
  * @param {import("./search/world.js").Package} modules
  * @param {number} seed
  */
-async function search(modules, seed) {
+async function search(modules, seed, hasNotes = true) {
   const directory = mkdtempSync(join(scratch, "run-"));
-  const run = new Run(modules, directory, tokens, seed);
+  const run = Object.assign(new Run(modules, directory, tokens, seed), { hasNotes });
   try {
     await run.run();
   } catch (cause) {

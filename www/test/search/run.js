@@ -70,6 +70,8 @@ export class Run {
   #failures = [];
   /** What has happened, for the report of a failure. @type {string[]} */
   story = [];
+  /** Without notes a run is faster, and has more steps for the one stream. */
+  hasNotes = true;
 
   /**
    * @param {import("./world.js").Package} modules
@@ -149,9 +151,9 @@ export class Run {
       [8, "all get their network", () => this.#devices.forEach((one) => (one.network = "up"))],
       [2, "disconnects", () => replica.disconnect()],
       [3, "connects", () => replica.connect()],
-      [20, "edits a note", () => this.story.push(`  ${this.#notes.edit(page)}`)],
+      [this.hasNotes ? 20 : 0, "edits a note", () => this.story.push(`  ${this.#notes.edit(page)}`)],
       [2, "closes its notes", () => this.#notes.close(page)],
-      [3, "appends while a tab is hidden", () => (this.#append(page), this.#notes.edit(page), (device.isYielding = true))],
+      [3, "appends while a tab is hidden", () => (this.#append(page), this.hasNotes && this.#notes.edit(page), (device.isYielding = true))],
       [3, "appends while a tab is closed", () => this.#closeWhileAppending(page)],
       [2, "has its token expire", () => (device.token++, this.#network.interrupt(device, 'event: error\ndata:{"kind":"token_expired"}\n\n'))],
       [6, "waits", () => this.#clock.advance(below(4) ? 1000 : 45_000)],
