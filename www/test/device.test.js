@@ -327,7 +327,7 @@ test("a reducer that keeps an entry's value and changes it counts each pending r
   const likes = new Set();
   await replica.appendBatch([{ value: { likes: 0 } }, { value: "like" }]);
   const reduce = (/** @type {any} */ post, /** @type {any} */ { value }) => (value === "like" ? (post.likes++, post) : value);
-  replica.watch(reduce, { likes: 0 }, (post) => likes.add(post.likes), { copy: structuredClone });
+  replica.watch(reduce, {}, (/** @type {any} */ post) => likes.add(post.likes), { copy: structuredClone });
   await sync(replica);
   assert.deepEqual(likes, new Set([1]));
 });
