@@ -16,7 +16,7 @@ const closings = new Map();
 
 /**
  * @param {import("../replica/base.js").Options} options
- * @returns {Promise<import("../replica/client.js").Home>}
+ * @returns {Promise<import("../replica/options.js").Home>}
  */
 export async function homeOf({ directory, user = "", wasmUrl }) {
   if (directory === undefined) throw invalid("a replica in Node.js needs the option `directory`; give the path where it is stored");
@@ -71,7 +71,7 @@ async function connect(path, wasmUrl) {
   const post = (/** @type {any} */ { news }) => connection.listener?.hear(news);
   /** @type {Promise<unknown>} */
   let done = Promise.resolve();
-  /** @type {import("../replica/client.js").Connection} */
+  /** @type {import("../replica/options.js").Connection} */
   const connection = {
     async call(call, args) {
       // The last replica is closed, and the next may be opened in the same moment.

@@ -15,7 +15,7 @@ import { Watch } from "./watch.js";
 /** @template [T=any] @typedef {import("./entries.js").Entry<T>} Entry */
 /** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
 /** @template [T=any] @typedef {import("./options.js").Options<T>} Options */
-/** @typedef {import("./client.js").Home} Home */
+/** @typedef {import("./options.js").Home} Home */
 /** @typedef {import("./entries.js").Summary} Summary */
 
 /**

@@ -4,24 +4,8 @@ import { Queue } from "../queue.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 
-/**
- * Reaches a hub: a `Tab` of ../tabs.js in a browser.
- *
- * @typedef {object} Connection
- * @property {(call: string, args: any[]) => Promise<any>} call
- * @property {() => void} end
- * @property {import("../queue.js").Listener | undefined} [listener]
- */
-
-/**
- * Where a hub is.
- *
- * @typedef {object} Home
- * @property {string} key tells hubs apart
- * @property {() => Promise<Connection>} connect
- * @property {boolean} [isExclusive] whether it locks other programs out, and keeps its own from ending
- * @property {boolean} [isInMemory]
- */
+/** @typedef {import("./options.js").Connection} Connection */
+/** @typedef {import("./options.js").Home} Home */
 
 /** @type {Map<string, Promise<Client>>} */
 const clients = new Map();

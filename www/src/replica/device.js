@@ -62,7 +62,7 @@ export class DeviceBase {
    * Use `Device.open`.
    *
    * @param {DeviceOptions} options
-   * @param {(options: any) => Promise<import("./client.js").Home>} homeOf
+   * @param {(options: any) => Promise<import("./options.js").Home>} homeOf
    * @param {(opened: Promise<any>) => void} resolve gets this device, once it is open
    */
   constructor(options, homeOf, resolve) {
@@ -123,7 +123,7 @@ export class DeviceBase {
 
   /**
    * @param {DeviceOptions} options
-   * @param {(options: any) => Promise<import("./client.js").Home>} homeOf
+   * @param {(options: any) => Promise<import("./options.js").Home>} homeOf
    */
   async #open(options, homeOf) {
     const { token } = options;

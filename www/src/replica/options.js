@@ -32,6 +32,25 @@ import { digest } from "../digest.js";
  * @property {() => any} [worker]
  */
 
+/**
+ * Reaches a hub: a `Tab` of ../tabs.js in a browser.
+ *
+ * @typedef {object} Connection
+ * @property {(call: string, args: any[]) => Promise<any>} call
+ * @property {() => void} end
+ * @property {import("../queue.js").Listener | undefined} [listener]
+ */
+
+/**
+ * Where a hub is.
+ *
+ * @typedef {object} Home
+ * @property {string} key tells hubs apart
+ * @property {() => Promise<Connection>} connect
+ * @property {boolean} [isExclusive] whether it locks other programs out, and keeps its own from ending
+ * @property {boolean} [isInMemory]
+ */
+
 /** The options that say where a user's replicas are. */
 export const HOME_OPTIONS = ["user", "directory", "memory", "persist", "wasmUrl", "workerUrl", "worker"];
 const OPTIONS = ["token", "type", "create", "revive", "online", "rebase", "resend", ...HOME_OPTIONS];

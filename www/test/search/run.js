@@ -23,7 +23,7 @@ import { Clock, Device, Host, Network } from "./world.js";
  * @property {Replica} [replica]
  * @property {boolean} hasDevice whether the device's tabs open it, so that it sends what closed replicas have saved
  * @property {import("../../src/replica/device.js").DeviceBase} [opened]
- * @property {() => Promise<import("../../src/replica/client.js").Home>} homeOf
+ * @property {() => Promise<import("../../src/replica/options.js").Home>} homeOf
  * @property {() => void} kill
  * @property {(stored: () => void) => void} close
  * @property {string[]} [watched] what `watch` has rendered
