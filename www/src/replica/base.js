@@ -318,7 +318,8 @@ export class ReplicaBase {
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
-    const listener = { hear: (/** @type {any} */ news) => this.#hear(news), rejoin() {}, end: (/** @type {ProglogError} */ reason) => this.#end(reason) };
+    let hasNewLeader = false;
+    const listener = { hear: (/** @type {any} */ news) => this.#hear(news), rejoin: () => void (hasNewLeader = true), end: (/** @type {ProglogError} */ reason) => this.#end(reason) };
     client.listeners.set(wish.id, listener);
     try {
       await this.#ask("attach", { ...wish }, "create");
@@ -331,6 +332,8 @@ export class ReplicaBase {
       if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
       this.#attach(wish, "leader");
     };
+    // The answer may have been the last word of the leader before it.
+    if (hasNewLeader) listener.rejoin();
     for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
     if (!isOnline) return this;
     if (this.status.state === "offline") this.#show({ ...this.#reported, state: "catching-up" });

@@ -81,8 +81,8 @@ export class Online {
   /** Notes that the logs were opened again, or could not be. @param {boolean} isOpen */
   reload(isOpen) {
     this.syncing.reload();
-    // If it is offline, the next attempt is scheduled already.
-    if (isOpen && this.syncing.state !== "offline") void this.#follow(0);
+    // Without a follower, the next attempt is scheduled already.
+    if (isOpen && this.#follower) void this.#follow(0);
   }
 
   /**
