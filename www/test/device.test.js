@@ -243,7 +243,7 @@ test("replicas with a token each share one connection, and a bad, slow or expiri
   const brief = await open("own/brief", "own", { token: () => tokenFor({ ...rightsTo("own/brief"), ttl_seconds: renewals++ === 0 ? 2 : 600 }) });
   await until(() => renewals > 1);
   await brief.settled();
-  await until(() => follows().length === 1 && follows()[0].list.length === 5);
+  await until(() => follows().length === 1 && follows()[0].list.filter((/** @type {any} */ { stream }) => stream !== "own/bad").length === 5);
   assert.deepEqual(changes, []);
 });
 

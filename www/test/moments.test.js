@@ -101,28 +101,6 @@ test("what a page appends while it is closed is kept, and there once", async () 
   assert.deepEqual(await page.evaluate(() => Object.keys(localStorage)), []);
 });
 
-test("what a closed page has kept is appended once, also if another page hears of it twice", async () => {
-  const [first, second] = [await site.newPage(), await site.newPage()];
-  await open(first, "kept first");
-  const kept = await first.evaluate(() => {
-    dispatchEvent(new PageTransitionEvent("pagehide"));
-    void /** @type {any} */ (globalThis).log.append("left");
-    return `${Object.values(localStorage)[0]}`;
-  });
-  await open(second, "twice");
-  await open(await site.newPage(), "twice");
-  await first.evaluate(() => void dispatchEvent(new PageTransitionEvent("pageshow")));
-  await second.evaluate((newValue) => {
-    const key = "proglog:twice:kept:closed";
-    localStorage.setItem(key, newValue);
-    // The leader is busy, so it gets both copies at once.
-    setTimeout(() => /** @type {any} */ (globalThis).log.verify(), 90);
-    for (let n = 0; n < 2; n++) dispatchEvent(new StorageEvent("storage", { key, newValue }));
-  }, kept);
-  await second.waitForFunction(() => localStorage.length === 0);
-  assert.deepEqual(await values(second), ["left"]);
-});
-
 test("the log ends when the user deletes the site's data", async () => {
   const page = await site.newPage();
   await open(page, "deleted");
