@@ -12,7 +12,7 @@ import { Queue } from "../src/queue.js";
 import { Hub } from "../src/replica/hub.js";
 import { Link } from "../src/replica/link.js";
 import { encode } from "../src/replica/records.js";
-import { admin, ask, backUp, damage, disconnect, filesWith, hasRecords, intercept, messages, open, opened, restore } from "./replicas.js";
+import { admin, ask, backUp, createAgain, damage, disconnect, filesWith, hasRecords, intercept, messages, open, opened, restore } from "./replicas.js";
 import { scratch, server, start, sync, tokenFor, until } from "./replicas.js";
 
 /** @typedef {import("node:test").TestContext} TestContext */
@@ -66,11 +66,13 @@ async function restart(meanwhile, ...args) {
  *
  * @param {TestContext} t
  * @param {string} directory
+ * @param {string[]} [failing] the logs that fail to open once
  */
-async function openHub(t, directory) {
+async function openHub(t, directory, failing = []) {
   const { storage, end } = await openStorage(join(scratch.path, directory));
   const [names, everOpened] = [new Set(), /** @type {string[]} */ ([])];
   const open = async (/** @type {string} */ name) => {
+    if (failing.includes(name)) throw new Error(`no quota for ${failing.splice(failing.indexOf(name), 1)}`);
     const place = await storage.open(name);
     everOpened.push(name);
     names.add(name);
@@ -82,7 +84,7 @@ async function openHub(t, directory) {
   const news = [];
   const post = (/** @type {any} */ message) => void news.push(message.news);
   const attach = async (/** @type {string} */ name, /** @type {string} */ cause) => (await hub.perform("attach", [targetOf(name), { id: name }, cause], post))();
-  return { hub, attach, names, everOpened, news };
+  return { hub, attach, post, names, everOpened, news };
 }
 
 const targetOf = (/** @type {string} */ name) => ({ name, url: `${server.url}v1/stream/${name}` });
@@ -138,6 +140,29 @@ test("few replicas have open files, and a new leader first opens those of an app
   assert.ok(next.everOpened.indexOf("doc5.outbox") < 6, `${next.everOpened}`);
   await Promise.all(attached);
   await until(() => new Set(next.news.map(({ id }) => id)).size === names.length);
+});
+
+test("a device counts an outbox that could not be opened at first", async (t) => {
+  const first = await openHub(t, "uncounted");
+  await first.attach("a", "create");
+  await first.hub.append([appendOf("a", "page.0")]);
+  await first.hub.close();
+  const { hub, post, news } = await openHub(t, "uncounted", ["a.outbox"]);
+  await (await hub.perform("open device", [undefined, { id: "device", callbacks: [] }], post))();
+  const listed = () => news.at(-1).replicas[0][1];
+  assert.match(listed().error.message, /no quota/);
+  await until(() => listed().pending === 1 && !listed().error);
+});
+
+test("a replica is not live while `resend` fails for its lost records", async () => {
+  const replica = await open("doubted", "doubted", { resend: () => Promise.reject(new Error("undecided")) });
+  await replica.append("mine");
+  await sync(replica);
+  await createAgain("doubted");
+  replica.connect();
+  await until(() => /undecided/.test(`${replica.status.error}`));
+  assert.deepEqual([replica.status.state, replica.status.pending], ["catching-up", 1]);
+  await disconnect(replica);
 });
 
 test("a closed replica sends what it has saved, also once the network is back, unless it is disconnected", async (t) => {

@@ -1,6 +1,8 @@
 // Notes that work offline. One stream has the list of notes, and each note is a Yjs document in a stream of its own.
 //
-//     proglog serve --allow-origin http://localhost:5173 &
+// In www/, after `npm ci && npm run build`. Add `?server=URL` to the page's address for another server.
+//
+//     proglog serve --dir notes-data --allow-origin http://localhost:5173 &
 //     npx vite examples/notes
 
 import { useDevice, useReplica, useWatch } from "proglog/react/hooks";
@@ -11,7 +13,7 @@ import { createRoot } from "react-dom/client";
 import * as Y from "yjs";
 
 const SERVER = new URLSearchParams(location.search).get("server") ?? "http://127.0.0.1:8080/";
-const NOTES = `${SERVER}v1/stream/notes`;
+const NOTES = new URL("v1/stream/notes", SERVER).href;
 /** With a login, add `user` and `token`: see docs/offline.md. */
 const ACCESS = { memory: true };
 
@@ -26,10 +28,10 @@ function reduce(titles: Titles, { key = "", value }: Entry<string>): Titles {
 }
 
 function App() {
-  const { replica: list } = useReplica<string>(`${NOTES}/list`, { ...ACCESS, create: { compact: true }, resend: true });
+  const { replica: list, status } = useReplica<string>(`${NOTES}/list`, { ...ACCESS, create: { compact: true }, resend: true });
   const { state: titles } = useWatch(list, reduce, new Map());
   const [id, select] = useState("");
-  if (!list) return <p>Opening…</p>;
+  if (!list) return <p>{status.error?.message ?? "Opening…"}</p>;
   const add = () => {
     const key = crypto.randomUUID();
     void list.append("New note", { key });
@@ -40,7 +42,7 @@ function App() {
       <button onClick={add}>Add a note</button> <Unsent />
       <ul>
         {[...titles].map(([key, title]) => (
-          <li key={key}><button aria-current={key === id} onClick={() => select(key)}>{title}</button></li>
+          <li key={key}><button aria-current={key === id} onClick={() => select(key)}>{title || "Untitled"}</button></li>
         ))}
       </ul>
       {titles.has(id) && (

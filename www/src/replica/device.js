@@ -102,13 +102,13 @@ export class DeviceBase {
   }
 
   /**
-   * Resolves when no replica has a pending record.
+   * Resolves when no replica has a pending record, and all were counted.
    *
    * @returns {Promise<void>}
    * @throws {ProglogError} "Closed" if it is closed first
    */
   async settled() {
-    for (await this.#current(); this.status.pending > 0 || this.#error; await this.#current()) await this.#status.changed();
+    for (await this.#current(); this.status.pending > 0 || this.status.error; await this.#current()) await this.#status.changed();
   }
 
   /**

@@ -66,7 +66,7 @@ export class Online {
   /** The state that the application sees. It is not "live" while records are stuck. */
   get status() {
     const [{ state, error }, { copy }] = [this.syncing, this.#session];
-    const isSending = state === "live" && copy.pending.length > 0;
+    const isSending = state === "live" && copy.unsent > 0;
     this.#push.await(isSending ? copy.state.floor : undefined);
     const isStuck = state === "live" && ((isSending && (error || this.#push.isOver)) || this.#pull.isOver);
     return isStuck ? { state: "catching-up", isStuck: true } : { state };

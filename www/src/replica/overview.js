@@ -1,6 +1,7 @@
 // Tells the tabs that have the device open about all its replicas, open or closed. device.js is their side.
 
 import { sendError } from "../error.js";
+import { retryMs } from "../sending.js";
 import { CALL } from "./open_files.js";
 import { OUTBOX } from "./session.js";
 
@@ -76,17 +77,24 @@ export class Overview {
     const outboxes = (await this.#outboxes.names()).filter((name) => name.endsWith(OUTBOX) && name !== catalogue.name);
     const names = new Set([...catalogue.entries.keys(), ...outboxes.map((name) => name.slice(0, -OUTBOX.length))]);
     const isUrgent = (/** @type {string} */ name) => Number(!catalogue.entries.get(name)?.stamp || Boolean(catalogue.entries.get(name)?.pending));
-    for (const name of [...names].sort((a, b) => isUrgent(b) - isUrgent(a))) {
-      try {
-        const stamp = await this.#outboxes.stamp(name);
-        if (stamp === undefined && !this.#sessions.has(name)) catalogue.drop(name);
-        if (stamp !== undefined && !catalogue.entries.has(name)) catalogue.note(name, {});
-        if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
-      } catch (error) {
-        if (sendError(error).kind === "Closed") catalogue.drop(name);
-        else this.#errors.set(name, sendError(error));
-      }
-      this.tell(name);
+    for (const name of [...names].sort((a, b) => isUrgent(b) - isUrgent(a))) await this.#count(name, 0);
+  }
+
+  /** Brings a replica's entry up to date. Tries again while its outbox cannot be read. @param {string} name @param {number} failures */
+  async #count(name, failures) {
+    const catalogue = this.#catalogue;
+    try {
+      const stamp = await this.#outboxes.stamp(name);
+      if (stamp === undefined && !this.#sessions.has(name)) catalogue.drop(name);
+      if (stamp !== undefined && !catalogue.entries.has(name)) catalogue.note(name, {});
+      if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
+      this.#errors.delete(name);
+    } catch (error) {
+      if (sendError(error).kind === "Closed") catalogue.drop(name);
+      else this.#errors.set(name, sendError(error));
+      const again = () => (this.devices.size > 0 ? void this.#count(name, failures + 1) : (this.#checked = undefined));
+      if (catalogue.entries.has(name)) /** @type {any} */ (setTimeout(again, retryMs(failures))).unref?.();
     }
+    this.tell(name);
   }
 }
