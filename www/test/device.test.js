@@ -210,6 +210,37 @@ test("a device counts and sends the records of earlier visits, each with the tok
   assert.deepEqual([await device.replicas(), filesWith("visit", "visit/")], [[], []]);
 });
 
+test("a device sends with its own token if that of a closed replica is bad, and beside tokens that never come", async (t) => {
+  const names = Array.from({ length: 5 }, (_, n) => `tokens/${n}`);
+  for (const name of names) await saveOffline(t, name, "slow");
+  const asked = new Set();
+  const device = await openDevice("slow", { token: (url) => (url.endsWith("bad") || asked.add(url).size > 4 ? admin : new Promise(() => {})) });
+  await until(() => asked.size > 4);
+  assert.equal(device.status.error, undefined, "a call of `token` has timed out first");
+  await device.settled();
+  const bad = await open("tokens/bad", "slow", { token: "expired" });
+  await bad.append("saved");
+  await bad.close();
+  await until(() => device.status.pending === 0);
+  assert.deepEqual(await messages("tokens/bad"), ["saved"]);
+});
+
+test("a push that gets no answer is given up with the live connection, and repeated", async (t) => {
+  const replica = await open("unanswered", "unanswered");
+  await replica.settled();
+  /** @type {AbortSignal | null | undefined} */
+  let push;
+  const answerAgain = intercept(t, (url, init) => (hasRecords(url, init) ? ((push = init.signal), new Promise(() => {})) : undefined));
+  await replica.append("saved");
+  await until(() => push);
+  answerAgain();
+  await server.stop();
+  await until(() => push?.aborted);
+  await start(new URL(server.url).host);
+  assert.doesNotMatch(`${push?.reason}`, /no answer within/);
+  await replica.settled();
+});
+
 test("a device leaves conflicts and losses to the application, and counts refused records", async (t) => {
   const [conflict, loss] = [{ rebase: (/** @type {any[]} */ pending) => pending }, { resend: true }];
   const first = await open("waits/loss", "waits", loss);
@@ -410,6 +441,19 @@ test("a stream is created again on an emptied server, but not on one that cannot
   replica.connect();
   await until(() => /may have been deleted on purpose/.test(`${replica.status.error}`));
   await disconnect(replica);
+});
+
+test("a deletion that a replica has seen outlasts the server's memory", async () => {
+  const replica = await open("seen", "seen", { resend: true });
+  await replica.append("secret");
+  await replica.settled();
+  await ask("DELETE", "stream/seen");
+  await until(() => /it was deleted/.test(`${replica.status.error}`));
+  await replica.close();
+  await restart(() => rmSync(join(scratch.path, "server"), { recursive: true }));
+  const again = await open("seen", "seen", { resend: true });
+  await until(() => /deleted on purpose/.test(`${again.status.error}`));
+  await disconnect(again);
 });
 
 test("only the replicas beyond the server's limit of live readers go offline", async () => {

@@ -6,7 +6,7 @@
 
 import { Confirmed, Outbox } from "./logs.js";
 import { MAY_HAVE_LOST, Recovery } from "./loss.js";
-import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, partsOf, recordsIn, skim } from "./records.js";
+import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, recordsIn, skim } from "./records.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
 /** @typedef {import("./logs.js").Kept} Kept */
@@ -294,11 +294,13 @@ export class Copy {
     this.#cut(offset, own);
   }
 
-  /** Gives up all confirmed records, because the stream is gone. */
-  clear() {
+  /** Gives up all confirmed records, because the stream is gone. @param {number} deletedLife up to which it was deleted on purpose */
+  clear(deletedLife) {
     const { state } = this;
     if (!this.recovery.hasStream) return;
-    state.lastLife = state.life ?? state.lastLife;
+    const lastLife = state.life ?? state.lastLife;
+    // Remember a deletion, which a restored server may forget: no server counts life 0 as lost.
+    state.lastLife = numberOf(lastLife ?? "0") <= deletedLife ? "0" : lastLife;
     this.diverge(0);
     this.#confirmed.cut(0);
     this.recovery.vanish();

@@ -34,8 +34,9 @@ import { Status } from "./status.js";
  * @property {ProglogError | undefined} error why its records cannot be sent
  */
 
-/** How many closed replicas send at a time. */
+/** How many closed replicas send at a time. One that takes longer than `SLOW_MS` no longer counts, and so delays no other. */
 const DRAINS_MAX = 4;
+const SLOW_MS = 1000;
 
 /** All replicas of a user. While it is open, the pending records of the closed ones are sent too. */
 export class DeviceBase {
@@ -47,6 +48,7 @@ export class DeviceBase {
   #replicas = new Map();
   /** @type {Map<string, Drain>} */
   #drains = new Map();
+  #countedDrains = 0;
   /** The replicas whose last drain has failed. `timer` is set during the pause. @type {Map<string, { count: number, error: ProglogError, timer?: any }>} */
   #failures = new Map();
   /** Resolves when the present leader has listed the replicas. @type {Promise<void>} */
@@ -193,7 +195,7 @@ export class DeviceBase {
   #drain(name) {
     const listed = this.#replicas.get(name);
     if (!listed?.pending || !listed.url || listed.isOpen || listed.isHeld || this.#error) return;
-    if (this.#drains.has(name) || this.#drains.size >= DRAINS_MAX) return;
+    if (this.#drains.has(name) || this.#countedDrains >= DRAINS_MAX) return;
     const drain = new Drain(this.#client, { name, url: listed.url }, listed);
     this.#drains.set(name, drain);
     drain.onError = (error) => {
@@ -204,7 +206,9 @@ export class DeviceBase {
       this.#failures.set(name, failure);
       drain.end();
     };
-    void drain.ended.then(() => (this.#drains.delete(name), this.#update()));
+    const ended = drain.ended.then(() => (this.#drains.delete(name), this.#update()));
+    this.#countedDrains++;
+    void Promise.race([ended, new Promise((slow) => setTimeout(slow, SLOW_MS))]).then(() => (this.#countedDrains--, this.#update()));
   }
 
   #retryNow = () => {

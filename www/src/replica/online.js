@@ -29,6 +29,8 @@ export class Online {
   #link;
   #signer;
   #stop = new AbortController();
+  /** Ends the small pushes when the live connection fails, because theirs is probably dead too. */
+  #pushes = new AbortController();
   /** @type {Follower | undefined} */
   #follower;
   /** Ends the wait for the next follower. */
@@ -97,6 +99,7 @@ export class Online {
   end() {
     const link = this.#link;
     this.#stop.abort();
+    this.#pushes.abort();
     this.#leave();
     for (const deadline of [this.#push, this.#pull]) deadline.await(undefined);
     link.sessions.delete(this.#session);
@@ -118,8 +121,8 @@ export class Online {
     const [session, ended] = [this.#session, this.#stop.signal];
     switch (step.do) {
       case "request": {
-        const ask = () => this.#authorized((remote) => remote.ask(step.request, ended));
-        return Number(step.request.body?.length) > LARGE_BYTES ? this.#link.uploads.run(ended, ask) : ask();
+        const ask = (/** @type {AbortSignal} */ signal) => this.#authorized((remote) => remote.ask(step.request, signal));
+        return Number(step.request.body?.length) > LARGE_BYTES ? this.#link.uploads.run(ended, () => ask(ended)) : ask(this.#pushes.signal);
       }
       case "fetch":
         return this.#fetch(step);
@@ -211,6 +214,8 @@ export class Online {
 
   /** @param {unknown} error */
   #fail(error) {
+    this.#pushes.abort(error);
+    this.#pushes = new AbortController();
     this.syncing.fail(error);
     this.#session.report();
   }

@@ -125,7 +125,9 @@ export class Session {
   givers(name) {
     const has = (/** @type {Handle} */ { callbacks }) => callbacks?.includes(name);
     const own = (name === "token" ? [...this.handles.values()] : this.replicas).filter(has);
-    return (own.length > 0 ? own : [...this.#hub.devices.values()].filter(has)).map(({ id, post }) => async (args = []) => {
+    // The token of a closed replica may have expired, and nobody would renew it.
+    const ofDevices = own.length > 0 && this.replicas.length > 0 ? [] : [...this.#hub.devices.values()].filter(has);
+    return [...own, ...ofDevices].map(({ id, post }) => async (args = []) => {
       const call = newId();
       try {
         const { result, error } = await within({ signals: [], ms: CALLBACK_MS_MAX }, () => {

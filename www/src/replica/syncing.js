@@ -311,7 +311,7 @@ export class Syncing {
     const [copy, { create: headers, revive }] = [this.#copy, this.#wishes()];
     if (copy.recovery.hasStream) this.#checkAttended();
     this.#comparison = undefined;
-    copy.clear();
+    copy.clear(removal === "deleted" ? removedLife : -1);
     const [wasSeen, { lastLife }] = [copy.recovery.phase === "missing", copy.state];
     // An earlier version of the package has not noted the life. The stream is then lost if the server has never removed one.
     const isLost = wasSeen && (lastLife ? numberOf(lastLife) : 1) > removedLife;
