@@ -1,4 +1,4 @@
-//! What to follow, and how lines become records.
+//! The follower's settings: its files, and how their lines become records.
 
 use std::path::PathBuf;
 

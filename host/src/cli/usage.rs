@@ -35,7 +35,7 @@ pub(crate) const EXAMPLE: &str = "\
 Example:
   seq 5 | proglog append ./log && proglog tail ./log";
 
-/// What `proglog -h` prints. It fits a screen of 24 lines and 80 columns.
+/// The text of `proglog -h`. It fits a screen of 24 lines and 80 columns.
 const SUMMARY: &str = "\
 An append-only commit log, on servers, in wasm sandboxes and in browsers.
 

@@ -1,4 +1,4 @@
-//! What becomes of the lines that `append` gets: in streams of JSON and of text, and if they are its own output.
+//! Tests how `append` treats lines: in streams of JSON and of text, and if they are its own output.
 
 use std::{
     fs::{self, File},

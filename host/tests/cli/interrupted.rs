@@ -30,7 +30,7 @@ use crate::{
 const PROGRAM: &str = env!("CARGO_BIN_EXE_proglog");
 const RECORDS: usize = 200_000;
 
-/// What a command does at Ctrl-C and SIGTERM.
+/// A command's reaction to Ctrl-C and SIGTERM.
 #[derive(Clone, Copy, PartialEq)]
 enum Stop {
     Dies,

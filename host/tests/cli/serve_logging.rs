@@ -1,4 +1,4 @@
-//! What a server says at its start, and a server whose standard error nobody reads.
+//! Tests a server's messages at its start, and a server whose standard error nobody reads.
 
 use std::{
     io::{self, PipeReader, PipeWriter, Read, Write},

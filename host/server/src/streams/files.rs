@@ -21,7 +21,7 @@ pub(crate) struct MetadataFile {
     pub(crate) is_of_server: bool,
     /// Fails if the file with this name is damaged.
     pub(crate) check: fn(&Home, &str) -> Result<()>,
-    /// What a repair of the file loses.
+    /// Describes the data that a repair of the file loses.
     pub(crate) loses: &'static str,
 }
 

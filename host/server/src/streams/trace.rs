@@ -30,7 +30,7 @@ enum Cause {
     Expired,
 }
 
-/// What a server knows of a name that has no stream.
+/// Tells a client whether a missing stream was removed or lost.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Absence {
