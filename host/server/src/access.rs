@@ -18,7 +18,6 @@ mod source;
 mod verifier;
 
 use std::{
-    fmt::Write as _,
     panic::{RefUnwindSafe, UnwindSafe},
     path::{Path, PathBuf},
     sync::Arc,
@@ -28,7 +27,6 @@ use sha2::{Digest, Sha256};
 
 pub(crate) use self::{
     caller::{Caller, missing_token, while_valid},
-    file::TENANT_PREFIX,
     owner::{Owner, split_owner},
     rights::{LogName, Right},
     short_lived::{TokenRequest, URL_SECONDS_MAX},
@@ -134,15 +132,6 @@ impl Tokens {
     ) -> Result<(), String> {
         file::add(file, token, further, is_another)
     }
-}
-
-/// Returns the SHA-256 of some bytes, as hexadecimal digits.
-pub(crate) fn sha256(bytes: &[u8]) -> String {
-    let digest = Sha256::digest(bytes);
-    digest.iter().fold(String::new(), |mut digits, byte| {
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
 }
 
 /// Returns a hash of several values, which also depends on where each one ends.

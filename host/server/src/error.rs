@@ -6,6 +6,7 @@ use proglog::Offset;
 
 use crate::{
     Error, ErrorKind,
+    home::Racing,
     served::{Cursor, ServedLog},
 };
 
@@ -117,5 +118,11 @@ impl ServerError {
             Self::Log(error) => Some(error.kind()),
             _ => None,
         }
+    }
+}
+
+impl Racing for ServerError {
+    fn is_lost_race(&self) -> bool {
+        matches!(self, Self::Log(error) if error.is_lost_race())
     }
 }

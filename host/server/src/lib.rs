@@ -21,6 +21,7 @@ mod streams;
 mod tenant;
 
 use proglog_engine::{Copies, Engine, Error, ErrorKind, Mode, Result, copy, lock, wire::posted};
+use sha2::{Digest, Sha256};
 
 use crate::error::{Outcome, ServerError};
 
@@ -36,6 +37,11 @@ pub use served::{first_of_last, sound_records};
 pub use streams::{
     CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
 };
+
+/// Returns the SHA-256 of some bytes, as hexadecimal digits.
+fn sha256(bytes: &[u8]) -> String {
+    hex::encode(Sha256::digest(bytes))
+}
 
 /// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.
 fn random() -> u64 {

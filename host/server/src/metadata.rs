@@ -14,9 +14,13 @@ pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     home::{CONFIG_FILE, corrected},
-    journal::{self, Backlog, created_streams, wait_for_files, wait_for_stream},
+    journal,
     served::sound_records,
-    streams::{Config, METADATA_FILES, directory_name, summary},
+    streams::{
+        Config, METADATA_FILES,
+        backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},
+        directory_name, summary,
+    },
 };
 
 /// A metadata file that cannot be used.

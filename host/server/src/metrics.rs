@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use proglog_engine::home::Space;
 use prometheus_client::{
     encoding::text::encode,
     metrics::{
@@ -19,7 +20,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::{Error, posted::PostedRecord, reserve::Space};
+use crate::{Error, posted::PostedRecord};
 
 /// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);

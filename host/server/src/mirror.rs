@@ -23,10 +23,13 @@ use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result,
     copy::{copy_portion, joined, read_portion},
     home::CONFIG_FILE,
-    journal::{Backlog, created_streams},
     served::{READERS_FILE, Summary},
     streams::{
-        Config, METADATA_FILES, for_full_batches, home_of, snapshot::readers_moved_back, summary,
+        Config, METADATA_FILES,
+        backlog::{Backlog, created_streams},
+        for_full_batches, home_of,
+        snapshot::readers_moved_back,
+        summary,
     },
 };
 

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Engine, Error, ErrorKind, Home, Result,
-    access::sha256,
     served::{flush, sound_records},
+    sha256,
 };
 
 pub(crate) const FILE: &str = "positions.json";

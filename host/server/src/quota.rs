@@ -1,7 +1,10 @@
 //! The limits of each tenant. A *tenant* is a token of the tokens file together with the tokens that it makes, or a user
 //! of an identity provider.
 
-use crate::{ServerError, access::TENANT_PREFIX};
+use crate::ServerError;
+
+/// The key of a token of the tokens file is this prefix and the token's name.
+pub(crate) const TENANT_PREFIX: &str = "token:";
 
 /// The limits of a server. Pass them to [`Streams::with_quotas`](crate::Streams::with_quotas).
 ///
@@ -95,7 +98,7 @@ impl Default for Quotas {
 }
 
 /// Returns whether a tenant's key is that of a token of the tokens file.
-fn is_token(tenant: &str) -> bool {
+pub(crate) fn is_token(tenant: &str) -> bool {
     tenant.starts_with(TENANT_PREFIX)
 }
 

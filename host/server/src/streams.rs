@@ -1,6 +1,7 @@
 //! Streams: named logs, each in its own home (storage location). The server serves them at `/v1/stream/{name}`.
 
 mod accounts;
+pub(crate) mod backlog;
 pub(crate) mod checkpoint;
 mod claims;
 pub(crate) mod clock;

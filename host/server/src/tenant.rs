@@ -24,9 +24,7 @@ use tokio::sync::Semaphore;
 pub(crate) use self::memory::{Held, Purpose};
 use self::{memory::Memory, rate::Rate};
 use crate::{
-    Outcome, Quota, Quotas, ServerError,
-    access::Caller,
-    lock,
+    Outcome, Quota, Quotas, ServerError, lock,
     quota::{self, noun, raise},
 };
 
@@ -118,15 +116,20 @@ impl Drop for Connected {
 }
 
 impl Tenants {
-    pub(crate) fn of(&self, caller: &Caller, quotas: &Quotas) -> Arc<Tenant> {
-        let user = caller.named_user();
+    /// Returns the tenant with this key, or else the `user` that it has named.
+    pub(crate) fn of(
+        &self,
+        key: &Arc<str>,
+        user: Option<&Arc<str>>,
+        quotas: &Quotas,
+    ) -> Arc<Tenant> {
         // Most requests come from the same tenant as the last one on their connection.
         let same = |last: &Arc<Mutex<Option<Connected>>>| {
             let last = lock(last);
-            let last = (last.as_ref()).filter(|it| it.0.key == *user.unwrap_or(caller.tenant()));
+            let last = (last.as_ref()).filter(|it| it.0.key == *user.unwrap_or(key));
             last.map(|it| Arc::clone(&it.0))
         };
-        let tenant = || self.get(caller.tenant(), quotas, || None);
+        let tenant = || self.get(key, quotas, || None);
         match (CONNECTION.try_with(same), user) {
             (Ok(Some(same)), _) => same,
             (_, Some(user)) => self.get(user, quotas, || Some(tenant())),

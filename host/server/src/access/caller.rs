@@ -15,8 +15,8 @@ use futures_util::future::select;
 use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
-use super::{LogName, Right, Rights, TENANT_PREFIX};
-use crate::{Outcome, ServerError};
+use super::{LogName, Right, Rights};
+use crate::{Outcome, ServerError, quota::is_token};
 
 /// The longest sleep of a wait for an expiry. Timers do not follow a change of the system's clock.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
@@ -142,7 +142,7 @@ impl Caller {
 
     /// Returns the key of the user if a token of the file has named her. She has limits of her own within its limits.
     pub(crate) fn named_user(&self) -> Option<&Arc<str>> {
-        (self.user()).filter(|_| !self.name.is_empty() && self.tenant.starts_with(TENANT_PREFIX))
+        (self.user()).filter(|_| !self.name.is_empty() && is_token(&self.tenant))
     }
 
     /// Returns `false` only for the tokens of the file.

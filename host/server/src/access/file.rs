@@ -8,18 +8,16 @@ use std::{
     sync::Arc,
 };
 
+use hex::FromHex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::{
     Caller, Right, Rights,
     caller::Anchor,
-    sha256,
     source::{Parsed, Place, Source, read_file},
 };
-
-/// The tenant of a line is this prefix and the line's name.
-pub(crate) const TENANT_PREFIX: &str = "token:";
+use crate::{quota::TENANT_PREFIX, sha256};
 
 /// One line of a tokens file: a token's hash and, for each right, the logs that the right applies to.
 ///
@@ -199,13 +197,8 @@ fn parse_line(line: &[u8]) -> Result<(Hash, Line), String> {
         let reason = reason.split(" at line ").next();
         reason.unwrap_or_default().to_owned()
     })?;
-    let digit = |it| b"0123456789abcdef".iter().zip(0..).find(|&(&d, _)| d == it);
-    let bytes = line.sha256.as_bytes().chunks(2).map(|pair| match *pair {
-        [high, low] => Some(digit(high)?.1 * 16 + digit(low)?.1),
-        _ => None,
-    });
-    let hash = bytes.collect::<Option<Vec<u8>>>();
-    match hash.and_then(|it| it.try_into().ok()) {
+    let hash = Hash::from_hex(&line.sha256).ok();
+    match hash.filter(|it| hex::encode(it) == line.sha256) {
         Some(hash) => Ok((hash, line)),
         None => Err("`sha256` must be 64 lower-case hexadecimal digits".to_owned()),
     }

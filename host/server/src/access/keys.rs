@@ -17,7 +17,7 @@ const RSA_BYTES_MIN: usize = 2048 / 8;
 /// A token without a key id is tried with every key.
 const KEYS_MAX: usize = 100;
 
-pub(super) struct Key {
+pub(super) struct ProviderKey {
     pub(super) id: Option<String>,
     /// The only algorithms that this key verifies, whatever a token's header says.
     pub(super) algorithms: Vec<Algorithm>,
@@ -32,7 +32,11 @@ pub(super) struct KeyParser {
 
 impl KeyParser {
     /// Leaves out keys that are not for signatures, or of an unsupported type.
-    pub(super) fn jwks(&self, bytes: &[u8], before: &[Key]) -> Result<Parsed<Vec<Key>>, String> {
+    pub(super) fn jwks(
+        &self,
+        bytes: &[u8],
+        before: &[ProviderKey],
+    ) -> Result<Parsed<Vec<ProviderKey>>, String> {
         #[derive(Deserialize)]
         struct KeySet {
             keys: Vec<Value>,
@@ -58,7 +62,7 @@ impl KeyParser {
     }
 
     /// Parses one secret a line.
-    pub(super) fn secrets(&self, bytes: &[u8], before: &[Key]) -> Parsed<Vec<Key>> {
+    pub(super) fn secrets(&self, bytes: &[u8], before: &[ProviderKey]) -> Parsed<Vec<ProviderKey>> {
         let lines = bytes.split(|&it| it == b'\n').map(<[u8]>::trim_ascii);
         let (long, short): (Vec<_>, Vec<_>) =
             (lines.filter(|it| !it.is_empty())).partition(|it| it.len() >= SECRET_BYTES_MIN);
@@ -74,7 +78,7 @@ impl KeyParser {
         replace(before, keys.take(KEYS_MAX).collect(), flaw)
     }
 
-    fn public_key(&self, jwk: Jwk) -> Option<Key> {
+    fn public_key(&self, jwk: Jwk) -> Option<ProviderKey> {
         let mut algorithms = match &jwk.algorithm {
             AlgorithmParameters::RSA(_) => AlgorithmFamily::Rsa.algorithms().to_vec(),
             AlgorithmParameters::EllipticCurve(key) => match key.curve {
@@ -98,12 +102,17 @@ impl KeyParser {
         is_usable.then(|| self.key(common.key_id, algorithms, decoding))
     }
 
-    fn key(&self, id: Option<String>, algorithms: Vec<Algorithm>, decoding: DecodingKey) -> Key {
+    fn key(
+        &self,
+        id: Option<String>,
+        algorithms: Vec<Algorithm>,
+        decoding: DecodingKey,
+    ) -> ProviderKey {
         let fingerprint = match decoding.kind() {
             DecodingKeyKind::SecretOrDer(bytes) => fingerprint(&[&self.settings, bytes]),
             DecodingKeyKind::RsaModulusExponent { n, e } => fingerprint(&[&self.settings, n, e]),
         };
-        Key {
+        ProviderKey {
             id,
             algorithms,
             decoding,
@@ -113,9 +122,13 @@ impl KeyParser {
 }
 
 /// Lets the tokens of the keys that stay go on, and revokes those of the other keys in `before`.
-fn replace(before: &[Key], mut keys: Vec<Key>, flaw: Option<String>) -> Parsed<Vec<Key>> {
+fn replace(
+    before: &[ProviderKey],
+    mut keys: Vec<ProviderKey>,
+    flaw: Option<String>,
+) -> Parsed<Vec<ProviderKey>> {
     for key in &mut keys {
-        let is_same = |old: &&Key| {
+        let is_same = |old: &&ProviderKey| {
             (key.anchor.fingerprint, &key.id, &key.algorithms)
                 == (old.anchor.fingerprint, &old.id, &old.algorithms)
         };

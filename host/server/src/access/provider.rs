@@ -8,7 +8,7 @@ use super::{
     Caller, Rights,
     caller::{expired, refused},
     fingerprint,
-    keys::{Key, KeyParser},
+    keys::{KeyParser, ProviderKey},
     owner::user_key,
     rules::{Claims, Rules, text},
     source::{Place, Source},
@@ -36,7 +36,7 @@ pub(super) const SUBJECT_BYTES_MAX: usize = 255;
 /// ```
 #[derive(Debug)]
 pub struct IdentityProvider {
-    pub(super) keys: Arc<Source<Vec<Key>>>,
+    pub(super) keys: Arc<Source<Vec<ProviderKey>>>,
     issuer: String,
     audience: String,
     rules: Rules,
@@ -46,7 +46,7 @@ pub struct IdentityProvider {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ProviderKeys {
-    /// The URL of a JSON Web Key Set with RSA, P-256, P-384 or Ed25519 keys.
+    /// The URL of a JSON Web ProviderKey Set with RSA, P-256, P-384 or Ed25519 keys.
     JwksUrl(String),
     /// A file with such a set.
     JwksFile(PathBuf),
@@ -79,7 +79,7 @@ impl IdentityProvider {
             ProviderKeys::JwksFile(file) => (Place::File(file), false),
             ProviderKeys::SecretFile(file) => (Place::File(file), true),
         };
-        let parse = move |bytes: &[u8], before: &Vec<Key>| match is_secret {
+        let parse = move |bytes: &[u8], before: &Vec<ProviderKey>| match is_secret {
             true => Ok(parser.secrets(bytes, before)),
             false => parser.jwks(bytes, before),
         };
@@ -96,14 +96,14 @@ impl IdentityProvider {
         &self,
         token: &str,
         header: &Header,
-        keys: &[Key],
+        keys: &[ProviderKey],
     ) -> Outcome<Option<Caller>> {
         let mut validation = Validation::new(header.alg);
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
         (validation.validate_nbf, validation.leeway) = (true, CLOCK_SKEW_SECONDS);
-        let is_named = |key: &Key| key.id.is_some() && key.id == header.kid;
+        let is_named = |key: &ProviderKey| key.id.is_some() && key.id == header.kid;
         let candidates = keys.iter().filter(|key| {
             key.algorithms.contains(&header.alg)
                 && (is_named(key) || key.id.is_none() || header.kid.is_none())
@@ -136,7 +136,7 @@ impl IdentityProvider {
         }
     }
 
-    fn caller(&self, claims: &Claims, key: &Key) -> Outcome<Caller> {
+    fn caller(&self, claims: &Claims, key: &ProviderKey) -> Outcome<Caller> {
         let subject = claims.get("sub").and_then(text).unwrap_or_default();
         if subject.len() > SUBJECT_BYTES_MAX {
             return Err(refused("the token's `sub` has more than 255 bytes"));

@@ -26,7 +26,7 @@ pub(super) struct SigningKey {
 }
 
 #[derive(Default, Deserialize, Serialize)]
-struct Stored {
+struct KeyFile {
     key: [u8; 32],
 }
 
@@ -54,18 +54,18 @@ impl SigningKey {
         let stored = until_won(|| Self::read(home, creates))?;
         // Another server may create the key at any time.
         *is_missing = stored.is_none() && !home.is_joined();
-        if let Some(Stored { key }) = stored {
+        if let Some(KeyFile { key }) = stored {
             self.key
                 .get_or_init(|| hmac::Key::new(hmac::HMAC_SHA256, &key));
         }
         Ok(())
     }
 
-    fn read(home: &Home, creates: bool) -> Result<Option<Stored>> {
+    fn read(home: &Home, creates: bool) -> Result<Option<KeyFile>> {
         let (version, content) = (home.version()?, home.backend.read(FILE)?);
         // The parser's message could quote a part of the key.
         let mut stored = content.and_then(|content| {
-            let stored = home.parse_json::<Stored>(FILE, &content).ok();
+            let stored = home.parse_json::<KeyFile>(FILE, &content).ok();
             if stored.is_none() {
                 tracing::warn!("{FILE} in {home} is damaged, so all short-lived tokens have ended");
             }
@@ -73,7 +73,7 @@ impl SigningKey {
         });
         if stored.is_none() && creates {
             let failed = || Error::new(ErrorKind::Io, "could not generate a signing key");
-            let new = stored.insert(Stored::default());
+            let new = stored.insert(KeyFile::default());
             (SystemRandom::new().fill(&mut new.key)).map_err(|_| failed())?;
             let content = sealed(new).map_err(|_| failed())?;
             match home.is_joined() {

@@ -11,11 +11,10 @@ use super::{
     cache::Cache,
     caller::{refused, unknown_token},
     crypto,
-    file::TENANT_PREFIX,
     short_lived::{self, Issued, ShortLived},
     signing_key::SigningKey,
 };
-use crate::{Home, Outcome, ServerError, blocking};
+use crate::{Home, Outcome, ServerError, blocking, quota::is_token};
 
 /// Longer tokens are not parsed.
 const JWT_BYTES_MAX: usize = 32 << 10;
@@ -119,7 +118,7 @@ impl Verifier {
         let claimed = ShortLived::peek(token).ok_or_else(ended)?;
         let key = self.signing_key(false).await?.ok_or_else(ended)?;
         let verify = |anchor| ShortLived::verify(token, key, anchor);
-        if claimed.tenant.starts_with(TENANT_PREFIX) {
+        if is_token(&claimed.tenant) {
             let lines = self.tokens.file.as_ref().ok_or_else(ended)?.get();
             let mut makers = lines.of_tenant(&claimed.tenant).iter();
             let caller = makers.find_map(|maker| {

@@ -9,7 +9,7 @@ use proglog_engine::joined::{JoinedHome, is_lost_race};
 use serde::Serialize;
 
 use super::{Home, sealed};
-use crate::{Error, ErrorKind, Result, ServerError, random};
+use crate::{Error, ErrorKind, Result, random};
 
 /// How long a change is repeated while it loses races.
 const RACING_MAX: Duration = Duration::from_secs(20);
@@ -76,12 +76,6 @@ pub(crate) trait Racing {
 impl Racing for Error {
     fn is_lost_race(&self) -> bool {
         is_lost_race(self)
-    }
-}
-
-impl Racing for ServerError {
-    fn is_lost_race(&self) -> bool {
-        matches!(self, Self::Log(error) if is_lost_race(error))
     }
 }
 

@@ -12,7 +12,7 @@ use serde::{
 };
 
 use super::Home;
-use crate::{Error, ErrorKind, Result, access::sha256, metrics::METRICS};
+use crate::{Error, ErrorKind, Result, metrics::METRICS, sha256};
 
 const MEMBER: &[u8] = b",\"checksum\":\"";
 const DIGITS: usize = 16;

@@ -30,7 +30,8 @@ pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
     let Some(caller) = &call.caller else {
         return handler(call);
     };
-    let tenant = (call.server.tenants).of(caller, call.server.quotas());
+    let tenant =
+        (call.server.tenants).of(caller.tenant(), caller.named_user(), call.server.quotas());
     let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
     let room = Room {
         free_connections: BUDGET.connections_max.saturating_sub(connections),

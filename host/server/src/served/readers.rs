@@ -12,10 +12,11 @@ use serde::{Deserialize, Serialize};
 use super::{Cursor, ServedLog};
 use crate::{
     Error, ErrorKind, Home, Outcome, Quotas, Result, ServerError,
-    access::{sha256, split_owner},
+    access::split_owner,
     home::until_won,
     lock,
     quota::{exceeded, noun, raise},
+    sha256,
 };
 
 pub(crate) const FILE: &str = "readers.json";

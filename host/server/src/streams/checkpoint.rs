@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     Engine, ErrorKind, Home, Outcome, Result, ServerError,
-    access::sha256,
     home::until_won,
     metrics::METRICS,
     served::{Change, OffsetRange, Redacted, flush, sound_records},
+    sha256,
 };
 
 pub(crate) const FILE: &str = "state.json";

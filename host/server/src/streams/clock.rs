@@ -39,7 +39,7 @@ struct Readings {
 
 /// The content of `clock.json`.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct ClockFile {
     #[serde(flatten)]
     times: Times,
     /// Earlier versions and joined servers keep none.
@@ -57,9 +57,9 @@ impl ServerClock {
     pub(super) fn load(server: &Home, wall: proglog::Clock) -> Self {
         // Without the file, the first reading is trusted, unless the caller knows an earlier time.
         let wall_ms = wall.now_ms().unwrap_or_default();
-        let (stored, trace) = match server.read_json::<Stored>(FILE) {
+        let (stored, trace) = match server.read_json::<ClockFile>(FILE) {
             Ok(None) => (None, Trace::default()),
-            Ok(Some(Stored { times, trace })) => {
+            Ok(Some(ClockFile { times, trace })) => {
                 // The last server rewrote the file every hour while it ran.
                 let stopped_ms = wall_ms.min(times.wall_ms.saturating_add(HOUR_MS));
                 let trace = trace.unwrap_or_else(|| Trace::after(life_at(stopped_ms)));
@@ -138,7 +138,7 @@ impl ServerClock {
         if current.is_none() || has_changed {
             let times = current.unwrap_or(now);
             let trace = (!server.is_joined()).then(|| lock(&self.trace).clone());
-            let written = server.write_json(FILE, &Stored { times, trace });
+            let written = server.write_json(FILE, &ClockFile { times, trace });
             written.inspect_err(|_| lock(&self.trace).is_unstored |= has_changed)?;
             lock(&self.readings).stored = Some(times);
         }

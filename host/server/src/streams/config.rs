@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
-    access::sha256,
     home::{CONFIG_FILE, sealed},
     lock, random,
     served::{Lives, NAME_CHARS_MAX},
+    sha256,
 };
 
 const VERSION: u32 = 1;

@@ -61,7 +61,7 @@ pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
     MetadataFile {
         name: clock::FILE,
         is_of_server: true,
-        check: parses::<clock::Stored>,
+        check: parses::<clock::ClockFile>,
         loses: "the names of the latest removed streams, and the last trusted time; at its next start, the server recovers it from the streams' last records",
     },
     MetadataFile {

@@ -20,13 +20,13 @@ pub(crate) type Gap = (u64, u64, u32);
 /// All gaps of a stream in one revision. Appends add none.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Gaps {
-    segments: Vec<(Key, Vec<Gap>)>,
+    segments: Vec<(SegmentVersion, Vec<Gap>)>,
     revision: u64,
 }
 
 /// Identifies the content of a segment: its offsets, the life of the last one, and the size, which a removal lowers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct Key {
+struct SegmentVersion {
     start: Offset,
     next: Offset,
     life: u64,
@@ -59,7 +59,7 @@ impl Gaps {
             next, store_bytes, ..
         } in engine.segments()?
         {
-            let key = Key {
+            let key = SegmentVersion {
                 start,
                 next,
                 life: bounds.lives.cursor(next).life,

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::{Stream, Streams, checkpoint::fingerprint, claims::Claim, config::Intent, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    access::sha256,
     blocking::WAIT_MAX,
     lock,
     served::{Bounds, Change, sound_records},
+    sha256,
 };
 
 impl Streams {

@@ -17,11 +17,13 @@ use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
 use self::log::{Failure, LogCopy, Metadata};
-use super::METADATA_FILES;
+use super::{
+    METADATA_FILES,
+    backlog::{Backlog, check_server, created_streams, wait_for_stream},
+};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::disk::{Disk, FileSystem, failed},
-    journal::{Backlog, check_server, created_streams, wait_for_stream},
     served::READERS_FILE,
 };
 

@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use super::{Stream, accounts::store_bytes, compact::begin_segment};
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
-    access::sha256,
     home::{sealed, until_won},
     metrics::METRICS,
     random,
     served::{Bounds, Change, Cursor, ServedLog, Summary},
+    sha256,
 };
 
 pub(crate) const FILE: &str = "summary";

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 
 use super::{Stream, Streams};
-use crate::{access::sha256, lock};
+use crate::{lock, sha256};
 
 /// How many removals are remembered by name.
 const REMOVALS_MAX: usize = 1000;

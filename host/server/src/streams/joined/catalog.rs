@@ -23,10 +23,10 @@ const READ_PER_RUN: usize = 8;
 /// After this time, an unfinished creation or erasure counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-pub(in crate::streams) struct Catalog(Mutex<Progress>);
+pub(in crate::streams) struct Catalog(Mutex<Scan>);
 
 #[derive(Default)]
-struct Progress {
+struct Scan {
     /// The configurations up to this version were read.
     version: u64,
     /// The names without a configuration, when they were seen, and their versions then.
@@ -48,11 +48,11 @@ impl Catalog {
 impl Streams {
     /// Caches exactly the streams that exist. Does nothing on a single server.
     pub(crate) fn confirm_all(&self) -> Outcome<()> {
-        let Some(Catalog(progress)) = &self.catalog else {
+        let Some(Catalog(scan)) = &self.catalog else {
             return Ok(());
         };
-        self.read_catalog(&mut lock(progress), usize::MAX)?;
-        self.prune(progress)?;
+        self.read_catalog(&mut lock(scan), usize::MAX)?;
+        self.prune(scan)?;
         self.confirm_each(Stream::may_have_expired)
     }
 
@@ -73,13 +73,13 @@ impl Streams {
 
     /// The background work that takes requests to the cluster. Stops at the first sign of an outage.
     pub(in crate::streams) fn tidy_joined(&self, must_retain: bool) -> Outcome<()> {
-        let Some(Catalog(progress)) = &self.catalog else {
+        let Some(Catalog(scan)) = &self.catalog else {
             return Ok(());
         };
-        self.read_catalog(&mut lock(progress), READ_PER_RUN)?;
+        self.read_catalog(&mut lock(scan), READ_PER_RUN)?;
         let count = self.named().len();
-        if count > 2 * lock(progress).pruned_count + 1000 {
-            self.prune(progress)?;
+        if count > 2 * lock(scan).pruned_count + 1000 {
+            self.prune(scan)?;
         }
         self.confirm_each(|it| {
             let is_maintained = it.is_leaving() || it.config.retention.retain_seconds.is_some();
@@ -88,7 +88,7 @@ impl Streams {
             it.may_have_expired() || must_retain && is_maintained || is_deleted_elsewhere()
         })?;
         let is_abandoned = |it: &mut (_, Instant, _)| it.1.elapsed() > ABANDONED_AFTER;
-        let abandoned = Vec::from_iter(lock(progress).unfinished.extract_if(.., is_abandoned));
+        let abandoned = Vec::from_iter(lock(scan).unfinished.extract_if(.., is_abandoned));
         for (home, _, seen) in abandoned {
             let version = home.version()?;
             if let Some(joined) = home.joined()
@@ -101,20 +101,20 @@ impl Streams {
         Ok(())
     }
 
-    fn read_catalog(&self, progress: &mut Progress, count_max: usize) -> Outcome<()> {
+    fn read_catalog(&self, scan: &mut Scan, count_max: usize) -> Outcome<()> {
         let server = self.home().joined().ok_or(ServerError::Bug)?;
         for _ in 0..count_max {
             let Some(Configured {
                 version,
                 home,
                 content,
-            }) = server.configured_after(progress.version)?
+            }) = server.configured_after(scan.version)?
             else {
                 break;
             };
             let home = Home::of(home);
             match content {
-                None => progress.unfinished.push((home, Instant::now(), version)),
+                None => scan.unfinished.push((home, Instant::now(), version)),
                 Some(content) => {
                     let config = match Config::parse(&content, &home) {
                         Ok(Some(config)) => Ok(Some(config)),
@@ -129,20 +129,20 @@ impl Streams {
                     }
                 }
             }
-            progress.version = version;
+            scan.version = version;
         }
         Ok(())
     }
 
     /// Drops the streams that other servers have erased.
-    fn prune(&self, progress: &Mutex<Progress>) -> Outcome<()> {
+    fn prune(&self, scan: &Mutex<Scan>) -> Outcome<()> {
         let mut homes = HashSet::<_>::from_iter(self.home().streams()?.iter().map(Home::to_string));
-        for (home, ..) in &lock(progress).unfinished {
+        for (home, ..) in &lock(scan).unfinished {
             homes.remove(&home.to_string());
         }
         self.confirm_each(|it| !homes.contains(&it.file.home.to_string()))?;
         let count = self.named().len();
-        lock(progress).pruned_count = count;
+        lock(scan).pruned_count = count;
         Ok(())
     }
 

@@ -15,9 +15,8 @@ use crate::{
         disk::{Disk, failed},
         sealed,
     },
-    journal::is_being_created,
     served::{Position, READERS_FILE, Summary},
-    streams::{Config, METADATA_FILES, checkpoint, summary},
+    streams::{Config, METADATA_FILES, backlog::is_being_created, checkpoint, summary},
 };
 
 /// How often a log is copied if it is truncated, summarized or replaced meanwhile.
