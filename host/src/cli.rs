@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
-//! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `output`; `usage`,
-//! `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `options`, `stderr`, `text`, `variables`.
+//! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `options`; `output`;
+//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `stderr`, `text`, `url`, `variables`.
 
 mod exchange;
 mod failure;
@@ -15,6 +15,7 @@ mod signals;
 mod skip_damaged;
 mod stderr;
 mod text;
+mod url;
 mod usage;
 mod variables;
 mod verbs;

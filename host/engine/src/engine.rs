@@ -14,7 +14,10 @@ use proglog::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::{Error, ErrorKind, Result, scan::scan_batches};
+use crate::{
+    Error, ErrorKind, Result,
+    scan::{Records, scan_batches},
+};
 
 /// A log in a directory, run by any engine. Methods that are not documented here have the same behavior, durability and
 /// errors as the [`proglog::Log`] methods of the same name.
@@ -242,9 +245,6 @@ impl Copies {
         }
     }
 }
-
-/// An iterator over the records of a scan.
-pub type Records<'a> = Box<dyn Iterator<Item = Result<Record>> + 'a>;
 
 /// Whether a log is opened for writing or read-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -32,9 +32,10 @@ use std::{
 
 #[doc(hidden)]
 pub use engine::gap_error;
-pub use engine::{Copies, Engine, Mode, Records, Subscription};
+pub use engine::{Copies, Engine, Mode, Subscription};
 pub use error::{Error, ErrorKind, Result};
 pub use remote::{RemoteAccess, RemoteLog};
+pub use scan::Records;
 
 /// Locks a mutex, even if a thread panicked while holding the lock.
 #[doc(hidden)]

@@ -4,7 +4,10 @@ use std::iter;
 
 use proglog::{Frame, Frames, Offset, Record};
 
-use crate::{Error, ErrorKind, Records, Result};
+use crate::{Error, ErrorKind, Result};
+
+/// An iterator over the records of a scan.
+pub type Records<'a> = Box<dyn Iterator<Item = Result<Record>> + 'a>;
 
 /// How many bytes of records are requested at once.
 pub const READ_BYTES: usize = 1 << 20;

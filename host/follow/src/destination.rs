@@ -16,14 +16,12 @@ use serde_json::json;
 
 use crate::{
     followed_file::{Batch, FollowedFile},
-    mark,
+    lines::PIECE_HEADER,
     part::now_ns,
     paths::path_text,
     settings::Settings,
 };
 
-/// The header of each piece of a long line.
-const PIECE_HEADER: &str = "line-piece";
 /// From so many batches on, several threads send them to a server, where they share syncs. Fewer keep their order.
 const CONCURRENT_BATCHES_MIN: usize = 16;
 const THREADS: usize = 8;
@@ -161,11 +159,6 @@ pub(crate) fn is_of_file(error: &Error) -> bool {
         error.kind(),
         ErrorKind::TooLarge | ErrorKind::SequenceConflict
     )
-}
-
-/// Returns an upper bound on the size of the headers that only some records have, in bytes.
-pub(crate) fn marks_bytes() -> usize {
-    MARK_HEADER.len() + mark::TEXT_BYTES + PIECE_HEADER.len() + "middle".len() + 24
 }
 
 fn append_one(

@@ -13,13 +13,10 @@ use self::step::Stamp;
 use crate::{
     former::FormerTargets,
     lines::Lines,
-    mark::Mark,
+    mark::{Mark, POSITION_BITS, split_sequence},
     part::{OpenPart, Part, now_ns},
     paths::{directory_of, path_text, real_path, target_of},
 };
-
-/// In a sequence, this many low bits hold the position in the part. The high bits count the parts.
-const POSITION_BITS: u32 = 44;
 
 #[derive(Default)]
 pub(crate) struct FollowedFile {
@@ -295,12 +292,4 @@ impl Batch {
     pub(crate) fn sequence(&self, position: u64) -> u64 {
         self.part_number << POSITION_BITS | position
     }
-}
-
-/// Returns the number of the part, and the position in it.
-pub(crate) fn split_sequence(sequence: u64) -> (u64, u64) {
-    (
-        sequence >> POSITION_BITS,
-        sequence & ((1 << POSITION_BITS) - 1),
-    )
 }

@@ -21,7 +21,7 @@ use crate::{
     part::{Identity, Part, now_ns},
     pattern::Argument,
     settings::Settings,
-    stored::{Stored, host_name},
+    stored::{StoredPositions, host_name},
     watcher::{Events, Watcher},
 };
 
@@ -48,7 +48,7 @@ pub(crate) struct Follower<'a> {
     start_ns: u64,
     at_start: HashMap<PathBuf, Part>,
     pub(crate) context: Context,
-    stored: Stored,
+    stored: StoredPositions,
     /// With `--origin`, the positions that were stored without it, by path.
     without_origin: HashMap<String, FilePosition>,
     files: Vec<Turn>,
@@ -113,7 +113,7 @@ impl<'a> Follower<'a> {
                 listings: Default::default(),
                 incomplete_ns: None,
             },
-            stored: Stored::new(origin, other_origin),
+            stored: StoredPositions::new(origin, other_origin),
             without_origin: HashMap::new(),
             files: Vec::new(),
             next: 0,
@@ -456,7 +456,7 @@ impl<'a> Follower<'a> {
 }
 
 impl Turn {
-    fn position(&self, stored: &Stored, is_open: bool) -> FilePosition {
+    fn position(&self, stored: &StoredPositions, is_open: bool) -> FilePosition {
         self.file.position(Some(stored.origin.clone()), is_open)
     }
 

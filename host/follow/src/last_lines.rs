@@ -9,8 +9,7 @@ use proglog_server::sound_records;
 
 use crate::{
     family::Family,
-    followed_file::split_sequence,
-    mark::{Mark, Window},
+    mark::{Mark, Window, split_sequence},
     part::{OpenPart, Part},
 };
 

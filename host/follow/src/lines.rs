@@ -7,6 +7,8 @@ use proglog_engine::wire::{check_json, without_bom};
 
 use crate::part::OpenPart;
 
+/// The header of each piece of a long line.
+pub(crate) const PIECE_HEADER: &str = "line-piece";
 /// The size of the pieces of a long line, in bytes.
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// This many zeros at the start of a line are a hole. Text in UTF-16 or UTF-32 has fewer in a row.

@@ -12,6 +12,8 @@ pub(crate) const WINDOW_BYTES: u64 = 1024;
 const PREVIOUS_BYTES: u64 = 2 * WINDOW_BYTES - 1;
 /// The length of a mark as text.
 pub(crate) const TEXT_BYTES: usize = 96;
+/// In a sequence, this many low bits hold the position in the part. The high bits count the parts.
+pub(crate) const POSITION_BITS: u32 = 44;
 
 /// A position in a part, with the evidence that finds the part again.
 ///
@@ -216,6 +218,14 @@ impl Window {
 pub(crate) fn hash(bytes: &[u8]) -> u64 {
     let digest = Sha256::digest(bytes);
     u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
+}
+
+/// Returns the number of the part, and the position in it.
+pub(crate) fn split_sequence(sequence: u64) -> (u64, u64) {
+    (
+        sequence >> POSITION_BITS,
+        sequence & ((1 << POSITION_BITS) - 1),
+    )
 }
 
 #[cfg(test)]

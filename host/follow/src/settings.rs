@@ -4,8 +4,13 @@ use std::path::PathBuf;
 
 use proglog::{NewRecord, Offset, Producer};
 use proglog_engine::{Error, ErrorKind, Result};
+use proglog_server::positions::MARK_HEADER;
 
-use crate::{destination::marks_bytes, lines::Format, part::Identity};
+use crate::{
+    lines::{Format, PIECE_HEADER},
+    mark,
+    part::Identity,
+};
 
 /// The options of `proglog append` that concern followed files.
 pub struct Settings<'a> {
@@ -64,4 +69,9 @@ impl Settings<'_> {
             batch_records_max: bytes(self.batch_max.1),
         })
     }
+}
+
+/// Returns an upper bound on the size of the headers that only some records have, in bytes.
+fn marks_bytes() -> usize {
+    MARK_HEADER.len() + mark::TEXT_BYTES + PIECE_HEADER.len() + "middle".len() + 24
 }

@@ -10,16 +10,15 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     family::in_real_directory,
-    followed_file::split_sequence,
     former::FormerTargets,
-    mark::{Mark, WINDOW_BYTES},
+    mark::{Mark, WINDOW_BYTES, split_sequence},
     part::Part,
     paths::{directory_of, path_text, real_path, target_of},
 };
 
 /// The positions that belong to no followed file.
 #[derive(Default)]
-pub(crate) struct Stored {
+pub(crate) struct StoredPositions {
     /// The machine's name in the log.
     pub(crate) origin: String,
     /// Its name if the log were opened the other way: by URL instead of by directory, or vice versa.
@@ -39,7 +38,7 @@ pub(crate) enum Likeness {
     Same,
 }
 
-impl Stored {
+impl StoredPositions {
     pub(crate) fn new(origin: String, other_origin: Option<String>) -> Self {
         Self {
             origin,

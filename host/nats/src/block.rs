@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset, Record};
 
-use super::{jet_stream::Message, random};
+use super::{message::Message, random};
 use crate::{Error, ErrorKind, Result, copy::joined};
 
 /// The last token of a block's subject.

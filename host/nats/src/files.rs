@@ -12,7 +12,8 @@ use serde_json::json;
 use super::{
     NatsCluster,
     cluster::{Fault, WRONG_SEQUENCE},
-    jet_stream::{JetStream, Message, Term, number_for, token},
+    jet_stream::{JetStream, Term, number_for, token},
+    message::Message,
     notices::{Notice, Notices, decoded},
 };
 use crate::{Error, ErrorKind, Result, random};

@@ -6,7 +6,7 @@ use crate::{
     ErrorKind,
     block::{BATCH_MESSAGES_MAX, Block, Head, SUBJECT, records},
     copy::joined,
-    jet_stream::Message,
+    message::Message,
 };
 
 /// Returns the header of a log's first block, if that has these frames. With `is_split`, the block has two messages.

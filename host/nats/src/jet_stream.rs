@@ -11,7 +11,6 @@ use std::{
 
 use async_nats::{HeaderMap, Request};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -21,7 +20,10 @@ use tokio_stream::StreamExt;
 use super::{
     NatsCluster,
     cluster::{Fault, NO_MESSAGE, NO_STREAM, SIZE_REQUIRED, SUBJECT_TAKEN},
-    lock, random,
+    lock,
+    message::Message,
+    random,
+    syncing::Node,
 };
 use crate::{Error, ErrorKind, Result, wire::time_of};
 
@@ -55,16 +57,6 @@ pub(super) struct JetStream {
 pub(super) enum Term {
     OfOnlyReplica,
     Since(SystemTime),
-}
-
-/// A message of the stream. `subject` omits the stream's prefix.
-#[derive(Clone)]
-pub(super) struct Message {
-    pub(super) sequence: u64,
-    pub(super) subject: String,
-    /// The value of the `Proglog` header. Empty if another program published the message.
-    pub(super) header: String,
-    pub(super) payload: Bytes,
 }
 
 #[derive(Deserialize)]
@@ -135,13 +127,6 @@ struct Replica {
     /// Whether the replica has all that the leader has committed.
     #[serde(default)]
     current: bool,
-}
-
-/// A node that stores a stream.
-pub(super) struct Node {
-    pub(super) name: String,
-    /// Whether the leader has heard from this node recently.
-    pub(super) is_running: bool,
 }
 
 /// Encodes any text as one token of a subject.

@@ -11,7 +11,9 @@ mod hedging;
 mod jet_stream;
 mod joined;
 mod log;
+mod message;
 mod notices;
+mod options;
 mod producers;
 mod reader;
 mod syncing;
@@ -35,14 +37,15 @@ use proglog_engine::{
 };
 use serde_json::{Value, json};
 
-pub use self::cluster::{NatsCluster, NatsOptions};
+pub use self::{cluster::NatsCluster, options::NatsOptions};
 use self::{
     files::Files,
-    jet_stream::{JetStream, Node, Status, number_for, token},
+    jet_stream::{JetStream, Status, number_for, token},
     joined::Joined,
     log::NatsLog,
     notices::{Notice, Notices},
     reader::Reader,
+    syncing::Node,
 };
 
 /// Maximum length of a log's name in bytes. Two encoded names must fit in a subject.

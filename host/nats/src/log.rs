@@ -26,7 +26,7 @@ use crate::{
     gap_error, lock,
     outage::OutageReporter,
     producers::Producers,
-    reader::{Blocks, Bounds, Key, Reader},
+    reader::{Blocks, Bounds, Reader, SearchKey},
     turns::Turns,
     wire::time_of,
     writer::{Counters, Writer},
@@ -233,7 +233,7 @@ impl Engine for NatsLog {
         let end = self.bounds_for(self.next_offset()?)?.last.next;
         let first = self
             .reader
-            .first_above(Key::Timestamp, timestamp_ms.saturating_sub(1))?;
+            .first_above(SearchKey::Timestamp, timestamp_ms.saturating_sub(1))?;
         if first >= end {
             return Ok(end);
         }
@@ -259,7 +259,7 @@ impl Engine for NatsLog {
                 writer.end().sequence
             } else {
                 bounds.check(offset)?;
-                reader.search(Key::Offset, offset.0)?
+                reader.search(SearchKey::Offset, offset.0)?
             };
             reader.stream.purge(kept, None)?;
             writer.check()
@@ -312,14 +312,17 @@ impl Engine for NatsLog {
             .saturating_sub(retention.bytes_max.unwrap_or(u64::MAX));
         if removed > first.position() {
             // Round up to a whole block, but never remove the newest block.
-            let within = self.reader.first_above(Key::Bytes, removed - 1)?;
+            let within = self.reader.first_above(SearchKey::Bytes, removed - 1)?;
             from = self.block_of(within)?[0].head.next.min(last.first);
         }
         if let Some(age) = retention.age_max {
             let now_ms = now_ms.map_or_else(|| self.cautious_now_ms(), Ok)?;
             let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
             if now_ms > age_ms {
-                from = from.max(self.reader.first_above(Key::Arrival, now_ms - age_ms - 1)?);
+                from = from.max(
+                    self.reader
+                        .first_above(SearchKey::Arrival, now_ms - age_ms - 1)?,
+                );
             }
         }
         Ok(from)

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::{
     Error, ErrorKind, Result,
     block::records,
-    reader::{Key, Reader},
+    reader::{Reader, SearchKey},
     scan::READ_BYTES,
 };
 
@@ -64,8 +64,8 @@ impl Producers {
     fn at_start(reader: &Reader, options: &Options) -> Result<Self> {
         let last = reader.bounds().last;
         let back = |key, total: u64, count| reader.first_above(key, total.saturating_sub(count));
-        let start = back(Key::Bytes, last.total_bytes, WINDOW_BYTES)?;
-        let start = start.max(back(Key::Frames, last.total_frames, WINDOW_FRAMES)?);
+        let start = back(SearchKey::Bytes, last.total_bytes, WINDOW_BYTES)?;
+        let start = start.max(back(SearchKey::Frames, last.total_frames, WINDOW_FRAMES)?);
         let mut first = reader.bounds().first;
         if start > first.first {
             // The search also passes over blocks that were removed without this reader's knowledge.

@@ -10,8 +10,10 @@ use proglog::Offset;
 use super::{
     block::{Block, Head, SUBJECT},
     cluster::Fault,
-    jet_stream::{JetStream, Message, Status},
-    lock, random,
+    jet_stream::{JetStream, Status},
+    lock,
+    message::Message,
+    random,
 };
 use crate::{Error, ErrorKind, HomeBackend, Result, scan::READ_BYTES};
 
@@ -156,7 +158,7 @@ impl Reader {
             lock(&self.seen).insert(&blocks.all);
             return Ok(blocks);
         }
-        let (sequence, probed) = self.find(Key::Offset, offset.0)?;
+        let (sequence, probed) = self.find(SearchKey::Offset, offset.0)?;
         let of_replica = |probed| {
             let blocks = self.blocks_of_replica(sequence, probed, bytes_max);
             Blocks::with(blocks.into(), offset)
@@ -247,7 +249,7 @@ impl Reader {
     }
 
     /// Returns the first offset of the first block whose key is above `value`, or else the log's next offset.
-    pub(super) fn first_above(&self, key: Key, value: u64) -> Result<Offset> {
+    pub(super) fn first_above(&self, key: SearchKey, value: u64) -> Result<Offset> {
         let Bounds { first, last, .. } = self.bounds();
         if key.of(&first) > value {
             return Ok(first.first);
@@ -264,13 +266,13 @@ impl Reader {
 
     /// Returns the sequence at which the first block begins whose key is above `value`. The last block's key must be
     /// above `value`.
-    pub(super) fn search(&self, key: Key, value: u64) -> Result<u64> {
+    pub(super) fn search(&self, key: SearchKey, value: u64) -> Result<u64> {
         Ok(self.find(key, value)?.0)
     }
 
     /// Like [`Reader::search`], but also returns the block's message if the search has downloaded it. Uses
     /// interpolation search, and bisects after two poor guesses.
-    fn find(&self, key: Key, value: u64) -> Result<(u64, Option<Probed>)> {
+    fn find(&self, key: SearchKey, value: u64) -> Result<(u64, Option<Probed>)> {
         let (mut low, mut high) = lock(&self.seen).around(key, value);
         if key.of(&low) > value {
             return Ok((low.start(), None));
@@ -279,12 +281,12 @@ impl Reader {
         let (mut met, mut poor_guesses) = (Vec::new(), 0);
         while let between @ 1.. = end.saturating_sub(low.sequence + 1) {
             let (above, messages) = match key {
-                Key::Offset if high.first.0 <= value => break,
-                Key::Offset if low.next.0 == value => {
+                SearchKey::Offset if high.first.0 <= value => break,
+                SearchKey::Offset if low.next.0 == value => {
                     (end, found) = (low.sequence + 1, None);
                     break;
                 }
-                Key::Offset => (high.first.0, between),
+                SearchKey::Offset => (high.first.0, between),
                 _ => (key.of(&high), between + 1),
             };
             let range = above.saturating_sub(key.of(&low)).max(1);
@@ -370,7 +372,7 @@ impl Seen {
     }
 
     /// Returns the closest known heads whose keys are at most `value`, and above it. The log's bounds are the default.
-    fn around(&self, key: Key, value: u64) -> (Head, Head) {
+    fn around(&self, key: SearchKey, value: u64) -> (Head, Head) {
         let (mut low, mut high) = (self.bounds.first, self.bounds.last);
         let above = self.index.partition_point(|it| key.of(it) <= value);
         let neighbours = self.index.iter().skip(above.saturating_sub(1)).take(2);
@@ -418,7 +420,7 @@ impl Bounds {
 
 /// The field of a block's [`Head`] that a search compares.
 #[derive(Clone, Copy)]
-pub(super) enum Key {
+pub(super) enum SearchKey {
     Offset,
     Bytes,
     Frames,
@@ -426,7 +428,7 @@ pub(super) enum Key {
     Arrival,
 }
 
-impl Key {
+impl SearchKey {
     fn of(self, head: &Head) -> u64 {
         match self {
             Self::Offset => head.next.0,

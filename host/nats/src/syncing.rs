@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 
-use super::{NatsOptions, jet_stream::Node, lock};
+use super::{NatsOptions, lock};
 use crate::{Error, ErrorKind, Result};
 
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
@@ -20,6 +20,13 @@ const ANSWERS_CACHED: Duration = Duration::from_secs(60);
 /// The latest responses from the monitoring ports, and when they were received.
 #[derive(Default)]
 pub(super) struct Monitors(Mutex<Option<(Instant, Answers)>>);
+
+/// A node that stores a stream.
+pub(super) struct Node {
+    pub(super) name: String,
+    /// Whether the leader has heard from this node recently.
+    pub(super) is_running: bool,
+}
 
 #[derive(Default)]
 struct Answers {

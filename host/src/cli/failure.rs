@@ -71,7 +71,7 @@ impl Failure {
     /// Returns a "not found" failure for a directory that contains no log.
     pub(crate) fn no_log(directory: &Path) -> Self {
         let name = directory.display();
-        let advice = super::options::scheme_advice(directory);
+        let advice = super::url::scheme_advice(directory);
         let advice = advice.unwrap_or_else(|| format!("`proglog append {name}` creates one"));
         Self::new("not_found", format!("there is no log in {name}; {advice}"))
     }

@@ -20,9 +20,9 @@ use proglog_host::{
 use crate::cli::{
     failure::{Done, Failure},
     open::engine::EngineArgs,
-    options::url_in,
     output::{findings::verify_advice, note, progress::Progress},
     text::count,
+    url::url_in,
 };
 
 /// Fails unless the log is in a local directory. Called by verbs that access the log's files directly.

@@ -13,9 +13,9 @@ use super::{Follower, Turn};
 use crate::{
     destination::Destination,
     family::{Family, in_real_directory},
-    followed_file::{FollowedFile, Trouble, split_sequence},
+    followed_file::{FollowedFile, Trouble},
     listing::is_absent,
-    mark::{Mark, hash},
+    mark::{Mark, hash, split_sequence},
     name::{Rotation, Style, originals, without_compression},
     notes,
     part::{Part, identity},

@@ -16,7 +16,7 @@ use crate::{
     lock,
     notices::{Notice, Notices},
     producers::Producers,
-    reader::{Bounds, Key},
+    reader::{Bounds, SearchKey},
     wire::time_of,
     writer::Writer,
 };
@@ -41,7 +41,7 @@ impl NatsLog {
         if offset > bounds.last.next {
             return bounds.check(offset);
         }
-        let kept = reader.first_above(Key::Offset, offset.0)?;
+        let kept = reader.first_above(SearchKey::Offset, offset.0)?;
         if kept > bounds.first.first {
             Producers::below(kept, None, reader, &self.options)?.store(reader)?;
             self.purge_before(kept)?;
@@ -72,7 +72,7 @@ impl NatsLog {
             let kept = if offset == bounds.last.next {
                 bounds.last.start()
             } else {
-                reader.search(Key::Offset, offset.0)?
+                reader.search(SearchKey::Offset, offset.0)?
             };
             stream.purge(kept, None)?;
             bounds = self.refreshed()?;

@@ -8,7 +8,7 @@ use proglog_host::{EngineKind, Home};
 use crate::cli::{
     failure::Failure,
     open::nats::{NatsArgs, split_url},
-    options::{scheme_advice, url_in},
+    url::{scheme_advice, url_in},
 };
 
 /// The options that select the engine.

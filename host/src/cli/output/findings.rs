@@ -7,7 +7,7 @@ use std::{
 
 use proglog::{Damage, IndexState, Report, TornTail};
 
-use crate::cli::{options::url_in, text::count};
+use crate::cli::{text::count, url::url_in};
 
 /// Prints everything in a report that is unusual: bad indexes, torn tails, damage and gaps.
 pub(crate) fn print_findings(out: &mut impl Write, report: &Report) -> io::Result<()> {

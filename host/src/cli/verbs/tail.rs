@@ -10,12 +10,13 @@ use proglog_host::{Engine, ErrorKind};
 use crate::cli::{
     failure::{Done, Failure},
     open::{engine::EngineArgs, open_without_waiting, removed, while_in_place},
-    options::{parse_number, parse_offset, parse_time, url_in},
+    options::{parse_number, parse_offset, parse_time},
     output::{
         note,
         records::{OutputArgs, RecordWriter, note_removed, with_advice},
     },
     signals::Stopped,
+    url::url_in,
 };
 
 /// How often `--follow` checks whether the output is still open and the directory still exists.

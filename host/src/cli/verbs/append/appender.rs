@@ -15,10 +15,10 @@ use crate::cli::{
     failure::{Done, Failure, in_flags},
     input::{Input, Piece, Records, name_of},
     offsets::Appended,
-    options::url_in,
     output::{note, progress::Progress},
     signals::Stopped,
     text::{count, preview},
+    url::url_in,
 };
 
 /// How many characters of a line or value an error message shows.

@@ -11,9 +11,9 @@ use crate::cli::{
     failure::{Done, Failure},
     offsets::Appended,
     open::{Rollback, note_if_new, open_in_home, open_to_write},
-    options::url_in,
     output::{files::printed_files, note},
     signals::Stopped,
+    url::url_in,
 };
 
 /// How long to wait before trying again after a failure of the log.

@@ -7,7 +7,7 @@ use super::{overlap::Overlap, state::Importer};
 use crate::cli::{
     failure::Failure,
     open::{open_to_read, open_to_write, remote_access},
-    options::url_in,
+    url::url_in,
 };
 
 impl Importer<'_> {

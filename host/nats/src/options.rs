@@ -1,0 +1,47 @@
+//! The settings of a connection to NATS.
+
+use std::{path::PathBuf, time::Duration};
+
+/// How to connect to NATS, and how to create logs there.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NatsOptions {
+    /// A `.creds` file with a user's JWT and key.
+    pub credentials: Option<PathBuf>,
+    /// A PEM file with the certificate authorities to trust instead of the system's. Makes TLS required.
+    pub authorities: Option<PathBuf>,
+    /// PEM files with the client certificate and its key. Makes TLS required.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// How many nodes store each log. `None` means three in a cluster, and one on a single server.
+    pub replicas: Option<u8>,
+    /// Stores new logs in the nodes' memory. Such a log supports only [`proglog::Durability::Written`].
+    pub in_memory: bool,
+    /// The size limit for new logs, in bytes. A log that reaches the limit rejects appends.
+    pub bytes_max: Option<u64>,
+    /// The monitoring URL of each node, such as `http://10.0.0.7:8222`. Used to check that the nodes sync every write.
+    pub monitors: Vec<String>,
+    /// If `monitors` is empty, assumes that every node has `sync_interval: always`.
+    pub assume_synced: bool,
+    /// How long a request is retried before it fails with [`Unavailable`](crate::ErrorKind::Unavailable).
+    /// 20 seconds by default.
+    pub timeout: Duration,
+    /// The memory for records that were recently appended or read, shared by all logs of a connection. 64 MiB by default.
+    pub cache_bytes: u64,
+}
+
+impl Default for NatsOptions {
+    fn default() -> Self {
+        Self {
+            credentials: None,
+            authorities: None,
+            certificate: None,
+            replicas: None,
+            in_memory: false,
+            bytes_max: None,
+            monitors: Vec::new(),
+            assume_synced: false,
+            timeout: Duration::from_secs(20),
+            cache_bytes: 64 << 20,
+        }
+    }
+}
