@@ -155,6 +155,24 @@ fn each_followed_stream_ends_by_itself(engine: &str) {
     assert_eq!(events.last().unwrap().data["streamClosed"], true);
 }
 
+#[test]
+fn a_snapshot_knows_of_a_deletion_just_before_it() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "1");
+    let life: u64 = site.get("s").header("stream-next-offset")[..12]
+        .parse()
+        .unwrap();
+    site.ok("DELETE /v1/stream/s", "");
+    let copy = site.beside("copy");
+    proglog_host::snapshot(&site.dir, &copy).unwrap();
+    site.end(Signal::TERM);
+    fs::remove_dir_all(&site.dir).unwrap();
+    fs::rename(copy, &site.dir).unwrap();
+    site.start();
+    let mut events = Events::post(&site, &json!({ "streams": { "s": "-1" } })).unwrap();
+    assert_eq!(events.with("removedLife")["removedLife"], life);
+}
+
 fn followed_streams_resume_after_any_event(engine: &str) {
     let mut site = Site::new(engine, &[]);
     let names = ["a", "b/\"ä\"\n", "c"].map(|it| urlencoded(it.as_bytes()));

@@ -6,7 +6,7 @@ use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::trace::Trace;
+use super::{remains::removed_lives, trace::Trace};
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
@@ -168,6 +168,24 @@ impl ServerClock {
         let last = &mut lock(&self.readings).last_life;
         *last = life.max(*last);
     }
+}
+
+/// Makes the trace in a server's copy account for every stream that the copy lacks because it was removed. Call this
+/// after copying the streams. The server may be running, and may not have stored its latest removals yet.
+pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
+    // List first: the server stores a removal before it deletes the stream's remains.
+    let homes = server.streams()?;
+    let content = server.backend.read(FILE)?.unwrap_or_default();
+    // Without a trace, a server assumes that any earlier stream may have been removed.
+    if let Ok(mut file) = server.parse_json::<ClockFile>(FILE, &content)
+        && let Some(trace) = &mut file.trace
+    {
+        removed_lives(&homes).for_each(|it| trace.add_unnamed(it));
+        if trace.is_unstored || copy.backend.read(FILE)? != Some(content) {
+            copy.write_json(FILE, &file)?;
+        }
+    }
+    Ok(())
 }
 
 fn life_at(wall_ms: u64) -> u64 {

@@ -151,6 +151,7 @@ impl Streams {
         let links = family.iter().map(|it| (it.config.id, &it.config.fork));
         let ids = links.flat_map(|(id, fork)| iter::once(id).chain(fork.as_ref().map(|it| it.id)));
         (self.remains).sort_leftovers(&self.claims, self.wall_ms(), || true);
+        self.store_trace();
         self.remains.delete_related(ids.collect())
     }
 

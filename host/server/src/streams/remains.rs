@@ -70,8 +70,7 @@ impl Remains {
 
     /// Registers a discarded home, and returns the last life of its stream.
     pub(super) fn adopt(&self, home: &Home) -> u64 {
-        let name = home.backend.path().and_then(|it| it.file_name()?.to_str());
-        if let Some(remnant) = name.and_then(Remnant::parse) {
+        if let Some(remnant) = Remnant::in_home(home) {
             lock(&self.kept).insert(remnant, false);
             return remnant.life;
         }
@@ -151,8 +150,14 @@ impl Remains {
     }
 
     /// Deletes the files of streams that were removed at `from_ms` or later, oldest first, as long as `is_due` accepts
-    /// that time. Skips those that another thread is deleting. Returns the first error.
-    pub(super) fn delete_while(&self, from_ms: u64, is_due: impl Fn(u64) -> bool) -> Result<()> {
+    /// that time. Skips those that another thread is deleting. Calls `prepare` between choosing a batch and deleting it.
+    /// Returns the first error.
+    pub(super) fn delete_while(
+        &self,
+        from_ms: u64,
+        is_due: impl Fn(u64) -> bool,
+        prepare: impl Fn(),
+    ) -> Result<()> {
         let first = Remnant {
             removed_ms: from_ms,
             ..Remnant::default()
@@ -167,6 +172,7 @@ impl Remains {
                 break;
             }
             let batch = oldest(DELETED_PER_SYNC);
+            prepare();
             // A power cut must not give a name back to a directory that has lost files.
             self.sync()?;
             for remnant in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
@@ -212,6 +218,11 @@ impl Remains {
     }
 }
 
+/// Returns the last lives of the removed streams whose files are among these homes.
+pub(super) fn removed_lives(homes: &[Home]) -> impl Iterator<Item = u64> {
+    homes.iter().filter_map(Remnant::in_home).map(|it| it.life)
+}
+
 impl Remnant {
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {
         Self {
@@ -232,7 +243,8 @@ impl Remnant {
         format!("{REMOVED}{id:016x}-{removed_ms}-{life}-{source:x}")
     }
 
-    fn parse(name: &str) -> Option<Self> {
+    fn in_home(home: &Home) -> Option<Self> {
+        let name = home.backend.path()?.file_name()?.to_str()?;
         let mut parts = name.strip_prefix(REMOVED)?.split('-');
         let mut number = |radix| u64::from_str_radix(parts.next()?, radix).ok();
         let remnant = Self {

@@ -20,6 +20,7 @@ use self::log::{Failure, LogCopy, Metadata};
 use super::{
     METADATA_FILES,
     backlog::{Backlog, check_server, created_streams, wait_for_stream},
+    clock::complete_trace,
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
@@ -198,6 +199,7 @@ impl DirectoryCopy {
                 Err(error) => failures.push(error),
             }
         }
+        complete_trace(&self.home(&self.from), &self.home(&self.to))?;
         let Some(first) = failures.first() else {
             self.lacks_streams = false;
             return Ok(copied);

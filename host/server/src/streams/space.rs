@@ -59,13 +59,17 @@ impl Streams {
             true => wall_ms,
             false => clock.now_ms(),
         };
-        self.remains.delete_while(0, |removed_ms| {
+        self.delete_remains_while(0, |removed_ms| {
             let age = Duration::from_millis(now_ms.saturating_sub(removed_ms));
             go_on() && (age >= self.removed_kept || is_low(self.settings.reserve.headroom()))
         })?;
         // A time far in the future comes from a wrong clock. Such files count as removed at the start.
         let is_due = |_| go_on() && clock.uptime() >= self.removed_kept;
-        self.remains.delete_while(wall_ms + 24 * HOUR_MS, is_due)
+        self.delete_remains_while(wall_ms + 24 * HOUR_MS, is_due)
+    }
+
+    fn delete_remains_while(&self, from_ms: u64, is_due: impl Fn(u64) -> bool) -> Result<()> {
+        (self.remains).delete_while(from_ms, is_due, || self.store_trace())
     }
 
     /// Fails unless the disk has room for a new stream, if necessary after the files of removed ones were deleted.
@@ -73,7 +77,7 @@ impl Streams {
         let has = |wanted| self.settings.reserve.headroom().has(wanted);
         let asked = Cell::new(0);
         // Ignore errors: the background work reports them.
-        let _ = self.remains.delete_while(0, |_| {
+        let _ = self.delete_remains_while(0, |_| {
             !has(ROOM_TO_CREATE) && asked.replace(asked.get() + 1) < DELETED_TO_CREATE_MAX
         });
         let inodes = INODES_PER_STREAM;
@@ -95,7 +99,7 @@ impl Streams {
         let removed = remove();
         if lock(&self.spare).is_lent {
             // Ignore errors: the background work reports them.
-            let _ = self.remains.delete_while(0, |_| !self.has_spare_space(1));
+            let _ = self.delete_remains_while(0, |_| !self.has_spare_space(1));
         }
         let spare = &mut *lock(&self.spare);
         spare.removals -= 1;

@@ -66,10 +66,12 @@ impl Streams {
         lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
     }
 
-    /// Stores the latest removals. Until then, only the files of their streams account for them after a crash.
+    /// Stores the latest removals. Until then only the [remains](super::remains) of their streams account for them, so
+    /// call this before deleting those.
     pub(super) fn store_trace(&self) {
+        // Lock first, in order to wait for a write that another thread has begun.
+        let _alone = lock(&self.spare);
         if lock(&self.settings.clock.trace).is_unstored {
-            let _alone = lock(&self.spare);
             // Ignore errors: the next call tries again.
             let _ = self.settings.clock.store(self.home());
         }
@@ -95,9 +97,7 @@ impl Trace {
     }
 
     fn add(&mut self, name: &str, life: u64, cause: Cause) {
-        let name = hash(name);
-        self.removals.retain(|it| it.0 != name);
-        self.removals.push_back((name, life, cause));
+        self.removals.push_back((hash(name), life, cause));
         self.is_unstored = true;
         if self.removals.len() > REMOVALS_MAX
             && let Some((_, life, _)) = self.removals.pop_front()
@@ -116,7 +116,7 @@ impl Trace {
 
     fn absence(&self, name: &str) -> Absence {
         let name = hash(name);
-        let found = self.removals.iter().find(|it| it.0 == name);
+        let found = self.removals.iter().rfind(|it| it.0 == name);
         Absence {
             removed_life: self.forgotten_life.max(found.map_or(0, |it| it.1)),
             removal: found.map(|it| it.2),
@@ -126,10 +126,7 @@ impl Trace {
 
 /// A name may be private, and must not outlast its stream.
 fn hash(name: &str) -> u64 {
-    let hex = sha256(name.as_bytes());
-    (hex.get(..16)
-        .and_then(|it| u64::from_str_radix(it, 16).ok()))
-    .unwrap_or_default()
+    u64::from_str_radix(&sha256(name.as_bytes())[..16], 16).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -153,6 +150,11 @@ mod tests {
         assert_eq!(
             told(&trace, "7"),
             r#"{"removedLife":80,"removal":"expired"}"#
+        );
+        trace.add("7", 90, Cause::Deleted);
+        assert_eq!(
+            told(&trace, "7"),
+            r#"{"removedLife":90,"removal":"deleted"}"#
         );
     }
 }
