@@ -17,6 +17,7 @@ use crate::{
     name::{self, Rotation, Style},
     order::{self, is_in_series},
     part::{OpenPart, Part},
+    paths::in_real_directory,
 };
 
 /// The candidates for the parts of one file, at one moment.
@@ -485,11 +486,4 @@ impl Family {
         let is_older = |it: &&Part| !self.mark.may_precede(it) || !self.mark.precedes(it);
         parts.filter(is_older).find(|it| !it.is_same_file(first))
     }
-}
-
-/// Resolves the links to a file's directory, if that exists. The file itself may be a link whose target changes.
-pub(crate) fn in_real_directory(path: &Path) -> PathBuf {
-    let directory = path.parent().and_then(|it| fs::canonicalize(it).ok());
-    let resolved = directory.zip(path.file_name());
-    resolved.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name))
 }

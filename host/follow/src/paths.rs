@@ -1,13 +1,13 @@
 //! Resolves the links and directories of followed paths.
 
 use std::{
-    ffi::OsStr,
     fs,
     path::{Path, PathBuf},
 };
 
+use proglog_server::metadata::is_metadata_name;
+
 use crate::{
-    family::in_real_directory,
     mark::hash,
     part::{identity, nanoseconds},
 };
@@ -17,6 +17,13 @@ pub(crate) fn directory_of(path: &Path) -> u64 {
     let found = path.parent().and_then(|it| fs::metadata(it).ok());
     let fields = found.and_then(|it| Some([identity(&it).1, nanoseconds(it.created().ok()?)]));
     fields.map_or(0, |it| hash(it.map(u64::to_be_bytes).as_flattened()))
+}
+
+/// Resolves the links to a file's directory, if that exists. The file itself may be a link whose target changes.
+pub(crate) fn in_real_directory(path: &Path) -> PathBuf {
+    let directory = path.parent().and_then(|it| fs::canonicalize(it).ok());
+    let resolved = directory.zip(path.file_name());
+    resolved.map_or_else(|| path.to_owned(), |(directory, name)| directory.join(name))
 }
 
 /// Returns a path without links, as far as it exists.
@@ -41,30 +48,16 @@ pub(crate) fn path_text(path: &Path) -> String {
 
 /// Returns whether a path leads into a log's directory, and to a name that the log uses there.
 pub fn is_of_log(path: &Path) -> bool {
-    const METADATA: &str =
-        "clock expired forks gaps positions producers readers signing-key state stream";
-    let is_used = |name: &OsStr, kinds: &[&str]| {
-        let mut pieces = name.to_str().unwrap_or_default().split('.');
-        let (stem, kind) = (
-            pieces.next().unwrap_or_default(),
-            pieces.next().unwrap_or_default(),
-        );
-        kinds.contains(&kind)
-            && match kind {
-                "json" => METADATA.split(' ').any(|it| it == stem),
-                "" | "new" => stem == "summary",
-                _ => stem.parse::<u64>().is_ok(),
-            }
+    let is_segment_file = |name: &str, kinds: &[&str]| {
+        let mut pieces = name.split('.');
+        pieces.next().is_some_and(|it| it.parse::<u64>().is_ok())
+            && pieces.next().is_some_and(|it| kinds.contains(&it))
     };
+    let is_store =
+        |it: fs::DirEntry| is_segment_file(&it.file_name().to_string_lossy(), &["store"]);
+    let has_store = |it| fs::read_dir(it).is_ok_and(|all| all.flatten().any(is_store));
     let path = real_path(&std::path::absolute(path).unwrap_or_default());
-    let entries = || {
-        path.parent()
-            .and_then(|it| fs::read_dir(it).ok())
-            .into_iter()
-            .flatten()
-            .flatten()
-    };
-    path.file_name()
-        .is_some_and(|it| is_used(it, &["store", "index", "json", "", "new"]))
-        && entries().any(|it| is_used(&it.file_name(), &["store"]))
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    (is_segment_file(&name, &["store", "index"]) || is_metadata_name(&name))
+        && path.parent().is_some_and(has_store)
 }

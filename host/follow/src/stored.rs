@@ -9,11 +9,10 @@ use proglog_server::positions::FilePosition;
 use sha2::{Digest, Sha256};
 
 use crate::{
-    family::in_real_directory,
     former::FormerTargets,
     mark::{Mark, WINDOW_BYTES, split_sequence},
     part::Part,
-    paths::{directory_of, path_text, real_path, target_of},
+    paths::{directory_of, in_real_directory, path_text, real_path, target_of},
 };
 
 /// The positions that belong to no followed file.

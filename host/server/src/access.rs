@@ -30,6 +30,7 @@ pub(crate) use self::{
     owner::{Owner, split_owner},
     rights::{LogName, Right},
     short_lived::{TokenRequest, URL_SECONDS_MAX},
+    signing_key::FILE as SIGNING_KEY_FILE,
     verifier::Verifier,
 };
 use self::{file::Lines, source::Source};

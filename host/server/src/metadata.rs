@@ -13,11 +13,12 @@ use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
-    home::{CONFIG_FILE, corrected},
+    access::SIGNING_KEY_FILE,
+    home::{CONFIG_FILE, corrected, disk::failed},
     journal,
     served::sound_records,
     streams::{
-        Config, METADATA_FILES,
+        Config, GAPS_FILE, METADATA_FILES,
         backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},
         directory_name, summary,
     },
@@ -128,11 +129,9 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
         return journal::repair(directory);
     }
     let content = home.backend.read(file)?;
-    if let Some((content, copy)) = content.as_ref().zip(
-        (1..)
-            .map(|n| format!("{file}.damaged-{n}"))
-            .find(|it| !directory.join(it).exists()),
-    ) {
+    let mut copies = (1..).map(|n| format!("{file}.damaged-{n}"));
+    let copy = copies.find(|it| !directory.join(it).exists());
+    if let Some((content, copy)) = content.as_ref().zip(copy) {
         home.backend.write(&copy, content)?;
     }
     if file == CONFIG_FILE {
@@ -143,12 +142,7 @@ pub fn repair(directory: &Path, damaged: &DamagedFile) -> Result<()> {
         };
     }
     let path = directory.join(file);
-    fs::remove_file(&path).map_err(|error| {
-        Error::new(
-            ErrorKind::Io,
-            format!("could not remove {}: {error}", path.display()),
-        )
-    })
+    fs::remove_file(&path).map_err(|error| failed("remove", &path, &error))
 }
 
 /// Copies the metadata files, damaged or not, from one log directory to another.
@@ -165,6 +159,15 @@ pub fn copy(from: &Path, to: &Path) -> Result<()> {
 #[must_use]
 pub fn has_summary(directory: &Path) -> bool {
     directory.join(summary::FILE).is_file()
+}
+
+/// Returns whether a server may keep a file of this name in a log's directory, or a new or damaged copy of one.
+#[doc(hidden)]
+pub fn is_metadata_name(name: &str) -> bool {
+    let copied = METADATA_FILES.iter().map(|it| it.name);
+    let files = copied.chain([GAPS_FILE, SIGNING_KEY_FILE]);
+    let mut ends = files.filter_map(|file| name.strip_prefix(file));
+    ends.any(|it| matches!(it, "" | ".new") || it.starts_with(".damaged-"))
 }
 
 fn home_at(directory: &Path) -> Home {

@@ -48,7 +48,7 @@ pub(crate) use self::{
     config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
-    gaps::Gap,
+    gaps::{FILE as GAPS_FILE, Gap},
     settings::for_full_batches,
     state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,

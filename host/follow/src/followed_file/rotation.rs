@@ -10,11 +10,12 @@ use super::{
 };
 use crate::{
     context::Context,
-    family::{Family, Found, in_real_directory},
+    family::{Family, Found},
     mark::{WINDOW_BYTES, hash},
     name::Style,
     notes,
     part::Part,
+    paths::in_real_directory,
 };
 
 /// For how many times [`Context::quiet`] a deleted part stays open.

@@ -12,14 +12,14 @@ use proglog_engine::{Error, ErrorKind, Result};
 use super::{Follower, Turn};
 use crate::{
     destination::Destination,
-    family::{Family, in_real_directory},
+    family::Family,
     followed_file::{FollowedFile, Trouble},
     listing::is_absent,
     mark::{Mark, hash, split_sequence},
     name::{Rotation, Style, originals, without_compression},
     notes,
     part::{Part, identity},
-    paths::{is_of_log, path_text},
+    paths::{in_real_directory, is_of_log, path_text},
     pattern::Trail,
     stored::Likeness,
 };

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Snapshots and mirrors leave this file out, so that a backup cannot sign tokens.
-const FILE: &str = "signing-key.json";
+pub(crate) const FILE: &str = "signing-key.json";
 
 pub(super) struct SigningKey {
     /// `None` for a server without streams, which makes no tokens.
