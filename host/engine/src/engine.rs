@@ -85,7 +85,10 @@ pub trait Engine: Send + Sync {
     ///
     /// Returns the errors of [`Engine::redact`].
     fn redact_and_list(&self, offset: Offset) -> Result<Copies> {
-        Ok(Copies::new(self.redact(offset)?, Vec::new()))
+        Ok(Copies {
+            are_left: self.redact(offset)?,
+            ..Copies::default()
+        })
     }
     /// Returns a server stream's removed effects as JSON. These are state changes (to the stream's producers, or to
     /// whether it is closed) made by records that have since been removed. A copy of the stream needs these effects as
@@ -233,17 +236,6 @@ pub struct Copies {
     /// Whether that summary had replaced records. Their state is then lost, until an application stores it again.
     #[serde(rename = "history_gone", default, skip_serializing_if = "Not::not")]
     pub is_history_gone: bool,
-}
-
-impl Copies {
-    #[doc(hidden)]
-    pub fn new(are_left: bool, streams: Vec<String>) -> Self {
-        Self {
-            are_left,
-            streams,
-            ..Self::default()
-        }
-    }
 }
 
 /// Whether a log is opened for writing or read-only.

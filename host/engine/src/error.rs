@@ -1,6 +1,6 @@
 //! The error types shared by all engines.
 
-use std::time::Duration;
+use std::{io, path::Path, time::Duration};
 
 use proglog_wasm::abi::{Conflict, Status};
 
@@ -195,4 +195,10 @@ impl From<Status> for ErrorKind {
             Status::IndexFull | Status::Io | Status::StorageFull => Self::Io,
         }
     }
+}
+
+/// Returns the error for an action on a file, such as "read" or "write to".
+pub fn failed(action: &str, path: &Path, error: &io::Error) -> Error {
+    let message = format!("could not {action} {}: {error}", path.display());
+    Error::new(ErrorKind::Io, message)
 }

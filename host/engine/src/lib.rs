@@ -33,6 +33,8 @@ use std::{
 #[doc(hidden)]
 pub use engine::gap_error;
 pub use engine::{Copies, Engine, Mode, Subscription};
+#[doc(hidden)]
+pub use error::failed;
 pub use error::{Error, ErrorKind, Result};
 pub use remote::{RemoteAccess, RemoteLog};
 pub use scan::Records;

@@ -37,6 +37,17 @@ pub fn open_to_read(directory: &Path, options: Options) -> Result<Log> {
     Files(directory.to_owned()).open(Mode::Read, &options)
 }
 
+/// Locks a log for writing and returns its files. Uses system calls instead of memory mapping, because a disk error in
+/// a mapped file would kill the process with a signal.
+pub fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
+    Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
+}
+
+/// Returns the files of a log for reading, without a lock. As in [`files_to_write`], they are not mapped.
+pub fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
+    Ok(FsBackend::open_read_only(directory)?.file_access(FileAccess::Calls))
+}
+
 impl Opener for Files {
     type Log = Log;
 
@@ -45,14 +56,10 @@ impl Opener for Files {
     }
 
     fn open(&self, mode: Mode, options: &Options) -> Result<Log> {
-        let unmapped = |files: FsBackend| files.file_access(FileAccess::Calls);
-        let options = options.clone();
         Ok(match mode {
-            Mode::Write => Log::open_files(unmapped(FsBackend::open(&self.0)?), options),
-            Mode::Read => {
-                Log::open_read_only_on(unmapped(FsBackend::open_read_only(&self.0)?), options)
-            }
-        }?)
+            Mode::Write => Log::open_files(files_to_write(&self.0)?, options.clone())?,
+            Mode::Read => Log::open_read_only_on(files_to_read(&self.0)?, options.clone())?,
+        })
     }
 }
 

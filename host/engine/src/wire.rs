@@ -13,7 +13,7 @@ pub use record::RecordJson;
 #[doc(hidden)]
 pub use record::RecordView;
 pub(crate) use record::write_posted;
-pub use time::{parse_duration, parse_since, parse_time, time_of};
+pub use time::{milliseconds, parse_duration, parse_since, parse_time, time_of};
 
 /// Removes UTF-8's byte-order mark, which Windows programs write before JSON.
 #[doc(hidden)]

@@ -10,7 +10,7 @@ use std::{
 };
 
 use proglog::Offset;
-use proglog_engine::{Error, ErrorKind, Result};
+use proglog_engine::{Error, ErrorKind, Result, failed};
 use proglog_server::positions::{FilePosition, Request};
 
 use crate::{
@@ -282,8 +282,8 @@ impl<'a> Follower<'a> {
                     watcher.is_some().then(|| poll + MISSING_INTERVAL)
                 }
                 Err(Trouble::File(error)) => {
-                    let message = format!("could not read {}: {error}", turn.file.path.display());
-                    self.suspend(at, Error::new(ErrorKind::Io, message))
+                    let error = failed("read", &turn.file.path, &error);
+                    self.suspend(at, error)
                 }
                 Err(Trouble::Log(error)) => return Err(error),
             };

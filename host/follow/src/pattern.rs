@@ -7,7 +7,7 @@ use std::{
     path::{self, Component, Path, PathBuf},
 };
 
-use proglog_engine::{Error, ErrorKind, Result};
+use proglog_engine::{Result, failed};
 
 use crate::listing::Listings;
 
@@ -43,12 +43,7 @@ pub(crate) struct Trail {
 
 impl Argument {
     pub(crate) fn new(given: &Path) -> Result<Self> {
-        let path = path::absolute(given).map_err(|error| {
-            Error::new(
-                ErrorKind::Io,
-                format!("could not open {}: {error}", given.display()),
-            )
-        })?;
+        let path = path::absolute(given).map_err(|error| failed("open", given, &error))?;
         let (mut base, mut rest) = (PathBuf::new(), Vec::new());
         for component in path.components() {
             let text = component.as_os_str();

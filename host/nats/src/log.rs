@@ -10,7 +10,7 @@ use std::{
         atomic::{AtomicBool, Ordering::SeqCst},
     },
     thread,
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use proglog::{
@@ -28,7 +28,7 @@ use crate::{
     producers::Producers,
     reader::{Blocks, Bounds, Reader, SearchKey},
     turns::Turns,
-    wire::time_of,
+    wire::{milliseconds, time_of},
     writer::{Counters, Writer},
 };
 
@@ -143,9 +143,7 @@ impl NatsLog {
     /// records early.
     fn cautious_now_ms(&self) -> Result<u64> {
         let stream = &self.reader.stream;
-        let time = time_of(&stream.cluster.retry(|| stream.status())?.ts);
-        let since = time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let leader_ms = since.and_then(|since| u64::try_from(since.as_millis()).ok());
+        let leader_ms = time_of(&stream.cluster.retry(|| stream.status())?.ts).map(milliseconds);
         Ok(leader_ms.min(self.options.clock.now_ms()).unwrap_or(0))
     }
 }

@@ -11,7 +11,8 @@ use std::{
     process::ExitCode,
 };
 
-use proglog::{Backend, Durability, FileAccess, FsBackend, Offset, Options, Report};
+use proglog::{Backend, Durability, FsBackend, Offset, Options, Report};
+use proglog_engine::native::files_to_read;
 use proglog_host::{
     CopiedStreams, DirectoryCopy, Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog,
     journal::wait_for_stream, metadata::is_json_stream,
@@ -260,17 +261,6 @@ pub(crate) fn open_to_remove(
         false => Durability::Synced,
     };
     open_to_write(engine, directory, Options::new().durability(durability))
-}
-
-/// Locks a log for writing and returns its files. Uses system calls instead of memory mapping, because a disk error in
-/// a mapped file would kill the process with a signal.
-pub(crate) fn files_to_write(directory: &Path) -> proglog::Result<FsBackend> {
-    Ok(FsBackend::open(directory)?.file_access(FileAccess::Calls))
-}
-
-/// Returns the files of a log for reading, without a lock. As in [`files_to_write`], they are not mapped.
-pub(crate) fn files_to_read(directory: &Path) -> proglog::Result<FsBackend> {
-    Ok(FsBackend::open_read_only(directory)?.file_access(FileAccess::Calls))
 }
 
 /// Remembers a directory's state before a log is opened in it, so that a failed command can remove the empty log that

@@ -1,9 +1,10 @@
 //! Options that several verbs share.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
 use proglog::{Durability, Offset, Options};
+use proglog_engine::wire::milliseconds;
 use proglog_host::http;
 
 use crate::cli::output::note;
@@ -153,10 +154,7 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let ms = http::parse_time(text)?;
     note_months(text);
-    if UNIX_EPOCH
-        .elapsed()
-        .is_ok_and(|now| Duration::from_millis(ms) > now)
-    {
+    if ms > milliseconds(SystemTime::now()) {
         note(&format!(
             "{text} is in the future; a time without a zone is in UTC"
         ));

@@ -3,6 +3,7 @@
 use std::{fmt, mem, net::IpAddr};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use ipnet::IpNet;
 use ureq::{
     ProxyProtocol,
     http::Uri,
@@ -88,7 +89,7 @@ fn is_exempt(host: &str, list: &str) -> bool {
     let mut entries = list.split([',', ' ', '\t']).filter(|it| !it.is_empty());
     entries.any(|entry| match host.parse() {
         _ if entry == "*" => true,
-        Ok(address) => is_in_range(address, entry).unwrap_or(false),
+        Ok(address) => is_in_range(address, entry),
         Err(_) => {
             let domain = entry.strip_prefix("*.").unwrap_or(entry).trim_matches('.');
             let below = host.strip_suffix(&domain.to_ascii_lowercase());
@@ -97,17 +98,9 @@ fn is_exempt(host: &str, list: &str) -> bool {
     })
 }
 
-fn is_in_range(address: IpAddr, range: &str) -> Option<bool> {
-    let (network, bits) = range
-        .split_once('/')
-        .map_or((range, None), |it| (it.0, Some(it.1)));
-    let network = network.trim_matches(['[', ']']).parse().ok()?;
-    let (equal_bits, all_bits) = match (address, network) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => ((a.to_bits() ^ b.to_bits()).leading_zeros(), 32),
-        (IpAddr::V6(a), IpAddr::V6(b)) => ((a.to_bits() ^ b.to_bits()).leading_zeros(), 128),
-        _ => return None,
-    };
-    Some(equal_bits >= bits.map_or(Ok(all_bits), str::parse).ok()?)
+fn is_in_range(address: IpAddr, range: &str) -> bool {
+    let range = range.replace(['[', ']'], "");
+    range.parse() == Ok(address) || range.parse().is_ok_and(|it: IpNet| it.contains(&address))
 }
 
 /// A connection to a proxy. It gives each request the whole URL as its target (RFC 9112, section 3.2.2), and the

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Result, failed};
 
 /// How long the log's files must stay unchanged before reopening. Avoids opening a half-restored backup.
 const QUIET: Duration = Duration::from_millis(300);
@@ -51,7 +51,7 @@ pub(super) fn probe(directory: &Path) -> Result<()> {
         file.write_all(&[0; PROBE_BYTES])?;
         file.sync_data()
     };
-    write().map_err(|e| io_error(format!("could not write to {}: {e}", directory.display())))
+    write().map_err(|error| failed("write to", directory, &error))
 }
 
 /// Returns the size and modification time of each store and index file, including unfinished ones.
@@ -68,7 +68,7 @@ fn log_files(directory: &Path) -> Result<BTreeMap<String, (u64, Option<SystemTim
         }
         Ok(files)
     };
-    list().map_err(|e| io_error(format!("could not list {}: {e}", directory.display())))
+    list().map_err(|error| failed("list", directory, &error))
 }
 
 fn io_error(message: String) -> Error {

@@ -76,7 +76,9 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(&String::from_utf8(lower.collect()).ok()?).ok()
 }
 
-fn milliseconds(time: SystemTime) -> u64 {
+/// Returns a time in milliseconds since 1970, or 0 if it is earlier.
+#[doc(hidden)]
+pub fn milliseconds(time: SystemTime) -> u64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH);
     u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }

@@ -8,10 +8,11 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use futures_util::future::select;
+use proglog_engine::wire::milliseconds;
 use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
@@ -214,6 +215,5 @@ pub(super) fn expired() -> ServerError {
 }
 
 pub(super) fn now_ms() -> u64 {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
-    u64::try_from(since_1970.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    milliseconds(SystemTime::now())
 }

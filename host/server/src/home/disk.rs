@@ -9,11 +9,16 @@ use std::{
 };
 
 use proglog::{
-    DirectoryLock, FileAccess, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished,
+    DirectoryLock, FsBackend, FsFile, JournalOwner, LogEnd, Offset, Options, Unfinished,
 };
-use proglog_engine::{home::DiskSpace, native::open_to_read, outage::OutageReporter};
+pub(crate) use proglog_engine::failed;
+use proglog_engine::{
+    home::DiskSpace,
+    native::{files_to_read, open_to_read},
+    outage::OutageReporter,
+};
 
-use crate::{Engine, EngineKind, Error, ErrorKind, Mode, Result};
+use crate::{Engine, EngineKind, Mode, Result};
 
 /// The device and inode numbers of a directory.
 pub(crate) type Identity = (u64, u64);
@@ -198,11 +203,10 @@ impl Disk for FileSystem {
     fn subdirectories(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         for entry in fs::read_dir(path)? {
-            let (entry, is_directory) = (entry?, |it: fs::FileType| it.is_dir());
-            paths.extend(
-                Some(entry.path())
-                    .filter(|it| entry.file_type().is_ok_and(is_directory) || it.is_dir()),
-            );
+            let entry = entry?;
+            if entry.file_type().is_ok_and(|it| it.is_dir()) || entry.path().is_dir() {
+                paths.push(entry.path());
+            }
         }
         Ok(paths)
     }
@@ -246,8 +250,7 @@ impl Disk for FileSystem {
         let Ok(_lock) = DirectoryLock::acquire(path) else {
             return Ok(None);
         };
-        let files = FsBackend::open_read_only(path)?.file_access(FileAccess::Calls);
-        Ok(LogEnd::find(&files, unconfirmed_bytes_max)?)
+        Ok(LogEnd::find(&files_to_read(path)?, unconfirmed_bytes_max)?)
     }
 
     fn inspect_log(&self, path: &Path) -> Result<Box<dyn Engine>> {
@@ -358,9 +361,4 @@ fn open_to_change(file: &Path, options: &mut fs::OpenOptions) -> io::Result<File
         std::os::unix::fs::OpenOptionsExt::custom_flags(options, flags);
     }
     options.open(file)
-}
-
-pub(crate) fn failed(what: &str, path: &Path, error: &io::Error) -> Error {
-    let message = format!("could not {what} {}: {error}", path.display());
-    Error::new(ErrorKind::Io, message)
 }

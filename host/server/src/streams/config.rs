@@ -8,11 +8,11 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::{Duration, UNIX_EPOCH},
+    time::Duration,
 };
 
 use proglog::{Offset, Options, Retention};
-use proglog_engine::wire::time_of;
+use proglog_engine::wire::{milliseconds, time_of};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -379,10 +379,7 @@ impl Config {
 impl Expiry {
     /// Returns `expires_at` in milliseconds since 1970.
     pub(super) fn at_ms(&self) -> Option<u64> {
-        let since = time_of(self.expires_at.as_ref()?)?
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        u64::try_from(since.as_millis()).ok()
+        time_of(self.expires_at.as_ref()?).map(milliseconds)
     }
 }
 

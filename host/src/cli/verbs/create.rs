@@ -2,12 +2,15 @@
 
 use std::{
     process::ExitCode,
-    time::{Duration, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use clap::Args;
 use proglog::Offset;
-use proglog_engine::remote::{RemoteStream, StreamSettings};
+use proglog_engine::{
+    remote::{RemoteStream, StreamSettings},
+    wire::milliseconds,
+};
 use proglog_host::{Error, http::parse_time};
 use serde_json::json;
 
@@ -135,9 +138,8 @@ fn parse_size(text: &str) -> Result<u64, String> {
 
 /// Parses a time in the future, and returns it in the format of RFC 3339.
 fn parse_future(text: &str) -> Result<String, String> {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     match parse_time(text) {
-        Ok(ms) if Duration::from_millis(ms) > now => Ok(time(Some(ms))),
+        Ok(ms) if ms > milliseconds(SystemTime::now()) => Ok(time(Some(ms))),
         _ => Err(
             "give a time in the future, such as 2030-12-31T23:59:59Z, or a duration as --ttl"
                 .to_owned(),

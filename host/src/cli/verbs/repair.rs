@@ -7,6 +7,7 @@ use std::{
 
 use clap::Args;
 use proglog::{Kept, Log, Lost, Options, Repair as Repaired, SetAside, SetAsideReason};
+use proglog_engine::native::files_to_write;
 use proglog_host::{
     DirectoryCopy,
     metadata::{self, DamagedFile},
@@ -16,8 +17,7 @@ use serde::Serialize;
 use crate::cli::{
     failure::{Done, Failure, exit},
     open::{
-        begin_copy, copy_streams, engine::EngineArgs, files_to_write, open_to_read, require_files,
-        require_log,
+        begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
     },
     output::{print_json, print_report, progress::Progress},
     text::{count, visible},

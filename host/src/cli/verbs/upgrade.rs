@@ -9,6 +9,7 @@ use proglog::{
     AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
     Options, Record, TornTail,
 };
+use proglog_engine::native::{files_to_read, files_to_write};
 use proglog_host::DirectoryCopy;
 use serde::Serialize;
 
@@ -17,8 +18,7 @@ use crate::cli::{
     exchange::{CopiedRecord, continues_batch, is_whole_batch},
     failure::{Done, Failure, exit},
     open::{
-        base_in_name, begin_copy, copy_streams, engine::EngineArgs, files_to_read, files_to_write,
-        open_to_read, require_files,
+        base_in_name, begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files,
     },
     output::{findings::damage_note, print_json, print_report, progress::Progress},
     signals::Stopped,

@@ -13,13 +13,14 @@ use bytes::Bytes;
 use proglog::{
     Access, Backend, FsBackend, FsFile, IndexState, Log, Offset, Options, Record, Report,
 };
+use proglog_engine::native::files_to_read;
 use proglog_host::ErrorKind;
 use serde::Serialize;
 
 use crate::cli::{
     failure::Failure,
     input::read_at,
-    open::{base_in_name, files_to_read, require_directory},
+    open::{base_in_name, require_directory},
 };
 
 /// A read-only backend that hides the files named in `hidden`.
