@@ -67,11 +67,12 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
         Ok(())
     }
     /// Reads a metadata file beside the log, if it exists.
-    fn read(&self, file: &str) -> Result<Option<Vec<u8>>>;
-    /// Like [`HomeBackend::read`], but may stop after this many bytes.
-    fn read_start(&self, file: &str, _bytes: usize) -> Result<Option<Vec<u8>>> {
-        self.read(file)
+    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
+        self.read_start(file, usize::MAX)
     }
+
+    /// Like [`HomeBackend::read`], but may stop after this many bytes.
+    fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>>;
     /// Removes a metadata file durably, if it exists.
     fn remove(&self, file: &str) -> Result<()>;
     /// Replaces a metadata file durably. After a crash the file has either its old or its new content.
@@ -101,7 +102,12 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
     /// Returns the location in which to build the stream with this id. Write the stream's [`CONFIG_FILE`] last, then
     /// call [`HomeBackend::finish`]. After a crash the stream is either complete or discarded.
     fn begin(&self, id: u64) -> Result<Arc<dyn HomeBackend>>;
-    fn finish(&self, id: u64) -> Result<()>;
+
+    /// Moves the new stream to its place, if it was built in another.
+    fn finish(&self, _id: u64) -> Result<()> {
+        Ok(())
+    }
+
     /// Removes the stream with this id. If any of its files remain, returns their location, and the caller must
     /// [delete](HomeBackend::delete) them.
     fn discard(&self, id: u64) -> Result<Option<Arc<dyn HomeBackend>>>;

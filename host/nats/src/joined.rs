@@ -228,10 +228,6 @@ impl HomeBackend for Joined {
         self.home.check_fit(frames)
     }
 
-    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        self.home.read(file)
-    }
-
     fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
         self.home.read_start(file, bytes)
     }
@@ -275,10 +271,6 @@ impl HomeBackend for Joined {
             has_log: false,
         };
         Ok(self.with(self.home.name.clone(), Role::Leased(id, lease.into())))
-    }
-
-    fn finish(&self, _: u64) -> Result<()> {
-        Ok(())
     }
 
     fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {

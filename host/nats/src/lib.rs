@@ -279,10 +279,6 @@ impl HomeBackend for NatsHome {
         writer::check_sizes(&self.files.cluster, frames).map(drop)
     }
 
-    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        self.read_start(file, usize::MAX)
-    }
-
     fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
         let content = self.files.read_start(&self.name, file, bytes)?;
         Ok(content.filter(|it| it != DISCARDED))
@@ -317,10 +313,6 @@ impl HomeBackend for NatsHome {
         }
         self.write(CONFIG_FILE, DISCARDED)?;
         Ok(Arc::new(self.clone()))
-    }
-
-    fn finish(&self, _: u64) -> Result<()> {
-        Ok(())
     }
 
     fn discard(&self, _: u64) -> Result<Option<Arc<dyn HomeBackend>>> {

@@ -45,7 +45,7 @@ pub use self::{
 #[derive(Debug)]
 pub struct Tokens {
     file: Option<Arc<Source<Lines>>>,
-    provider: Option<IdentityProvider>,
+    provider: Option<Arc<IdentityProvider>>,
 }
 
 // A panic leaves no list of tokens or keys half changed: each is replaced as a whole.
@@ -70,14 +70,14 @@ impl Tokens {
     pub fn of_provider(provider: IdentityProvider) -> Self {
         Self {
             file: None,
-            provider: Some(provider),
+            provider: Some(provider.into()),
         }
     }
 
     /// Also accepts the JWTs of this identity provider, in place of any other's.
     #[must_use]
     pub fn with_provider(mut self, provider: IdentityProvider) -> Self {
-        self.provider = Some(provider);
+        self.provider = Some(provider.into());
         self
     }
 

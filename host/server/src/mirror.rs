@@ -95,8 +95,8 @@ type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 struct Pair {
     /// The display name of `from`, by which its changes are announced.
     name: String,
-    /// Whether the log is one of a server's streams, and not the top-level log.
-    is_stream: bool,
+    /// The id of the stream, or `None` for the top-level log.
+    id: Option<u64>,
     from: Home,
     to: Home,
     source: Box<dyn Engine>,
@@ -225,11 +225,8 @@ impl Mirror {
     fn has_same_streams(&self, due: &Due) -> bool {
         let mut changed = due.iter().filter(|(_, is_metadata)| **is_metadata);
         changed.all(|(home, _)| {
-            let known = self.pairs.iter().find(|(_, it)| it.name == *home);
-            known.is_some_and(|(stream, pair)| {
-                let is_same = |config: Option<Config>| config.map(|it| it.id) == id_of(stream);
-                stream.is_none() || Config::read(&pair.from).is_ok_and(is_same)
-            })
+            let known = self.pairs.values().find(|it| it.name == *home);
+            known.is_some_and(|it| it.id.is_none() || stored_id(&it.from) == Ok(it.id))
         })
     }
 
@@ -269,42 +266,36 @@ impl Mirror {
         go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>> {
         let (mut polled, mut lag) = (Vec::new(), 0_u64);
-        for (stream, pair) in &mut self.pairs {
+        for pair in self.pairs.values_mut() {
             if let Some(&with_files) = due.map_or(Some(&true), |due| due.get(&pair.name)) {
-                let found = unless_removed(
-                    pair.poll(id_of(stream), with_files),
-                    &pair.from,
-                    id_of(stream),
-                )?;
+                let found = unless_removed(pair.poll(with_files), &pair.from, pair.id)?;
                 let (files, behind) = found.unwrap_or_default();
-                polled.push((stream, pair, files));
+                polled.push((pair, files));
                 lag = lag.saturating_add(behind);
             }
         }
         self.progress.lag = lag;
-        let new = polled.iter_mut().filter(|it| it.1.target.is_none());
-        let mut new: Vec<_> = new
-            .filter_map(|(stream, pair, files)| Some((id_of(stream)?, &mut **pair, files)))
-            .collect();
+        let new = polled.iter_mut().filter(|it| it.0.target.is_none());
+        let new = new.filter_map(|(pair, files)| Some((pair.id?, &mut **pair, files)));
+        let mut new: Vec<_> = new.collect();
         if batch::create_small(&self.to, &mut new, &self.options, &mut self.progress, go_on)?
             .is_break()
         {
             return Ok(ControlFlow::Break(()));
         }
-        for (stream, pair, files) in polled {
-            let id = id_of(stream);
+        for (pair, files) in polled {
             let progress = &mut self.progress;
             let fill = |pair: &mut Pair, mark: Option<&mut Mark>| {
                 pair.catch_up(files, mark, progress, go_on)
             };
-            let copied = match (id, &pair.target) {
+            let copied = match (pair.id, &pair.target) {
                 (_, Some(_)) => fill(pair, Some(mark)),
                 (Some(id), None) if !mark.is_set() => {
                     pair.create_whole(id, &self.options, |it| fill(it, None))
                 }
-                (_, None) => (pair.create(id, &self.options)).and_then(|()| fill(pair, Some(mark))),
+                (_, None) => (pair.create(&self.options)).and_then(|()| fill(pair, Some(mark))),
             };
-            if unless_removed(copied, &pair.from, id)? == Some(ControlFlow::Break(())) {
+            if unless_removed(copied, &pair.from, pair.id)? == Some(ControlFlow::Break(())) {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -337,11 +328,11 @@ impl Mirror {
         for (stream, (from, to)) in found {
             if let Some((name, id)) = &stream
                 && let Some(&old) = self.removed.get(name).filter(|old| *old != id)
-                && Config::read(&to)?.is_some_and(|copy| copy.id == old)
+                && stored_id(&to)? == Some(old)
             {
                 to.backend.discard(old)?;
             }
-            let id = id_of(&stream);
+            let id = stream.as_ref().map(|(_, id)| *id);
             let opened = Pair::open(from.clone(), to, id, &self.options, mark);
             let opened = unless_removed(opened, &from, id)?;
             self.pairs.extend(opened.map(|pair| (stream, pair)));
@@ -350,13 +341,14 @@ impl Mirror {
     }
 }
 
-fn id_of(stream: &Option<(String, u64)>) -> Option<u64> {
-    stream.as_ref().map(|(_, id)| *id)
+/// Returns the id of the stream that is in a home now.
+fn stored_id(home: &Home) -> Result<Option<u64>> {
+    Ok(Config::read(home)?.map(|it| it.id))
 }
 
 /// Turns an error into `None` if the stream with this id was removed meanwhile.
 fn unless_removed<T>(result: Result<T>, home: &Home, id: Option<u64>) -> Result<Option<T>> {
-    let is_removed = || Config::read(home).is_ok_and(|found| found.map(|it| it.id) != id);
+    let is_removed = || stored_id(home).is_ok_and(|it| it != id);
     match result {
         Err(error) if id.is_some() && error.kind() != ErrorKind::Unavailable && is_removed() => {
             Ok(None)
@@ -376,7 +368,7 @@ impl Pair {
         let source = from.open(Mode::Read, Options::new())?;
         let mut pair = Self {
             name: from.to_string(),
-            is_stream: id.is_some(),
+            id,
             from,
             to,
             source,
@@ -386,10 +378,8 @@ impl Pair {
             summary: None,
         };
         let exists = match (id, pair.to.backend.path()) {
-            (Some(id), _) => match Config::read(&pair.to)? {
-                Some(copy) if copy.id != id => {
-                    return Err(pair.differs("it holds a different stream"));
-                }
+            (Some(id), _) => match stored_id(&pair.to)? {
+                Some(copy) if copy != id => return Err(pair.differs("it holds a different stream")),
                 copy => copy.is_some(),
             },
             (None, Some(directory)) if !directory.exists() => false,
@@ -420,11 +410,11 @@ impl Pair {
     /// Returns whether the copy has nothing of this log. The top-level log may exist, and be empty.
     fn is_new(&self) -> bool {
         let is_empty = |log: &dyn Engine| log.next_offset() == log.lowest_offset();
-        (self.target.as_deref()).is_none_or(|it| !self.is_stream && is_empty(it))
+        (self.target.as_deref()).is_none_or(|it| self.id.is_none() && is_empty(it))
     }
 
     /// Returns the metadata files that have changed, and how many offsets the copy lacks.
-    fn poll(&self, id: Option<u64>, with_files: bool) -> Result<(ChangedFiles, u64)> {
+    fn poll(&self, with_files: bool) -> Result<(ChangedFiles, u64)> {
         // Read the metadata files before refreshing the log, so that they are never newer than the copied records.
         let files = match with_files {
             true => self.changed_files()?,
@@ -432,9 +422,9 @@ impl Pair {
         };
         self.source.refresh()?;
         // Otherwise the files are those of a later stream of the same name.
-        if let Some(id) = id.filter(|_| {
-            self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE)
-        }) {
+        if let Some(id) = self.id
+            && (self.from.backend.path().is_some() || files.iter().any(|it| it.0 == CONFIG_FILE))
+        {
             self.config_of(id)?;
         }
         Ok((files, self.source.next_offset()?.since(self.next()?)))
@@ -514,9 +504,9 @@ impl Pair {
         )
     }
 
-    /// Creates an empty copy. `id` identifies the stream, or is `None` for the top-level log.
-    fn create(&mut self, id: Option<u64>, options: &Options) -> Result<()> {
-        if let Some(id) = id {
+    /// Creates an empty copy.
+    fn create(&mut self, options: &Options) -> Result<()> {
+        if let Some(id) = self.id {
             let config = self.config_of(id)?;
             let unfinished = Home::of(self.to.backend.begin(id)?);
             self.open_copy(&unfinished, options)?.close()?;
@@ -598,7 +588,7 @@ impl Pair {
         // On NATS, a stream appears with its `stream.json`, so that is last.
         let files = METADATA_FILES.iter().rev();
         let files =
-            files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.is_stream));
+            files.filter(|it| it.name != summary::FILE && !(it.is_of_server && self.id.is_some()));
         for file in files.map(|it| it.name) {
             let content = self.from.backend.read(file)?;
             let content = content.filter(|it| self.files.get(file) != Some(it));

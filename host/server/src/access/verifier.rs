@@ -86,18 +86,15 @@ impl Verifier {
 
     async fn of_provider(
         self: &Arc<Self>,
-        provider: &IdentityProvider,
+        provider: &Arc<IdentityProvider>,
         token: &str,
         header: Header,
     ) -> Outcome<Caller> {
-        let attempt = |keys| {
-            let (tokens, token, header) =
-                (Arc::clone(&self.tokens), token.to_owned(), header.clone());
+        let attempt = |keys: Arc<Vec<_>>| {
+            let (provider, token, header) =
+                (Arc::clone(provider), token.to_owned(), header.clone());
             blocking::run(&self.threads, move || {
-                let (provider, keys): (_, Arc<Vec<_>>) = (tokens.provider.as_ref(), keys);
-                provider
-                    .ok_or(ServerError::Bug)?
-                    .verify(&token, &header, &keys)
+                provider.verify(&token, &header, &keys)
             })
         };
         let keys = provider.keys.get();
@@ -117,7 +114,7 @@ impl Verifier {
             || refused("this server did not make the token, or its maker's rights have ended");
         let claimed = ShortLived::peek(token).ok_or_else(ended)?;
         let key = self.signing_key(false).await?.ok_or_else(ended)?;
-        let verify = |anchor| ShortLived::verify(token, key, anchor);
+        let verify = |anchor: &_| ShortLived::verify(token, key, anchor);
         if is_token(&claimed.tenant) {
             let lines = self.tokens.file.as_ref().ok_or_else(ended)?.get();
             let mut makers = lines.of_tenant(&claimed.tenant).iter();
@@ -132,9 +129,7 @@ impl Verifier {
             provider.keys.refresh().await;
         }
         let keys = provider.keys.get();
-        let caller = keys
-            .iter()
-            .find_map(|it| ShortLived::verify(token, key, &it.anchor));
+        let caller = keys.iter().find_map(|it| verify(&it.anchor));
         caller.ok_or_else(|| match keys.is_empty() {
             true => provider.unknown_key(),
             false => ended(),

@@ -94,23 +94,6 @@ impl Directory {
         })
     }
 
-    fn read_with(
-        &self,
-        file: &str,
-        read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
-    ) -> Result<Option<Vec<u8>>> {
-        let file = self.path.join(file);
-        match read(&file) {
-            // Report the file as missing only if the server's directory is still in place.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.check_in_charge().map(|()| None)
-            }
-            read => read
-                .map(Some)
-                .map_err(|error| failed("read", &file, &error)),
-        }
-    }
-
     /// Removes a file, and what an interrupted replacement has left of it. Syncs nothing.
     fn unlink(&self, file: &str) -> Result<()> {
         self.check_in_charge()?;
@@ -193,12 +176,17 @@ impl HomeBackend for Directory {
         self.check_same(&server.path.join(STREAMS), &server.streams)
     }
 
-    fn read(&self, file: &str) -> Result<Option<Vec<u8>>> {
-        self.read_with(file, |path| self.disk.read(path))
-    }
-
     fn read_start(&self, file: &str, bytes: usize) -> Result<Option<Vec<u8>>> {
-        self.read_with(file, |path| self.disk.read_start(path, bytes))
+        let file = self.path.join(file);
+        match self.disk.read_start(&file, bytes) {
+            // Report the file as missing only if the server's directory is still in place.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.check_in_charge().map(|()| None)
+            }
+            read => read
+                .map(Some)
+                .map_err(|error| failed("read", &file, &error)),
+        }
     }
 
     fn remove(&self, file: &str) -> Result<()> {

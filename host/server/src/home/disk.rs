@@ -134,6 +134,10 @@ impl Disk for FileSystem {
     }
 
     fn read_start(&self, file: &Path, bytes: usize) -> io::Result<Vec<u8>> {
+        // A whole file gets a buffer of its size at once.
+        if bytes == usize::MAX {
+            return self.read(file);
+        }
         let (mut file, mut start) = (File::open(file)?.take(bytes as u64), Vec::new());
         file.read_to_end(&mut start).map(|_| start)
     }

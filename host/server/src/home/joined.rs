@@ -8,7 +8,7 @@ use std::{
 use proglog_engine::joined::{JoinedHome, is_lost_race};
 use serde::Serialize;
 
-use super::{Home, sealed};
+use super::Home;
 use crate::{Error, ErrorKind, Result, random};
 
 /// How long a change is repeated while it loses races.
@@ -62,7 +62,7 @@ impl Home {
         content: &impl Serialize,
         version: u64,
     ) -> Result<u64> {
-        let sealed = sealed(content).map_err(|error| self.damaged(file, &error))?;
+        let sealed = self.seal(file, content)?;
         self.write_if(file, &sealed, version)?;
         Ok(sealed.len() as u64)
     }

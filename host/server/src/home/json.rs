@@ -37,9 +37,14 @@ impl Home {
         }
     }
 
+    /// Returns the content of a metadata file: see [`sealed`].
+    pub(crate) fn seal(&self, file: &str, content: &impl Serialize) -> Result<Vec<u8>> {
+        sealed(content).map_err(|error| self.damaged(file, &error))
+    }
+
     /// Replaces a metadata file durably, and returns its size.
     pub(crate) fn write_json(&self, file: &str, content: &impl Serialize) -> Result<u64> {
-        let sealed = sealed(content).map_err(|error| self.damaged(file, &error))?;
+        let sealed = self.seal(file, content)?;
         self.backend.write(file, &sealed)?;
         Ok(sealed.len() as u64)
     }

@@ -54,6 +54,7 @@ pub(super) struct Accounts {
     quotas: OnceLock<Quotas>,
 }
 
+#[derive(Default)]
 struct Account {
     owner: Arc<str>,
     bytes: AtomicU64,
@@ -131,10 +132,7 @@ impl Accounts {
         let new = || {
             Arc::new(Account {
                 owner: Arc::clone(&owner.0),
-                bytes: AtomicU64::new(0),
-                unmeasured: AtomicUsize::new(0),
-                slots: Mutex::default(),
-                reviewed: Mutex::default(),
+                ..Account::default()
             })
         };
         let key = Arc::clone(&owner.0);

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     Error, ErrorKind, Home, Mode, Result,
-    home::{CONFIG_FILE, sealed},
+    home::CONFIG_FILE,
     lock, random,
     served::{Lives, NAME_CHARS_MAX},
     sha256,
@@ -31,7 +31,7 @@ const VERSION: u32 = 1;
 /// Most file systems allow names of 255 bytes.
 const DIRECTORY_BYTES_MAX: usize = 255;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Config {
     /// The version of this file's format.
     version: u32,
@@ -260,17 +260,9 @@ impl Config {
             name: name.to_owned(),
             id: random(),
             content_type: content_type.to_owned(),
-            owner: None,
             expiry,
             retention,
-            fork: None,
-            is_deleted: false,
-            was_repaired: false,
-            own_start: None,
-            cutting: None,
-            redacting: None,
-            binding: None,
-            lives: Lives::default(),
+            ..Self::default()
         }
     }
 
@@ -333,9 +325,7 @@ impl Config {
 
     /// Returns the content of the file.
     pub(super) fn content(&self, home: &Home) -> Result<Arc<[u8]>> {
-        Ok(sealed(self)
-            .map_err(|error| home.damaged(CONFIG_FILE, &error))?
-            .into())
+        home.seal(CONFIG_FILE, self).map(Arc::from)
     }
 
     pub(crate) fn write(&self, home: &Home) -> Result<()> {

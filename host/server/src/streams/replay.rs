@@ -122,8 +122,7 @@ impl Streams {
             Ok(Some(found)) if found.0.id == *id => return Ok(Some(found)),
             // The stream is not served until it is repaired, and a repair needs an empty journal.
             Err(error) if error.kind() == ErrorKind::Corrupt => {
-                let unknown = Config::new("", "", Default::default(), Default::default());
-                let engine = self.settings.open(home, &unknown, Offset(0))?;
+                let engine = self.settings.open(home, &Config::default(), Offset(0))?;
                 tail.store(&*engine, home)?;
                 engine.close()?;
             }

@@ -7,8 +7,8 @@ mod log;
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::SeqCst},
     },
 };
 
@@ -16,7 +16,7 @@ use proglog::{CopyOwner, Offset, Options, Unfinished};
 use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
-use self::log::{Failure, LogCopy, Metadata};
+use self::log::{LogCopy, Metadata};
 use super::{
     METADATA_FILES,
     backlog::{Backlog, check_server, created_streams, wait_for_stream},
@@ -162,7 +162,7 @@ impl DirectoryCopy {
     ///
     /// [`ErrorKind::Io`]; [`ErrorKind::Conflict`] if a stream is truncated or summarized during every attempt.
     pub fn copy_log(&mut self) -> Result<()> {
-        Ok(self.own_log().copy()?)
+        self.own_log(&OnceLock::new()).copy()
     }
 
     /// Copies only the metadata files, durably, for a log that the caller has written to [`DirectoryCopy::path`].
@@ -176,7 +176,7 @@ impl DirectoryCopy {
             log => log?.next_offset()?,
         };
         let metadata = Metadata::read(&self.home(&self.from))?;
-        Ok(self.own_log().write_metadata(metadata, end)?)
+        self.own_log(&OnceLock::new()).write_metadata(metadata, end)
     }
 
     /// Copies a server's streams, durably. First waits for the records in its [journal](crate::journal). Calls
@@ -252,13 +252,14 @@ impl DirectoryCopy {
         Home::on_disk(Arc::clone(&self.disk), path.to_owned())
     }
 
-    fn own_log(&self) -> LogCopy<'_> {
+    fn own_log<'a>(&'a self, full: &'a OnceLock<Error>) -> LogCopy<'a> {
         LogCopy {
             disk: &*self.disk,
             home: self.home(&self.from),
             from: &self.from,
             to: self.to.clone(),
             syncs: true,
+            full,
         }
     }
 
@@ -298,35 +299,25 @@ impl DirectoryCopy {
         } else {
             THREADS_SHARING
         };
-        let (all, done, is_full) = (
-            streams.len() as u64,
-            AtomicU64::new(0),
-            AtomicBool::new(false),
-        );
+        let (all, done, full) = (streams.len() as u64, AtomicU64::new(0), OnceLock::new());
         let outcomes = blocking::map(streams, threads, |home| {
-            let from = home.backend.path().filter(|_| !is_full.load(SeqCst))?;
+            let from = home.backend.path().filter(|_| full.get().is_none())?;
             let copy = LogCopy {
                 disk: &*self.disk,
                 home: home.clone(),
                 from,
                 to: to.join(from.file_name()?),
                 syncs,
+                full: &full,
             };
             let outcome = copy.copy_stream().transpose();
-            is_full.fetch_or(matches!(outcome, Some(Err(Failure::Full(_)))), SeqCst);
             progress(done.fetch_add(1, SeqCst) + 1, all);
             outcome
         });
-        let mut results = Vec::new();
-        for outcome in outcomes.into_iter().flatten() {
-            match outcome {
-                Err(Failure::Full(error)) => return Err(error),
-                outcome => results.push(outcome.map_err(Error::from)),
-            }
-        }
+        full.into_inner().map_or(Ok(()), Err)?;
         (sync_all.map_or(Ok(()), |sync| sync())).map_err(|error| failed("sync", &to, &error))?;
         self.disk.complete_copy(&from, &to, true)?;
         (self.disk.sync_directory(&self.to)).map_err(|error| failed("sync", &self.to, &error))?;
-        Ok(results)
+        Ok(outcomes.into_iter().flatten().collect())
     }
 }

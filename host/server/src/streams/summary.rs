@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{Stream, accounts::store_bytes, compact::begin_segment};
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
-    home::{sealed, until_won},
+    home::until_won,
     metrics::METRICS,
     random,
     served::{Bounds, Change, Cursor, ServedLog, Summary},
@@ -94,7 +94,7 @@ pub(crate) fn read(home: &Home) -> Result<Option<(Summary, Vec<u8>)>> {
 }
 
 /// Returns a new summary, and the content of its file.
-fn encode(offset: Offset, bytes: &[u8]) -> Outcome<(Summary, Vec<u8>)> {
+fn encode(home: &Home, offset: Offset, bytes: &[u8]) -> Result<(Summary, Vec<u8>)> {
     let line = Line {
         version: VERSION,
         id: random(),
@@ -102,7 +102,7 @@ fn encode(offset: Offset, bytes: &[u8]) -> Outcome<(Summary, Vec<u8>)> {
         bytes: bytes.len() as u64,
         sha256: sha256(bytes),
     };
-    let json = sealed(&line).map_err(|_| ServerError::Bug)?;
+    let json = home.seal(FILE, &line)?;
     Ok((Summary::from(&line), [&json, &b"\n"[..], bytes].concat()))
 }
 
@@ -180,7 +180,7 @@ impl Stream {
         bytes: &[u8],
     ) -> Outcome<(Summary, Cursor)> {
         let (log, offset) = (self.log(), request.end.offset);
-        let (summary, content) = encode(offset, bytes)?;
+        let (summary, content) = encode(&self.file.home, offset, bytes)?;
         let alone = log.pause_maintenance();
         // No crash may leave a summary of records that the log has lost.
         log.flush()?;

@@ -7,8 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog_engine::joined::Configured;
-
 use super::forks;
 use crate::{
     ErrorKind, Home, Outcome, Quotas, Result, ServerError, Streams,
@@ -104,16 +102,11 @@ impl Streams {
     fn read_catalog(&self, scan: &mut Scan, count_max: usize) -> Outcome<()> {
         let server = self.home().joined().ok_or(ServerError::Bug)?;
         for _ in 0..count_max {
-            let Some(Configured {
-                version,
-                home,
-                content,
-            }) = server.configured_after(scan.version)?
-            else {
+            let Some(configured) = server.configured_after(scan.version)? else {
                 break;
             };
-            let home = Home::of(home);
-            match content {
+            let (version, home) = (configured.version, Home::of(configured.home));
+            match configured.content {
                 None => scan.unfinished.push((home, Instant::now(), version)),
                 Some(content) => {
                     let config = match Config::parse(&content, &home) {

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
+    sync::OnceLock,
 };
 
 use proglog::Offset;
@@ -31,13 +32,8 @@ pub(super) struct LogCopy<'a> {
     pub(super) to: PathBuf,
     /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
     pub(super) syncs: bool,
-}
-
-/// Why a log was not copied.
-pub(super) enum Failure {
-    /// The copy's disk is full, so other logs would fail too.
-    Full(Error),
-    Other(Error),
+    /// Gets the error that has shown the copy's disk to be full. Other logs would then fail too.
+    pub(super) full: &'a OnceLock<Error>,
 }
 
 /// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
@@ -49,7 +45,7 @@ pub(super) struct Metadata {
 
 impl LogCopy<'_> {
     /// Copies the log to its existing directory.
-    pub(super) fn copy(&self) -> Result<(), Failure> {
+    pub(super) fn copy(&self) -> Result<()> {
         for _ in 0..ATTEMPTS {
             if self.attempt(Metadata::read(&self.home)?)? {
                 return Ok(());
@@ -60,18 +56,18 @@ impl LogCopy<'_> {
 
     /// Copies one of a server's streams to a new directory, and returns the damage of its `stream.json`. Returns `None`
     /// if there is no stream, or if it is removed meanwhile. Leaves no directory unless it has copied the stream.
-    pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>, Failure> {
+    pub(super) fn copy_stream(&self) -> Result<Option<Option<Error>>> {
         let created = self.disk.create_directory(&self.to);
-        created.map_err(|error| Failure::of_io("create", &self.to, &error))?;
+        created.map_err(|error| self.io_error("create", &self.to, &error))?;
         let copied = self.fill_stream();
         if !matches!(copied, Ok(Some(_))) {
             let removed = self.disk.remove_directory(&self.to);
-            removed.map_err(|error| Failure::of_io("remove", &self.to, &error))?;
+            removed.map_err(|error| self.io_error("remove", &self.to, &error))?;
         }
         copied
     }
 
-    fn fill_stream(&self) -> Result<Option<Option<Error>>, Failure> {
+    fn fill_stream(&self) -> Result<Option<Option<Error>>> {
         for _ in 0..ATTEMPTS {
             // The stream that was listed is gone, and one in its place is newer than the snapshot.
             if !self.disk.exists(self.from).unwrap_or(true) || is_being_created(self.from) {
@@ -85,7 +81,7 @@ impl LogCopy<'_> {
                     Ok(None) => return Ok(None),
                     Ok(Some(_)) => continue,
                     Err(error) if error.kind() == ErrorKind::Corrupt => Some(error),
-                    Err(error) => return Err(error.into()),
+                    Err(error) => return Err(error),
                 },
             };
             if self.attempt(metadata)? {
@@ -96,11 +92,11 @@ impl LogCopy<'_> {
     }
 
     /// Returns `false` if the records may not belong to this metadata.
-    fn attempt(&self, metadata: Metadata) -> Result<bool, Failure> {
+    fn attempt(&self, metadata: Metadata) -> Result<bool> {
         let end = self.disk.copy_log(self.from, &self.to);
         let before = (metadata.files.get(CONFIG_FILE).cloned(), metadata.summary);
-        let copied =
-            (end.map_err(Failure::from)).and_then(|end| self.write_metadata(metadata, end));
+        let copied = (end.map_err(|it| self.log_error(it)))
+            .and_then(|end| self.write_metadata(metadata, end));
         let config = self.home.backend.read(CONFIG_FILE)?;
         if (config, summary::describe(&self.home)?) == before {
             return copied.map(|()| true);
@@ -109,7 +105,7 @@ impl LogCopy<'_> {
             let file = self.to.join(file.name);
             match self.disk.remove_file(&file) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(Failure::of_io("remove", &file, &error));
+                    return Err(self.io_error("remove", &file, &error));
                 }
                 _ => {}
             }
@@ -118,7 +114,7 @@ impl LogCopy<'_> {
     }
 
     /// Writes the metadata files beside a copied log whose next offset is `end`, and completes the directory.
-    pub(super) fn write_metadata(&self, metadata: Metadata, end: Offset) -> Result<(), Failure> {
+    pub(super) fn write_metadata(&self, metadata: Metadata, end: Offset) -> Result<()> {
         let mut files = metadata.files;
         let state = self.home.backend.read(checkpoint::FILE)?;
         files.extend(state.map(|it| (checkpoint::FILE, it)));
@@ -128,17 +124,36 @@ impl LogCopy<'_> {
         for (file, content) in files {
             let file = self.to.join(file);
             let written = self.disk.write_unsynced(&file, &content);
-            written.map_err(|error| Failure::of_io("write", &file, &error))?;
+            written.map_err(|error| self.io_error("write", &file, &error))?;
         }
-        Ok(self.disk.complete_copy(self.from, &self.to, self.syncs)?)
+        (self.disk.complete_copy(self.from, &self.to, self.syncs)).map_err(|it| self.log_error(it))
     }
 
-    fn changed(&self) -> Failure {
+    fn io_error(&self, action: &str, path: &Path, error: &io::Error) -> Error {
+        self.note_if_full(error.kind(), failed(action, path, error))
+    }
+
+    fn log_error(&self, error: proglog::Error) -> Error {
+        match &error {
+            proglog::Error::Io { source, .. } => self.note_if_full(source.kind(), error.into()),
+            _ => error.into(),
+        }
+    }
+
+    fn note_if_full(&self, cause: io::ErrorKind, error: Error) -> Error {
+        let (io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) = cause else {
+            return error;
+        };
+        let message = format!("{error}; make room, or copy to another disk");
+        (self.full.get_or_init(|| Error::new(error.kind(), message))).clone()
+    }
+
+    fn changed(&self) -> Error {
         let message = format!(
             "{} was truncated or summarized during every attempt to copy it; try again",
             self.home
         );
-        Error::new(ErrorKind::Conflict, message).into()
+        Error::new(ErrorKind::Conflict, message)
     }
 }
 
@@ -159,43 +174,5 @@ impl Metadata {
             files.extend(home.backend.read(file)?.map(|content| (file, content)));
         }
         Ok(Self { files, summary })
-    }
-}
-
-impl Failure {
-    fn of_io(action: &str, path: &Path, error: &io::Error) -> Self {
-        Self::new(error.kind(), failed(action, path, error))
-    }
-
-    fn new(cause: io::ErrorKind, error: Error) -> Self {
-        match cause {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                let message = format!("{error}; make room, or copy to another disk");
-                Self::Full(Error::new(error.kind(), message))
-            }
-            _ => Self::Other(error),
-        }
-    }
-}
-
-impl From<proglog::Error> for Failure {
-    fn from(error: proglog::Error) -> Self {
-        match &error {
-            proglog::Error::Io { source, .. } => Self::new(source.kind(), error.into()),
-            _ => Self::Other(error.into()),
-        }
-    }
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Other(error)
-    }
-}
-
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
-        let (Failure::Full(error) | Failure::Other(error)) = failure;
-        error
     }
 }
