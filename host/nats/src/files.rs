@@ -102,7 +102,7 @@ impl Files {
                     Some(more) if more.sequence == first.sequence + part => {
                         content.extend(more.payload)
                     }
-                    _ => return Err(Fault::Transient(format!("{file} is changing"))),
+                    _ => return Err(changing(file)),
                 }
             }
             Ok(Some(content))
@@ -135,9 +135,7 @@ impl Files {
         }
         let messages = self.messages(CONFIRMATION.0, CONFIRMATION.1, b"1");
         match publish_if(stream, &messages, subject, sequence) {
-            Err(fault) if fault.is(WRONG_SEQUENCE) => {
-                Err(Fault::Transient(format!("{subject} is changing")))
-            }
+            Err(fault) if fault.is(WRONG_SEQUENCE) => Err(changing(subject)),
             Err(Fault::Api(error)) => match Error::from(error) {
                 // NATS checks the condition first.
                 error if error.kind() == ErrorKind::Full => Ok(()),
@@ -148,19 +146,13 @@ impl Files {
     }
 
     fn stream_to_write(&self) -> Result<&JetStream> {
-        Ok(match self.stream()? {
-            Some(stream) => stream,
-            None => {
-                let config = json!({"max_msgs_per_subject": 1});
-                let created = JetStream::create(
-                    &self.cluster,
-                    &self.prefix,
-                    number_for(&self.cluster, &self.prefix),
-                    config,
-                )?;
-                self.stream.get_or_init(|| created)
-            }
-        })
+        if let Some(stream) = self.stream()? {
+            return Ok(stream);
+        }
+        let (cluster, prefix) = (&self.cluster, &self.prefix);
+        let config = json!({"max_msgs_per_subject": 1});
+        let created = JetStream::create(cluster, prefix, number_for(cluster, prefix), config)?;
+        Ok(self.stream.get_or_init(|| created))
     }
 
     fn messages(&self, log: &str, file: &str, content: &[u8]) -> Vec<Message> {
@@ -184,14 +176,11 @@ impl Files {
         self.cluster.retry(|| {
             // Publish only if the file's sequence number is unchanged, so that a delayed attempt cannot replace a newer
             // version.
-            let old = stream
-                .only(&subject(log, file, 0))?
-                .map_or(0, |it| it.sequence);
+            let old = stream.only(&subject(log, file, 0))?;
+            let old = old.map_or(0, |it| it.sequence);
             self.check_in_charge()?;
             match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
-                Err(fault) if fault.is(WRONG_SEQUENCE) => {
-                    Err(Fault::Transient(format!("{file} is changing")))
-                }
+                Err(fault) if fault.is(WRONG_SEQUENCE) => Err(changing(file)),
                 published => published.map(drop),
             }
         })?;
@@ -254,7 +243,7 @@ impl Files {
                     Err(fault) if fault.is(WRONG_SEQUENCE) => {
                         // An outdated leader may have refused what its successor has stored.
                         if stream.last(&all_of(log))?.map_or(0, |it| it.sequence) == version {
-                            return Err(Fault::Transient(format!("{file} is changing")));
+                            return Err(changing(file));
                         }
                         let found = self.only(stream, &last.subject)?;
                         let found = found.filter(|it| it.header == last.header);
@@ -322,6 +311,10 @@ fn publish_if(
         ("Nats-Expected-Last-Subject-Sequence-Subject", &*filter),
     ];
     stream.publish_if(messages, &condition)
+}
+
+fn changing(file: &str) -> Fault {
+    Fault::Transient(format!("{file} is changing"))
 }
 
 fn all_of(log: &str) -> String {

@@ -79,8 +79,7 @@ impl Joined {
     }
 
     fn with(&self, name: String, role: Role) -> Arc<dyn HomeBackend> {
-        let (files, server) = (Arc::clone(&self.home.files), Arc::clone(&self.server));
-        let home = NatsHome { name, files };
+        let (home, server) = (self.home.beside(name), Arc::clone(&self.server));
         Arc::new(Self { home, server, role })
     }
 
@@ -142,8 +141,7 @@ impl Joined {
             (Some(_), _) => {}
             (None, Some(found)) if is_leftover(&found)? => {}
             (None, Some(found)) if self.home.find()?.is_some_and(|it| it.name == found.name) => {
-                let message = format!("a log already exists at {self}; choose another name");
-                return Err(Error::new(ErrorKind::InvalidArgument, message));
+                return Err(self.home.taken());
             }
             (None, found) if found.is_some() || version == 0 => return Err(lost_race()),
             (None, _) => {}

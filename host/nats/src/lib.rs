@@ -93,6 +93,11 @@ impl NatsHome {
         Error::new(ErrorKind::NotFound, message)
     }
 
+    fn taken(&self) -> Error {
+        let message = format!("a log already exists at {self}; choose another name");
+        Error::new(ErrorKind::InvalidArgument, message)
+    }
+
     /// Creates the log's stream with this number in its name, or returns the one that exists.
     fn create(&self, number: u64) -> Result<JetStream> {
         let cluster = &self.files.cluster;
@@ -145,8 +150,7 @@ impl NatsHome {
     /// Fails if this is a stream of joined servers that are running. They claim only their log at `/`.
     fn check_not_shared(&self) -> Result<()> {
         for (at, _) in self.name.match_indices(&format!("/{STREAMS}/")) {
-            let (name, files) = (self.name[..at].to_owned(), Arc::clone(&self.files));
-            let root = Self { name, files }.find()?;
+            let root = self.beside(self.name[..at].to_owned()).find()?;
             if root.is_some_and(|it| claim::Claim::is_shared(&it)) {
                 let message = format!(
                     "{self} is in use by servers with --join; give the stream's URL, or stop them first"
@@ -166,9 +170,9 @@ impl NatsHome {
         self.files.remove(&self.name)
     }
 
-    fn beside(&self, name: String) -> Arc<dyn HomeBackend> {
+    fn beside(&self, name: String) -> Self {
         let files = Arc::clone(&self.files);
-        Arc::new(Self { name, files })
+        Self { name, files }
     }
 
     /// Fails unless these nodes sync each message to stable storage before acknowledging it.
@@ -293,12 +297,12 @@ impl HomeBackend for NatsHome {
     }
 
     fn stream(&self, name: &str) -> Arc<dyn HomeBackend> {
-        self.beside(format!("{}/{STREAMS}/{name}", self.name))
+        Arc::new(self.beside(format!("{}/{STREAMS}/{name}", self.name)))
     }
 
     fn streams(&self) -> Result<Vec<Arc<dyn HomeBackend>>> {
-        let names = self.files.logs_with(CONFIG_FILE)?;
-        Ok(names.into_iter().map(|name| self.beside(name)).collect())
+        let names = self.files.logs_with(CONFIG_FILE)?.into_iter();
+        Ok(names.map(|name| Arc::new(self.beside(name)) as _).collect())
     }
 
     fn is_discarded(&self) -> Result<bool> {
@@ -308,8 +312,7 @@ impl HomeBackend for NatsHome {
     fn begin(&self, _: u64) -> Result<Arc<dyn HomeBackend>> {
         self.delete()?;
         if self.find()?.is_some() {
-            let message = format!("a log already exists at {self}; choose another name");
-            return Err(Error::new(ErrorKind::InvalidArgument, message));
+            return Err(self.taken());
         }
         self.write(CONFIG_FILE, DISCARDED)?;
         Ok(Arc::new(self.clone()))
@@ -320,7 +323,7 @@ impl HomeBackend for NatsHome {
             Err(error) if error.kind() == ErrorKind::Full => return self.erase().map(|()| None),
             written => written?,
         }
-        Ok(self.delete().err().map(|_| self.beside(self.name.clone())))
+        Ok(self.delete().err().map(|_| Arc::new(self.clone()) as _))
     }
 
     fn delete(&self) -> Result<()> {
@@ -332,11 +335,8 @@ impl HomeBackend for NatsHome {
     }
 
     fn watch(&self, with_streams: bool, wake: Wake) -> Option<Watching> {
-        let (cluster, notices) = (
-            &self.files.cluster,
-            Notices::of(&self.files.cluster, &self.name),
-        );
-        let cluster = cluster.to_string();
+        let notices = Notices::of(&self.files.cluster, &self.name);
+        let cluster = self.files.cluster.to_string();
         let watch = notices.watch(with_streams, move |log, _, notice| {
             if let Notice::Published(_) | Notice::Metadata = notice {
                 wake(&format!("{cluster}/{log}"), notice == Notice::Metadata);

@@ -179,18 +179,15 @@ impl Engine for NatsLog {
     }
 
     fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
+        let last = |writer: &mut Writer| Ok(writer.producers()?.producer_last(id)?);
         match self.mode {
             Mode::Read => {
                 let found =
                     Producers::below(self.next_offset()?, None, &self.reader, &self.options)?;
                 Ok(found.sequencer.producer_last(id)?)
             }
-            Mode::Write if self.turns.is_some() => {
-                self.with_writer(|writer| Ok(writer.producers()?.producer_last(id)?))
-            }
-            Mode::Write => self.change(self.options.durability, |writer| {
-                Ok(writer.producers()?.producer_last(id)?)
-            }),
+            Mode::Write if self.turns.is_some() => self.with_writer(last),
+            Mode::Write => self.change(self.options.durability, last),
         }
     }
 
@@ -297,7 +294,7 @@ impl Engine for NatsLog {
 
     fn enforce_retention_with(&self, retention: &Retention, now_ms: Option<u64>) -> Result<()> {
         if self.turns.is_some() {
-            self.refreshed()?;
+            self.reader.refreshed()?;
         }
         self.truncate_before(self.retained_from(retention, now_ms)?)
     }
@@ -361,9 +358,7 @@ impl Engine for NatsLog {
     }
 
     fn check(&self) -> Option<Result<()>> {
-        let mut writer = lock(&self.writer);
-        let writer = writer.as_mut().map_err(|error| error.clone());
-        Some(writer.and_then(Writer::check))
+        Some(self.with_writer(Writer::check))
     }
 
     fn memory_bytes(&self) -> u64 {
@@ -408,7 +403,7 @@ impl Engine for NatsLog {
 
     fn refresh(&self) -> Result<()> {
         if self.mode == Mode::Read {
-            self.reader.stream.cluster.retry(|| self.reader.refresh())?;
+            self.reader.refreshed()?;
         }
         Ok(())
     }

@@ -79,6 +79,11 @@ impl Reader {
         Ok(self.look()?.0)
     }
 
+    /// Like [`Reader::refresh`], but retries while the cluster is unavailable.
+    pub(super) fn refreshed(&self) -> Result<Bounds> {
+        self.stream.cluster.retry(|| self.refresh())
+    }
+
     /// Like [`Reader::refresh`], but also returns the leader's answer.
     pub(super) fn look(&self) -> Result<(Bounds, Status), Fault> {
         let known = self.bounds();
@@ -239,8 +244,7 @@ impl Reader {
 
     /// Returns the error for a record whose message NATS does not have. It may have been removed on purpose.
     fn missing(&self, offset: Offset) -> Error {
-        let bounds = self.stream.cluster.retry(|| self.refresh());
-        if let Err(error) = bounds.and_then(|it| it.check(offset)) {
+        if let Err(error) = self.refreshed().and_then(|it| it.check(offset)) {
             return error;
         }
         let name = &self.stream.name;

@@ -16,7 +16,7 @@ use crate::{
     lock,
     notices::{Notice, Notices},
     producers::Producers,
-    reader::{Bounds, SearchKey},
+    reader::SearchKey,
     wire::time_of,
     writer::Writer,
 };
@@ -26,10 +26,6 @@ impl NatsLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    pub(super) fn refreshed(&self) -> Result<Bounds> {
-        self.reader.stream.cluster.retry(|| self.reader.refresh())
-    }
-
     /// Stores the producers of the blocks below an offset, and removes those blocks. This does not involve the writer,
     /// which may be behind or in mid-turn.
     pub(super) fn remove_before(&self, offset: Offset) -> Result<()> {
@@ -37,7 +33,7 @@ impl NatsLog {
         if offset <= reader.bounds().first.first {
             return Ok(());
         }
-        let bounds = self.refreshed()?;
+        let bounds = reader.refreshed()?;
         if offset > bounds.last.next {
             return bounds.check(offset);
         }
@@ -66,7 +62,7 @@ impl NatsLog {
                     Err(fault) if !fault.is(WRONG_SEQUENCE) => Err(fault),
                     _ => Ok(()),
                 })?;
-            bounds = self.refreshed()?;
+            bounds = reader.refreshed()?;
         }
         if offset > bounds.first.first {
             let kept = if offset == bounds.last.next {
@@ -75,7 +71,7 @@ impl NatsLog {
                 reader.search(SearchKey::Offset, offset.0)?
             };
             stream.purge(kept, None)?;
-            bounds = self.refreshed()?;
+            bounds = reader.refreshed()?;
         }
         Notices::of_stream(stream).send(Notice::Published(bounds.sequence));
         Ok(())
