@@ -2,14 +2,13 @@
 
 use std::{
     ops::Range,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
-    thread,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
 };
 
 use proglog::{AppendOptions, Durability, Header, Offset};
 use proglog_engine::{Engine, Error, ErrorKind, Result};
 use proglog_server::{
-    Home,
+    Home, map_on_threads,
     positions::{self, MARK_HEADER, Request, Response},
 };
 use serde_json::json;
@@ -88,7 +87,7 @@ impl Destination {
     pub(crate) fn append_all(
         &self,
         settings: &Settings<'_>,
-        batches: &[(&FollowedFile, &Batch)],
+        batches: Vec<(&FollowedFile, &Batch)>,
     ) -> Vec<Outcome> {
         let (log, generation) = (&*self.log, self.log.generation());
         let shares_sync =
@@ -97,59 +96,33 @@ impl Destination {
             true => Durability::Buffered.into(),
             false => AppendOptions::new(),
         };
-        let next = AtomicUsize::new(0);
-        let work = || {
-            let mut done = Vec::new();
-            while let at = next.fetch_add(1, Relaxed)
-                && let Some(&(file, batch)) = batches.get(at)
-            {
-                let outcome = append_one(log, settings, file, batch, options);
-                // A full stream may still have room for a smaller batch.
-                let is_full = |it: &Error| it.status() == Some(507) && it.is_refusal();
-                if outcome
-                    .as_ref()
-                    .is_err_and(|it| !is_of_file(it) && !is_full(it))
-                {
-                    next.store(batches.len(), Relaxed);
-                }
-                done.push((at, outcome));
-            }
-            done
-        };
-        let done = match settings.is_remote && batches.len() >= CONCURRENT_BATCHES_MIN {
-            false => work(),
-            true => thread::scope(|scope| {
-                // If a thread cannot be started, the others do its work.
-                let start = |_| thread::Builder::new().spawn_scoped(scope, work).ok();
-                let threads: Vec<_> = (1..THREADS).filter_map(start).collect();
-                let mut done = work();
-                for thread in threads {
-                    done.extend(
-                        thread
-                            .join()
-                            .unwrap_or_else(|it| std::panic::resume_unwind(it)),
-                    );
-                }
-                done
-            }),
-        };
-        let synced = match shares_sync {
-            true => log
-                .sync()
-                .and_then(|()| match log.generation() == generation {
-                    true => Ok(()),
-                    false => Err(Error::new(
-                        ErrorKind::Poisoned,
-                        "the log failed and was opened again",
-                    )),
-                }),
-            false => Ok(()),
-        };
-        let mut outcomes = vec![None; batches.len()];
-        for (at, outcome) in done {
-            outcomes[at] = Some(outcome.and_then(|offsets| synced.clone().map(|()| offsets)));
+        let is_concurrent = settings.is_remote && batches.len() >= CONCURRENT_BATCHES_MIN;
+        let threads = if is_concurrent { THREADS } else { 1 };
+        let has_failed = AtomicBool::new(false);
+        let mut outcomes = map_on_threads(batches, threads, |(file, batch)| {
+            let append = || append_one(log, settings, file, batch, options);
+            let outcome = (!has_failed.load(Relaxed)).then(append)?;
+            // A full stream may still have room for a smaller batch.
+            let is_full = |it: &Error| it.status() == Some(507) && it.is_refusal();
+            let is_of_log = |it: &Error| !is_of_file(it) && !is_full(it);
+            has_failed.fetch_or(outcome.as_ref().is_err_and(is_of_log), Relaxed);
+            Some(outcome)
+        });
+        if shares_sync && let Err(error) = self.sync(generation) {
+            let appended = outcomes.iter_mut().flatten().filter(|it| it.is_ok());
+            appended.for_each(|it| *it = Err(error.clone()));
         }
         outcomes
+    }
+
+    /// Makes durable what was appended in this [generation](Engine::generation) of the log.
+    fn sync(&self, generation: u64) -> Result<()> {
+        self.log.sync()?;
+        let message = "the log failed and was opened again";
+        match self.log.generation() == generation {
+            true => Ok(()),
+            false => Err(Error::new(ErrorKind::Poisoned, message)),
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
 
 use crate::{
     context::Context,
-    mark::{Mark, WINDOW_BYTES, hash},
+    mark::{Mark, WINDOW_BYTES},
     name::{self, Rotation, Style},
     order::{self, is_in_series},
     part::{OpenPart, Part},
@@ -65,7 +65,7 @@ impl Family {
         let (mut parts, mut directories_of_others) = (Vec::new(), Vec::new());
         // A file may be renamed or removed meanwhile, or be a directory.
         let mut add = |path: PathBuf, rotation| {
-            let found = Part::at(&path).ok().flatten();
+            let found = Part::readable_at(&path);
             let is_other = context.followed.contains(&path) && former != Some(&path);
             let found = found.filter(|it| mark.is_of(it) || !is_other);
             parts.extend(found.map(|part| Part { rotation, ..part }));
@@ -109,11 +109,7 @@ impl Family {
                 }
             }
         }
-        parts.retain(|it| {
-            current
-                .as_ref()
-                .is_none_or(|current| !current.is_same_file(it))
-        });
+        parts.retain(|part| !current.iter().any(|it| it.is_same_file(part)));
         // A part exists twice while it is being compressed. Keep the uncompressed one.
         parts.sort_by_cached_key(|it| (it.plain_path(), it.is_compressed(), it.rotation.is_none()));
         parts.dedup_by(|next, part| next.plain_path() == part.plain_path());
@@ -129,6 +125,15 @@ impl Family {
             mark,
             delimiter: context.format.delimiter,
         })
+    }
+
+    pub(crate) fn is_current(&self, part: &Part) -> bool {
+        (self.current.as_ref()).is_some_and(|it| it.is_same_file(part))
+    }
+
+    /// Returns whether the marked file is still at the followed path.
+    pub(crate) fn is_unmoved(&self) -> bool {
+        self.current.as_ref().is_some_and(|it| self.mark.is_of(it))
     }
 
     /// Returns whether no file was added, removed or renamed between two listings.
@@ -317,7 +322,7 @@ impl Family {
     }
 
     fn is_of_known_scheme(&self, rotation: &Rotation) -> bool {
-        hash(rotation.scheme().as_bytes()) == self.mark.scheme && !rotation.is_too_high()
+        rotation.scheme() == self.mark.scheme && !rotation.is_too_high()
     }
 
     /// Decides between two files with the marked content: returns whether the current one continues the other, as after
@@ -391,20 +396,12 @@ impl Family {
 
     /// Excludes the subdirectories that belong to other programs, or in which the marked part was not found.
     fn is_near(&self, part: &Part, last: Option<&Part>) -> bool {
-        let shape = |it: &Part| {
-            it.path
-                .parent()
-                .map(|it| name::shape(&it.to_string_lossy()))
-        };
-        self.directories
-            .iter()
-            .any(|it| part.path.parent() == Some(it))
+        let shape = |it: &Part| Some(name::shape(&it.path.parent()?.to_string_lossy()));
+        let is_in = |all: &[PathBuf]| all.iter().any(|it| part.path.parent() == Some(it));
+        is_in(&self.directories)
             || match last {
                 Some(last) => shape(last) == shape(part),
-                None => !self
-                    .directories_of_others
-                    .iter()
-                    .any(|it| part.path.parent() == Some(it)),
+                None => !is_in(&self.directories_of_others),
             }
     }
 
@@ -413,7 +410,7 @@ impl Family {
         let is_new = self.mark.may_precede(part);
         let Some((last, known)) = last.and_then(|it| Some((it, it.rotation.as_ref()?))) else {
             // If the file was never moved, only a compressed copy of it may have another program's kind of name.
-            let is_unmoved = self.current.as_ref().is_some_and(|it| self.mark.is_of(it));
+            let is_unmoved = self.is_unmoved();
             let is_archive = part.is_compressed()
                 && !rotation.is_too_high()
                 && (!is_unmoved || self.mark.position > 0);

@@ -145,10 +145,7 @@ impl FollowedFile {
         let mark = Mark::parse(&stored.mark, position);
         self.has_mark = mark.is_some() || position == 0;
         if mark.is_some() || was_started || position > 0 {
-            let current = Part::at(&self.path)
-                .ok()
-                .flatten()
-                .filter(|_| position == 0);
+            let current = Part::readable_at(&self.path).filter(|_| position == 0);
             self.mark = mark.unwrap_or_else(|| Mark::at_start(current.as_ref(), now_ns()));
             self.mark.position = position;
         }

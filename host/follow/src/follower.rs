@@ -375,7 +375,7 @@ impl<'a> Follower<'a> {
         let batches = round
             .iter()
             .map(|(at, batch)| (&self.files[*at].file, &**batch));
-        to.append_all(self.settings, &batches.collect::<Vec<_>>())
+        to.append_all(self.settings, batches.collect())
     }
 
     /// Moves the positions past the batches that were acknowledged. Adds their offsets to `acknowledged`.

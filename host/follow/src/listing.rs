@@ -52,7 +52,7 @@ impl Listings {
 impl Listing {
     /// Returns the regular files, as they were at the first call.
     pub(crate) fn files(&self, directory: &Path) -> &[Part] {
-        let file = |it: &Entry| Part::at(&directory.join(&it.name)).ok().flatten();
+        let file = |it: &Entry| Part::readable_at(&directory.join(&it.name));
         self.1
             .get_or_init(|| self.0.iter().filter_map(file).collect())
     }

@@ -1,11 +1,14 @@
 //! Recognizes the part to which a position belongs.
 
-use std::io;
+use std::{io, path::Path};
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
-use sha2::{Digest, Sha256};
+use proglog_server::positions::FilePosition;
 
-use crate::part::{OpenPart, Part, now_ns};
+use crate::{
+    name::hash,
+    part::{OpenPart, Part, now_ns},
+};
 
 /// How many bytes at the start of a part, and before the position, are hashed.
 pub(crate) const WINDOW_BYTES: u64 = 1024;
@@ -83,6 +86,10 @@ impl Mark {
         Some(Self { position, ..mark })
     }
 
+    pub(crate) fn of(stored: &FilePosition) -> Option<Self> {
+        Self::parse(&stored.mark, split_sequence(stored.sequence).1)
+    }
+
     pub(crate) fn to_text(mut self) -> String {
         let fields = self.stored_fields().map(|it| it.to_be_bytes());
         BASE64_URL_SAFE_NO_PAD.encode(fields.as_flattened())
@@ -155,6 +162,11 @@ impl Mark {
         (self.inode, self.created_ns) == (part.identity.1, part.created_ns)
     }
 
+    /// Like [`Mark::is_of`], for the file that is at a path now.
+    pub(crate) fn is_of_file_at(&self, path: &Path) -> bool {
+        Part::readable_at(path).is_some_and(|it| self.is_of(&it))
+    }
+
     /// Returns whether a file is young enough to be a later part.
     pub(crate) fn may_precede(&self, part: &Part) -> bool {
         part.is_created_since(self.current_ns) || self.was_current(part)
@@ -213,11 +225,6 @@ impl Window {
         let (head, tail) = (read(0)?, read(position - bytes)?);
         Ok(Self { head, tail })
     }
-}
-
-pub(crate) fn hash(bytes: &[u8]) -> u64 {
-    let digest = Sha256::digest(bytes);
-    u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
 }
 
 /// Returns the number of the part, and the position in it.

@@ -2,6 +2,8 @@
 
 use std::{cmp::Ordering, net::Ipv4Addr, str::FromStr};
 
+use sha2::{Digest, Sha256};
+
 /// File extensions of the supported and the unsupported compression formats.
 const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
@@ -142,9 +144,9 @@ impl Rotation {
         matches!(self.kind, Kind::Sortable | Kind::Date)
     }
 
-    /// Identifies the naming scheme. Marks store its hash, so add new styles and kinds at the end.
-    pub(crate) fn scheme(&self) -> String {
-        format!("{}{}{}", self.style as u8, self.kind as u8, self.shape)
+    /// Identifies the naming scheme. Marks store this, so add new styles and kinds at the end.
+    pub(crate) fn scheme(&self) -> u64 {
+        hash(format!("{}{}{}", self.style as u8, self.kind as u8, self.shape).as_bytes())
     }
 
     pub(crate) fn has_scheme_of(&self, other: &Self) -> bool {
@@ -223,6 +225,12 @@ pub(crate) fn without_compression(name: &str) -> &str {
 
 pub(crate) fn is_readable(name: &str) -> bool {
     !UNREADABLE.iter().any(|end| name.ends_with(end))
+}
+
+/// Returns the first eight bytes of the SHA-256. Marks and positions store such hashes.
+pub(crate) fn hash(bytes: &[u8]) -> u64 {
+    let digest = Sha256::digest(bytes);
+    u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -60,6 +60,11 @@ impl Part {
         }
     }
 
+    /// Like [`Part::at`], but also returns `None` after an error.
+    pub(crate) fn readable_at(path: &Path) -> Option<Self> {
+        Self::at(path).ok().flatten()
+    }
+
     pub(crate) fn name(&self) -> Cow<'_, str> {
         self.path.file_name().unwrap_or_default().to_string_lossy()
     }
@@ -231,11 +236,8 @@ pub fn identity(found: &fs::Metadata) -> Identity {
 /// Returns the creation time, which stands for the identity.
 #[cfg(not(unix))]
 pub fn identity(found: &fs::Metadata) -> Identity {
-    let created = found.created().ok();
-    let since = created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
-    since.map_or((0, 0), |since| {
-        (since.as_secs(), since.subsec_nanos().into())
-    })
+    let created_ns = found.created().map_or(0, nanoseconds);
+    (created_ns / 1_000_000_000, created_ns % 1_000_000_000)
 }
 
 #[cfg(unix)]

@@ -8,7 +8,7 @@ use std::{
 use proglog_server::metadata::is_metadata_name;
 
 use crate::{
-    mark::hash,
+    name::hash,
     part::{identity, nanoseconds},
 };
 

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{
     former::FormerTargets,
-    mark::{Mark, WINDOW_BYTES, split_sequence},
+    mark::{Mark, WINDOW_BYTES},
     part::Part,
     paths::{directory_of, in_real_directory, path_text, real_path, target_of},
 };
@@ -56,7 +56,7 @@ impl StoredPositions {
                 ids.push(position.id.clone());
             }
         }
-        let mark = Mark::parse(&position.mark, split_sequence(position.sequence).1);
+        let mark = Mark::of(&position);
         self.ids.insert(position.id.clone());
         self.by_id.insert(position.id.clone(), (position, mark));
     }
@@ -105,7 +105,7 @@ impl StoredPositions {
     /// Returns whether the file at a path has a position of its own.
     pub(crate) fn has_position_in(&self, path: &Path) -> bool {
         let is_of_file = |(position, _): &(FilePosition, bool)| match &self.by_id[&position.id].1 {
-            Some(mark) => Part::at(path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it))),
+            Some(mark) => mark.is_of_file_at(path),
             None => position.sequence > 0,
         };
         self.at_path(path).iter().any(is_of_file)

@@ -110,8 +110,8 @@ impl Abandoned {
     }
 }
 
-/// Calls `work` for each item, on up to `threads` threads including this one. Returns the results in any order.
-pub(crate) fn map<T: Send, U: Send>(
+/// Calls `work` for each item, on up to `threads` threads including this one. Returns the results in order.
+pub fn map<T: Send, U: Send>(
     items: Vec<T>,
     threads: usize,
     work: impl Fn(T) -> U + Sync,
@@ -121,9 +121,13 @@ pub(crate) fn map<T: Send, U: Send>(
     } else {
         threads.min(items.len())
     };
-    let (items, results) = (Mutex::new(items.into_iter()), Mutex::new(Vec::new()));
+    let (items, results) = (
+        Mutex::new(items.into_iter().enumerate()),
+        Mutex::new(Vec::new()),
+    );
     let run = || {
-        let done: Vec<_> = iter::from_fn(|| lock(&items).next()).map(&work).collect();
+        let taken = iter::from_fn(|| lock(&items).next());
+        let done: Vec<_> = taken.map(|(at, it)| (at, work(it))).collect();
         lock(&results).extend(done);
     };
     thread::scope(|scope| {
@@ -133,7 +137,9 @@ pub(crate) fn map<T: Send, U: Send>(
         }
         run();
     });
-    std::mem::take(&mut *lock(&results))
+    let mut results = std::mem::take(&mut *lock(&results));
+    results.sort_unstable_by_key(|it| it.0);
+    results.into_iter().map(|it| it.1).collect()
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ use sha2::{Digest, Sha256};
 use crate::error::{Outcome, ServerError};
 
 pub use access::{IdentityProvider, ProviderKeys, Rights, Token, Tokens};
+#[doc(hidden)]
+pub use blocking::map as map_on_threads;
 pub use budget::limit_memory;
 pub use home::{EngineKind, Home, open, open_telling};
 #[doc(hidden)]

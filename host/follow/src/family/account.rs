@@ -37,9 +37,7 @@ impl Family {
     /// Returns whether the marked file, of which nothing was read, has given way to another and left no part.
     pub(crate) fn lacks_empty_part(&self) -> bool {
         let mut parts = self.parts.iter();
-        self.mark.inode() != 0
-            && !self.current.iter().any(|it| self.mark.is_of(it))
-            && !parts.any(|it| self.mark.may_precede(it))
+        self.mark.inode() != 0 && !self.is_unmoved() && !parts.any(|it| self.mark.may_precede(it))
     }
 
     /// Returns the files of no known naming scheme that were written after the marked lines, and either begin like the

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     context::Context,
     family::{Family, Found},
-    mark::{WINDOW_BYTES, hash},
+    mark::WINDOW_BYTES,
     name::Style,
     notes,
     part::Part,
@@ -47,7 +47,7 @@ impl FollowedFile {
             (family, found) = self.find(log, context)?;
             if let Some(Found { part, is_guess }) = found {
                 let is_it = |other: &Part| other.is_same_file(&part.part);
-                let is_current = family.current.as_ref().is_some_and(is_it);
+                let is_current = family.is_current(&part.part);
                 if is_current || self.mark != before || !open.as_ref().is_some_and(is_it) {
                     self.is_in_doubt |= is_guess;
                     self.switch_to(part, is_current);
@@ -85,9 +85,8 @@ impl FollowedFile {
         loop {
             let mut skipped = Vec::new();
             let next = family.after(last, &passed, &mut skipped)?;
-            let is_current = |part: &Part| current.is_some_and(|it| it.is_same_file(part));
             // The parts of the old target come first.
-            let is_left = next.is_none_or(|it| is_current(it) || !self.is_beside_target(it));
+            let is_left = next.is_none_or(|it| family.is_current(it) || !self.is_beside_target(it));
             let resumed = former.take_if(|_| is_left || self.sequence() == 0);
             let next = resumed.as_ref().map(|it| &it.0).or(next);
             // While the current file is empty, the writer may still use the old part.
@@ -119,7 +118,7 @@ impl FollowedFile {
                     return Ok(read.into_step());
                 }
             }
-            let is_current = is_current(next);
+            let is_current = family.is_current(next);
             let is_quiet = next.is_quiet_for(context.quiet);
             let is_final = !is_current && is_quiet && current.is_some_and(|it| it.bytes > 0);
             let start = resumed.as_ref().map_or(self.mark.in_next_part(), |it| it.1);
@@ -170,7 +169,7 @@ impl FollowedFile {
                 .chain(notes::encoding(&part)?);
             batch.notes.splice(..0, notes);
             if let Some(rotation) = last.and_then(|it| it.rotation.as_ref()) {
-                batch.mark.scheme = hash(rotation.scheme().as_bytes());
+                batch.mark.scheme = rotation.scheme();
             }
             batch.part_number += u64::from(self.mark.position > 0);
             (batch.first_of, batch.part) = (Some(next.clone()), Some(part));

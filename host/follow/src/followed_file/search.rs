@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog_engine::{Engine, ErrorKind};
+use proglog_engine::{Engine, Error, ErrorKind};
 
 use super::{FollowedFile, Trouble};
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     family::{Family, Found},
     last_lines::LastLines,
     mark::{Mark, WINDOW_BYTES},
-    part::{OpenPart, Part},
+    part::Part,
     paths::real_path,
 };
 
@@ -21,13 +21,16 @@ use crate::{
 const REWRITTEN_QUIETS: u32 = 30;
 
 impl FollowedFile {
-    /// Returns whether a file with the marked content exists.
+    /// Returns whether a file with the marked content exists, or `None` if the files cannot be read.
     pub(crate) fn is_found(
         &mut self,
         log: &dyn Engine,
         context: &mut Context,
-    ) -> Result<bool, Trouble> {
-        Ok(self.find(log, context)?.1.is_some())
+    ) -> Result<Option<bool>, Error> {
+        match self.find(log, context) {
+            Err(Trouble::Log(error)) => Err(error),
+            found => Ok(found.ok().map(|it| it.1.is_some())),
+        }
     }
 
     pub(super) fn family(&self, context: &mut Context, is_deep: bool) -> io::Result<Family> {
@@ -49,20 +52,11 @@ impl FollowedFile {
         let mut family = self.family(context, false)?;
         let mut found = family.find()?;
         // A replacement or an editor's backup may hide that the part was rotated into a subdirectory.
-        let is_unsure = |Found {
-                             part: OpenPart { part, .. },
-                             ..
-                         }: &Found| {
-            let is_current = family
-                .current
-                .as_ref()
-                .is_some_and(|it| it.is_same_file(part));
-            part.rotation.is_none() && !(is_current && self.mark.is_of(part))
+        let is_unsure = |found: &Found| {
+            let part = &found.part.part;
+            part.rotation.is_none() && !(family.is_current(part) && self.mark.is_of(part))
         };
-        let is_unmoved = family
-            .current
-            .as_ref()
-            .is_some_and(|it| self.mark.is_of(it));
+        let is_unmoved = family.is_unmoved();
         if found.as_ref().is_none_or(is_unsure) && (self.mark.position > 0 || !is_unmoved) {
             family = self.family(context, true)?;
             found = family.find()?;

@@ -8,14 +8,15 @@ use std::{
 };
 
 use proglog_engine::{Error, ErrorKind, Result};
+use proglog_server::positions::FilePosition;
 
 use super::{Follower, Turn};
 use crate::{
     destination::Destination,
     family::Family,
-    followed_file::{FollowedFile, Trouble},
+    followed_file::FollowedFile,
     listing::is_absent,
-    mark::{Mark, hash, split_sequence},
+    mark::Mark,
     name::{Rotation, Style, originals, without_compression},
     notes,
     part::{Part, identity},
@@ -57,7 +58,7 @@ impl Follower<'_> {
     /// Remembers the files as they are now, in case they are rotated before the log can be reached.
     pub(super) fn note_start(&mut self) {
         let paths = self.expand(&mut Trail::default()).into_iter();
-        let parts = paths.filter_map(|(path, _)| Part::at(&path).ok().flatten());
+        let parts = paths.filter_map(|(path, _)| Part::readable_at(&path));
         self.at_start = parts.map(|it| (it.path.clone(), it)).collect();
     }
 
@@ -170,8 +171,8 @@ impl Follower<'_> {
         for (path, (whole, rotation)) in left_out {
             let is_part = |rotation: &Rotation| {
                 let is_shown_by = |mark: &Mark| {
-                    rotation.is_typical() && mark.scheme == hash(rotation.scheme().as_bytes())
-                        || Part::at(&path).is_ok_and(|it| it.is_some_and(|it| mark.is_of(&it)))
+                    rotation.is_typical() && mark.scheme == rotation.scheme()
+                        || mark.is_of_file_at(&path)
                 };
                 rotation.style == Style::Suffix && path.parent() == whole.parent()
                     || marks.get(&whole).is_some_and(is_shown_by)
@@ -216,11 +217,8 @@ impl Follower<'_> {
             let Some((position, _)) = self.stored.at_path(&target).into_iter().next() else {
                 continue;
             };
-            let mut other = self.new_file(&target, position.id.clone()).at(&position);
-            let is_found = match other.is_found(&*to.log, &mut self.context) {
-                Err(Trouble::Log(error)) => return Err(error),
-                found => found.unwrap_or(false),
-            };
+            let mut other = self.stored_file(&target, &position);
+            let is_found = other.is_found(&*to.log, &mut self.context)? == Some(true);
             let (file, age) = (&mut self.files[at].file, |it: Mark| {
                 (it.modified_ns, it.position)
             });
@@ -234,6 +232,10 @@ impl Follower<'_> {
     fn new_file(&self, path: &Path, id: String) -> FollowedFile {
         let start = Mark::at_start(self.at_start.get(path), self.start_ns);
         FollowedFile::new(path.to_owned(), id, start)
+    }
+
+    fn stored_file(&self, path: &Path, position: &FilePosition) -> FollowedFile {
+        self.new_file(path, position.id.clone()).at(position)
     }
 
     fn add(&mut self, file: FollowedFile, is_matched: bool, is_open: bool) {
@@ -255,13 +257,9 @@ impl Follower<'_> {
         is_matched: bool,
     ) -> Result<bool> {
         for (position, is_own) in self.stored.at_path(path) {
-            let mut file = self.new_file(path, position.id.clone()).at(&position);
+            let mut file = self.stored_file(path, &position);
             // Another machine may have a file with the same path.
-            let is_found = is_own
-                || match file.is_found(&*to.log, &mut self.context) {
-                    Err(Trouble::Log(error)) => return Err(error),
-                    found => found.unwrap_or(true),
-                };
+            let is_found = is_own || file.is_found(&*to.log, &mut self.context)? != Some(false);
             if is_found {
                 file.is_changed |= position.origin.as_ref() != Some(&self.stored.origin);
                 self.add(file, is_matched, position.is_open);
@@ -280,7 +278,7 @@ impl Follower<'_> {
         let currents = self
             .files
             .iter()
-            .filter_map(|it| Part::at(&it.file.path).ok().flatten());
+            .filter_map(|it| Part::readable_at(&it.file.path));
         let mut followed: HashSet<_> = currents.map(|it| key(&it)).collect();
         let files = self.files.iter().enumerate();
         let by_inode: HashMap<_, _> = files.map(|(at, it)| (it.file.mark.inode(), at)).collect();
@@ -310,7 +308,7 @@ impl Follower<'_> {
                 && file.mark.is_of(part)
             {
                 let original = originals_of(&part.path).find(|it| it.0 == file.path);
-                schemes.extend(original.map(|(path, it)| (path, hash(it.scheme().as_bytes()))));
+                schemes.extend(original.map(|(path, it)| (path, it.scheme())));
             }
         }
         // So does a copy of a file that was then truncated.
@@ -323,11 +321,11 @@ impl Follower<'_> {
                     continue;
                 };
                 if mark.is_in(part, delimiter) {
-                    let current = Part::at(&path).ok().flatten();
+                    let current = Part::readable_at(&path);
                     if mark.may_precede(part)
                         && !current.is_some_and(|it| mark.is_in(&it, delimiter))
                     {
-                        schemes.insert((path.clone(), hash(rotation.scheme().as_bytes())));
+                        schemes.insert((path.clone(), rotation.scheme()));
                     }
                     copies.insert(part.path.clone(), path);
                 }
@@ -347,7 +345,7 @@ impl Follower<'_> {
         let mut vacated = Vec::new();
         for (part, is_matched) in parts {
             let is_of_scheme = |(path, it): (_, Rotation)| {
-                !it.is_too_high() && schemes.contains(&(path, hash(it.scheme().as_bytes())))
+                !it.is_too_high() && schemes.contains(&(path, it.scheme()))
             };
             let is_alias = !followed.insert(key(&part));
             if is_matched && (is_alias || originals_of(&part.path).any(is_of_scheme)) {
@@ -399,7 +397,7 @@ impl Follower<'_> {
         let parts = || family().map_or(Vec::new(), |it| it.parts);
         match self.stored.by_content(current, delimiter, parts) {
             Some((position, likeness)) if likeness > Likeness::Doubtful => {
-                let mut file = self.new_file(path, position.id.clone()).at(&position);
+                let mut file = self.stored_file(path, &position);
                 if likeness == Likeness::Copy {
                     self.notes.push(notes::copied(path, &position.path));
                 }
@@ -409,9 +407,7 @@ impl Follower<'_> {
             doubtful => {
                 self.notes
                     .extend(doubtful.map(|it| notes::maybe_moved(path, &it.0.path)));
-                let other = self.without_origin.get(&path_text(path));
-                let other =
-                    other.and_then(|it| Mark::parse(&it.mark, split_sequence(it.sequence).1));
+                let other = self.without_origin.get(&path_text(path)).and_then(Mark::of);
                 if other.is_some_and(|it| it.position > 0 && it.is_in(current, delimiter)) {
                     self.notes.push(notes::of_other_origin(path));
                 }
@@ -443,11 +439,7 @@ impl Follower<'_> {
         for position in positions {
             let path = Path::new(&position.path);
             if self.arguments.iter().any(|it| it.matches(path)) {
-                self.add(
-                    self.new_file(path, position.id.clone()).at(&position),
-                    true,
-                    position.is_open,
-                );
+                self.add(self.stored_file(path, &position), true, position.is_open);
             }
         }
         // Their lines are older than those of the files that exist.
