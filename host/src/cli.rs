@@ -1,7 +1,7 @@
 //! The command line. Each verb (`append`, `read` and so on) has its own file in `verbs/`.
 //!
 //! A module imports only from later groups in this list: `verbs`; `open`, `input`, `exchange`; `options`; `output`;
-//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`; `offsets`, `stderr`, `text`, `url`, `variables`.
+//! `usage`, `read_ahead`, `signals`, `skip_damaged`; `failure`, `offsets`; `stderr`, `text`, `url`, `variables`.
 
 mod exchange;
 mod failure;

@@ -27,6 +27,11 @@ pub(crate) mod exit {
 /// The result of a verb: an exit code or a failure.
 pub(crate) type Done = Result<ExitCode, Failure>;
 
+/// Returns the exit code of a verb that has done its work, and may have met damage.
+pub(crate) fn exit_code(is_damaged: bool) -> ExitCode {
+    ExitCode::from(if is_damaged { exit::DAMAGED } else { 0 })
+}
+
 /// Why a verb failed.
 #[derive(Debug)]
 pub(crate) struct Failure {

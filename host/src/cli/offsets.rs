@@ -4,6 +4,9 @@ use std::{fmt, ops::Range};
 
 use proglog::Offset;
 use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::text::count;
 
 /// An inclusive range of offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -44,5 +47,22 @@ impl Appended {
         let all = self.offsets.get_or_insert(new);
         (all.first, all.last) = (all.first.min(new.first), all.last.max(new.last));
         self.records += offsets.end.since(offsets.start);
+    }
+
+    pub(crate) fn to_json(self) -> Value {
+        let (first, last) = self.offsets.map(|it| (it.first, it.last)).unzip();
+        json!({ "first": first, "last": last, "records": self.records })
+    }
+}
+
+/// Formats the records as `3..=4 (2 records)`, or `nothing`.
+impl fmt::Display for Appended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.offsets {
+            Some(Stretch { first, last }) => {
+                write!(f, "{first}..={last} ({})", count(self.records, "record"))
+            }
+            None => f.write_str("nothing"),
+        }
     }
 }

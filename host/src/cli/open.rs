@@ -13,6 +13,7 @@ use std::{
 
 use proglog::{Backend, Durability, FsBackend, Offset, Options, Report};
 use proglog_engine::native::files_to_read;
+use proglog_follow::Destination;
 use proglog_host::{
     CopiedStreams, DirectoryCopy, Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog,
     journal::wait_for_stream, metadata::is_json_stream,
@@ -183,26 +184,27 @@ pub(crate) fn open_to_write(
     directory: &Path,
     options: Options,
 ) -> Result<Box<dyn Engine>, Failure> {
-    Ok(open_to_append(engine, directory, options)?.0)
+    Ok(open_to_append(engine, directory, options)?.0.log)
 }
 
-/// Like [`open_to_write`]. Also returns whether the log is a stream that takes only JSON.
+/// Like [`open_to_write`], but also returns the log's home, and whether it is a stream that takes only JSON.
 pub(crate) fn open_to_append(
     engine: &EngineArgs,
     directory: &Path,
     options: Options,
-) -> Result<(Box<dyn Engine>, bool), Failure> {
+) -> Result<(Destination, bool), Failure> {
     if let Some(url) = url_in(directory) {
         let log = open_remote(url, Mode::Write, options)?;
         let is_json = log.is_json();
-        return Ok((log, is_json));
+        return Ok((Destination { log, home: None }, is_json));
     }
-    let (log, _) = open_in_home(engine, directory, |home| home.open(Mode::Write, options))?;
-    Ok((log, is_json_stream(directory)))
+    let (log, home) = open_in_home(engine, directory, |home| home.open(Mode::Write, options))?;
+    let home = Some(home);
+    Ok((Destination { log, home }, is_json_stream(directory)))
 }
 
 /// Does the work of [`open_to_write`] for a log in a directory or on NATS.
-pub(crate) fn open_in_home(
+fn open_in_home(
     engine: &EngineArgs,
     directory: &Path,
     open: impl FnOnce(&Home) -> proglog_host::Result<Box<dyn Engine>>,

@@ -30,19 +30,35 @@ pub(crate) fn note(text: &str) {
 pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let written = out.write_all(report.as_bytes()).and_then(|()| out.flush());
+    unless_closed(written).map_err(|error| {
+        let _ = io::stderr().write_all(report.as_bytes());
+        Failure::of_output(&error).context("the work itself was done, as reported above")
+    })
+}
+
+/// Ignores a broken pipe, which only means that the reader of the output has exited.
+pub(crate) fn unless_closed(written: io::Result<()>) -> io::Result<()> {
     match written {
-        // A broken pipe only means that the reader has exited.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            let _ = io::stderr().write_all(report.as_bytes());
-            Err(Failure::of_output(&error).context("the work itself was done, as reported above"))
-        }
-        _ => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written,
     }
 }
 
 /// Prints a report as a line of JSON, in the same way as [`print_report`].
 pub(crate) fn print_json(report: &impl Serialize) -> Result<(), Failure> {
     print_report(&json_line(report)?)
+}
+
+/// Prints a report as JSON, or else as `text` and a newline.
+pub(crate) fn print_result(
+    as_json: bool,
+    json: &impl Serialize,
+    text: &str,
+) -> Result<(), Failure> {
+    match as_json {
+        true => print_json(json),
+        false => print_report(&format!("{text}\n")),
+    }
 }
 
 /// Returns a line of JSON without control characters. JSON allows those from U+007F on, but terminals act on them.

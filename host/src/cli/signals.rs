@@ -59,15 +59,9 @@ impl Signals {
 /// Catches SIGXFSZ, so that a write beyond the file size limit (`ulimit -f`) returns an error instead of killing the
 /// process.
 pub(crate) fn take_file_size_signal() {
+    // Ignore errors: the handler is optional.
     #[cfg(unix)]
-    {
-        use tokio::signal::unix::{SignalKind, signal};
-        // The signal handler outlives this temporary runtime. Ignore errors: the handler is optional.
-        if let Ok(runtime) = Builder::new_current_thread().enable_io().build() {
-            let _in_runtime = runtime.enter();
-            let _ = signal(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()));
-        }
-    }
+    let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, Arc::default());
 }
 
 /// A flag that is set by the first signal. Long operations poll it.

@@ -27,10 +27,10 @@ impl Append {
         }
         let input = Input::open(&self.files, self.decompress, &self.dir)?;
         let rollback = Rollback::before(&self.dir);
-        let (log, is_json) = open_to_append(&self.engine, &self.dir, self.storage.options())?;
+        let (to, is_json) = open_to_append(&self.engine, &self.dir, self.storage.options())?;
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
-        let mut appender = Appender::new(self, &*log, is_json, &input, &stopped);
+        let mut appender = Appender::new(self, &*to.log, is_json, &input, &stopped);
         let done = appender
             .find_known()
             .and_then(|()| appender.append_all(&input));
@@ -38,7 +38,7 @@ impl Append {
         appender.note_skipped();
         let mut appended = appender.appended;
         drop(appender);
-        let closed = log.close();
+        let closed = to.log.close();
         let is_whole = done.is_ok() && closed.is_ok();
         if !is_whole {
             self.subtract_lost(&mut appended);

@@ -1,6 +1,6 @@
 //! `proglog checkpoint`
 
-use std::{path::PathBuf, process::ExitCode};
+use std::path::PathBuf;
 
 use clap::Args;
 use proglog::JournalOwner;
@@ -8,10 +8,10 @@ use proglog_host::journal::{Checkpointed, checkpoint};
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
 use crate::cli::{
-    failure::{Done, Failure, exit},
+    failure::{Done, Failure, exit_code},
     open::{engine::EngineArgs, require_directory, require_files},
     options::SizeArgs,
-    output::{print_json, print_report},
+    output::print_result,
     text::count,
 };
 
@@ -60,14 +60,8 @@ impl Checkpoint {
         set_file_limit(None);
         let done = checkpoint(&self.dir, self.engine.kind(), self.sizes.options());
         let done = done.map_err(Failure::of_options)?;
-        match self.json {
-            true => print_json(&done)?,
-            false => print_report(&format!("{}\n", describe(done)))?,
-        }
-        Ok(match done.damage_found {
-            0 => ExitCode::SUCCESS,
-            _ => ExitCode::from(exit::DAMAGED),
-        })
+        print_result(self.json, &done, &describe(done))?;
+        Ok(exit_code(done.damage_found > 0))
     }
 }
 

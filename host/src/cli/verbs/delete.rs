@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::{
     failure::{Done, Failure},
     open::remote_access,
-    output::{print_json, print_report},
+    output::print_result,
     text::visible_line,
 };
 
@@ -46,10 +46,8 @@ impl Delete {
             let name = visible_line(&stream.name());
             let deleted = stream.delete().map_err(Failure::from);
             deleted.map_err(|it| it.while_trying(&format!("delete {name}")))?;
-            match self.json {
-                true => print_json(&json!({ "name": stream.name(), "deleted": true }))?,
-                false => print_report(&format!("deleted {name}\n"))?,
-            }
+            let summary = json!({ "name": stream.name(), "deleted": true });
+            print_result(self.json, &summary, &format!("deleted {name}"))?;
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -5,7 +5,6 @@ mod index_file;
 use std::{
     io::{self, BufWriter, Write},
     path::PathBuf,
-    process::ExitCode,
 };
 
 use clap::Args;
@@ -16,7 +15,7 @@ use serde::Serialize;
 
 use self::index_file::{Entry, IndexFile, IndexSummary};
 use crate::cli::{
-    failure::{Done, Failure, exit},
+    failure::{Done, Failure, exit_code},
     open::{engine::EngineArgs, open_without_waiting, require_files, while_in_place},
     options::{parse_number, parse_offset},
     output::{
@@ -129,9 +128,9 @@ impl Dump {
         // Print what was found, even after a failure.
         dumper.out.flush()?;
         done?;
-        let exit = if dumper.met_damage { exit::DAMAGED } else { 0 };
+        let is_damaged = dumper.met_damage;
         log.close()?;
-        Ok(ExitCode::from(exit))
+        Ok(exit_code(is_damaged))
     }
 
     /// Opens the index file of the segment given by `--segment`.

@@ -20,7 +20,7 @@ use crate::cli::{
         require_files, require_log,
     },
     options::SizeArgs,
-    output::{note, print_json, print_report},
+    output::{note, print_result},
     signals::Stopped,
     text::count,
 };
@@ -114,10 +114,7 @@ impl Mirror {
                 "the stream {name} exists only in the copy; delete it if it is not needed"
             ));
         }
-        match self.json {
-            true => print_json(&mirror.progress())?,
-            false => print_report(&format!("{}\n", describe(mirror.progress())))?,
-        }
+        print_result(self.json, &mirror.progress(), &describe(mirror.progress()))?;
         let interrupted = stopped.exit().filter(|_| !self.follow);
         Ok(interrupted.unwrap_or(ExitCode::SUCCESS))
     }

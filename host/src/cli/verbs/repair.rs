@@ -1,9 +1,6 @@
 //! `proglog repair`
 
-use std::{
-    path::{Path, PathBuf},
-    process::ExitCode,
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use proglog::{Kept, Log, Lost, Options, Repair as Repaired, SetAside, SetAsideReason};
@@ -15,7 +12,7 @@ use proglog_host::{
 use serde::Serialize;
 
 use crate::cli::{
-    failure::{Done, Failure, exit},
+    failure::{Done, Failure, exit_code},
     open::{
         begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
     },
@@ -109,11 +106,9 @@ impl Repair {
         let logs = || [&root].into_iter().chain(&root.streams);
         let printed = match self.json {
             true => print_json(&root),
-            false => print_report(
-                &logs()
-                    .map(|it| report(it, self.dry_run))
-                    .collect::<String>(),
-            ),
+            false => print_report(&String::from_iter(
+                logs().map(|it| report(it, self.dry_run)),
+            )),
         };
         finished?;
         for outcome in logs().filter(|_| !self.dry_run) {
@@ -130,11 +125,7 @@ impl Repair {
         copy.map(DirectoryCopy::finish).transpose()?;
         printed?;
         let has_lost = logs().any(|it| !it.repair.lost.is_empty() || !it.metadata.is_empty());
-        Ok(if has_lost {
-            ExitCode::from(exit::DAMAGED)
-        } else {
-            ExitCode::SUCCESS
-        })
+        Ok(exit_code(has_lost))
     }
 
     fn repair(&self, dir: &Path, is_stream: bool) -> Result<Outcome, Failure> {

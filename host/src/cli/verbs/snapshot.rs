@@ -11,7 +11,7 @@ use crate::cli::{
     open::{
         begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
     },
-    output::{print_json, print_report, progress::Progress},
+    output::{print_result, progress::Progress},
     text::{bytes, count, offsets},
 };
 
@@ -65,24 +65,19 @@ impl Snapshot {
         let segments = copy.segments()?;
         copy.close()?;
         let store_bytes: u64 = segments.iter().map(|segment| segment.store_bytes).sum();
-        if self.json {
-            let summary = json!({
-                "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
-                "store_bytes": store_bytes, "streams": streams,
-            });
-            print_json(&summary)?;
-        } else {
-            print_report(&format!(
-                "copied {} (in {}, {}){}\n",
-                offsets(lowest, next),
-                count(segments.len() as u64, "segment"),
-                bytes(store_bytes),
-                match streams {
-                    0 => String::new(),
-                    streams => format!(", and {}", count(streams, "stream")),
-                },
-            ))?;
+        let summary = json!({
+            "lowest_offset": lowest, "next_offset": next, "segments": segments.len(),
+            "store_bytes": store_bytes, "streams": streams,
+        });
+        let (offsets, segments) = (
+            offsets(lowest, next),
+            count(segments.len() as u64, "segment"),
+        );
+        let mut text = format!("copied {offsets} (in {segments}, {})", bytes(store_bytes));
+        if streams > 0 {
+            text += &format!(", and {}", count(streams, "stream"));
         }
+        print_result(self.json, &summary, &text)?;
         damaged.first().map_or(Ok(ExitCode::SUCCESS), |first| {
             let streams = count(damaged.len() as u64, "stream");
             Err(Failure::damaged(format!(

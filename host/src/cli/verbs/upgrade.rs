@@ -2,7 +2,7 @@
 
 mod book;
 
-use std::{fmt, path::PathBuf, process::ExitCode};
+use std::{fmt, path::PathBuf};
 
 use clap::Args;
 use proglog::{
@@ -16,7 +16,7 @@ use serde::Serialize;
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
 use crate::cli::{
     exchange::{CopiedRecord, continues_batch, is_whole_batch},
-    failure::{Done, Failure, exit},
+    failure::{Done, Failure, exit_code},
     open::{
         base_in_name, begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files,
     },
@@ -157,8 +157,7 @@ impl Upgrade {
             true => print_json(&outcome)?,
             false => print_report(&outcome.to_string())?,
         }
-        let is_whole = outcome.has_all_records();
-        Ok(ExitCode::from(if is_whole { 0 } else { exit::DAMAGED }))
+        Ok(exit_code(!outcome.has_all_records()))
     }
 
     /// Verifies the copy with the chosen engine, and checks that all records have a checksum.

@@ -4,7 +4,6 @@ use std::{
     io::{self, Write},
     num::NonZero,
     path::{Path, PathBuf},
-    process::ExitCode,
     thread,
 };
 
@@ -14,7 +13,7 @@ use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
 use crate::cli::{
-    failure::{Done, Failure, exit},
+    failure::{Done, Failure, exit_code},
     open::{
         engine::EngineArgs, indexes_without_store, open_without_waiting, require_files,
         while_in_place,
@@ -22,7 +21,7 @@ use crate::cli::{
     output::{
         findings::{print_findings, tail_note},
         progress::Progress,
-        write_json,
+        unless_closed, write_json,
     },
     text::{bytes, count, visible},
 };
@@ -109,15 +108,8 @@ impl Verify {
             print_streams(&mut out, &verdict.streams)?;
         }
         // A reader that stops early does not make the log sound.
-        match io::stdout().write_all(&out) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error.into()),
-            _ => {}
-        }
-        Ok(if verdict.sound {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(exit::DAMAGED)
-        })
+        unless_closed(io::stdout().write_all(&out))?;
+        Ok(exit_code(!verdict.sound))
     }
 
     fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {

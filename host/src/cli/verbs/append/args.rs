@@ -11,11 +11,10 @@ use serde_json::json;
 
 use crate::cli::{
     failure::Failure,
-    offsets::{Appended, Stretch},
+    offsets::Appended,
     open::engine::EngineArgs,
     options::{StorageArgs, parse_number},
-    output::print_report,
-    text::count,
+    output::{print_report, unless_closed},
 };
 
 /// Limits of a batch. Each batch is appended as a whole or not at all.
@@ -200,26 +199,17 @@ impl Append {
             last.to_string()
         };
         // Standard output is line-buffered, even if it is a pipe. Ignore a broken pipe, and keep appending.
-        match writeln!(io::stdout(), "{line}") {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-            _ => Ok(()),
-        }
+        Ok(unless_closed(writeln!(io::stdout(), "{line}"))?)
     }
 
     pub(super) fn print_summary(&self, appended: Appended, is_whole: bool) -> Result<(), Failure> {
-        let Appended { offsets, records } = appended;
-        let summary = match offsets {
-            _ if self.json => {
-                let (first, last) = (offsets.map(|it| it.first), offsets.map(|it| it.last));
-                json!({ "first": first, "last": last, "records": records }).to_string()
+        let summary = match appended.offsets {
+            _ if self.json => appended.to_json().to_string(),
+            // Point out a new log, in case its name was mistyped.
+            Some(it) if it.first == self.storage.initial_offset => {
+                format!("appended {appended} to a new log")
             }
-            Some(Stretch { first, last }) => {
-                // Point out a new log, in case its name was mistyped.
-                let is_new = first == self.storage.initial_offset;
-                let to = if is_new { " to a new log" } else { "" };
-                let records = count(records, "record");
-                format!("appended {first}..={last} ({records}){to}")
-            }
+            Some(_) => format!("appended {appended}"),
             _ if is_whole => "appended nothing".to_owned(),
             _ => "nothing was acknowledged".to_owned(),
         };

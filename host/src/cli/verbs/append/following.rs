@@ -4,16 +4,15 @@ use std::{mem, ops::Range, process::ExitCode, time::Duration};
 
 use proglog::Offset;
 use proglog_follow::{Caller, Destination, Session, Settings};
-use proglog_host::{ErrorKind, Mode, metadata::is_json_stream};
+use proglog_host::{ErrorKind, metadata::is_json_stream};
 
 use super::args::Append;
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Appended,
-    open::{Rollback, note_if_new, open_in_home, open_to_write},
+    open::{Rollback, note_if_new, open_to_append},
     output::{files::printed_files, note},
     signals::Stopped,
-    url::url_in,
 };
 
 /// How long to wait before trying again after a failure of the log.
@@ -121,17 +120,12 @@ struct Run<'a> {
 impl Run<'_> {
     fn open(&mut self) -> Result<Destination, Failure> {
         let Append { engine, dir, .. } = self.append;
-        let options = self.append.storage.options();
-        let (log, home) = match url_in(dir) {
-            Some(_) => (open_to_write(engine, dir, options)?, None),
-            None => open_in_home(engine, dir, |it| it.open(Mode::Write, options))
-                .map(|(log, home)| (log, Some(home)))?,
-        };
+        let (to, _) = open_to_append(engine, dir, self.append.storage.options())?;
         self.has_begun = true;
         if self.append.follow && !self.is_failing {
-            note_if_new(&*log, dir);
+            note_if_new(&*to.log, dir);
         }
-        Ok(Destination { log, home })
+        Ok(to)
     }
 }
 

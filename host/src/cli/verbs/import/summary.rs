@@ -7,8 +7,8 @@ use super::state::Importer;
 use crate::cli::{
     failure::{Failure, in_flags},
     input::name_of,
-    offsets::{Appended, Stretch},
-    output::{print_json, print_report},
+    offsets::Stretch,
+    output::print_result,
     text::count,
 };
 
@@ -70,23 +70,11 @@ impl Importer<'_> {
         let overlap = self.overlap.as_ref();
         let passed_over = overlap.map_or(0, |overlap| overlap.passed_over);
         let not_compared = overlap.map_or(0, |overlap| overlap.not_compared);
-        let Appended { offsets, records } = self.summary.imported;
-        if self.import.json {
-            return print_json(&json!({
-                "first": offsets.map(|imported| imported.first),
-                "last": offsets.map(|imported| imported.last),
-                "records": records,
-                "absent": self.summary.absent,
-                "passed_over": passed_over,
-                "not_compared": not_compared,
-            }));
-        }
-        let mut line = match offsets {
-            None => "imported nothing".to_owned(),
-            Some(Stretch { first, last }) => {
-                format!("imported {first}..={last} ({})", count(records, "record"))
-            }
-        };
+        let mut summary = self.summary.imported.to_json();
+        summary["absent"] = json!(self.summary.absent);
+        summary["passed_over"] = json!(passed_over);
+        summary["not_compared"] = json!(not_compared);
+        let mut line = format!("imported {}", self.summary.imported);
         if self.is_new && (self.import.append || self.import.renumber) {
             line += " to a new log";
         }
@@ -102,6 +90,6 @@ impl Importer<'_> {
                 line += &format!("; skipped {} {why}", count(records, "record"));
             }
         }
-        print_report(&(line + "\n"))
+        print_result(self.import.json, &summary, &line)
     }
 }
