@@ -119,10 +119,12 @@ bench-tail: setup-rust ## measure how soon a subscription gets a new record
 # QUICK=1 runs a short form of all rows.
 # LONG= leaves out the rows that need a log of 10 GiB.
 # ROUNDS=5 measures each row five times instead of three.
+# AGAINST=5a7169e compares only with the library of that commit, in turns, and does not write BENCHMARKS.md.
 ROWS ?=
 QUICK ?=
 LONG ?= 1
 ROUNDS ?=
+AGAINST ?=
 
 bench-browser: setup-rust setup-node ## compare the log in Chromium with IndexedDB and SQLite, and the replica with its peers (ROWS=replica)
 	@cargo build --release --package proglog-host
@@ -155,8 +157,13 @@ bench-snapshot: setup-rust ## compare `snapshot` of 20,000 small streams with `c
 	@cargo build --release --package proglog-host
 	@tests/bench-snapshot.py "$$(.ci/target)/release/proglog" $(if $(ROUNDS),--rounds $(ROUNDS))
 
-bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=)
+# Build the peers and the wasm engine only if they are measured.
+bench: BUILD = --release --no-default-features $(if $(AGAINST),,--features peers) \
+	$(if $(findstring engine_,$(or $(ROWS),engine_)),--features wasm)
+bench: export PROGLOG_THIS_PROCESSOR = 1
+bench: setup-rust ## compare the log with other logs and databases, and write BENCHMARKS.md (ROWS=, ROUNDS=, QUICK=1, LONG=, AGAINST=)
 	@echo '==> Benchmarks: built apart, for the peers are no part of a normal build'
-	@PROGLOG_THIS_PROCESSOR=1 cargo run --release --manifest-path tests/bench/Cargo.toml --features wasm -- --output . \
+	@$(if $(AGAINST),other=$$(tests/bench/build-with '$(AGAINST)' $(BUILD)) &&) \
+		cargo run $(BUILD) --manifest-path tests/bench/Cargo.toml -- --output . $(if $(AGAINST),--against "$$other") \
 		$(if $(ROWS),--only '$(ROWS)') $(if $(ROUNDS),--rounds $(ROUNDS)) \
 		$(if $(QUICK),--quick,$(if $(LONG),--long))

@@ -2,13 +2,14 @@
 //! do only what any log has to do. Writes `BENCHMARKS.md`.
 
 #![cfg_attr(
-    not(feature = "wasm"),
-    allow(dead_code, reason = "only the engines' rows use it")
+    not(all(feature = "peers", feature = "wasm")),
+    allow(dead_code, reason = "only the peers or the engines' rows use it")
 )]
 
 mod floors;
 mod frame;
 mod judge;
+#[cfg_attr(not(feature = "peers"), path = "peers/none.rs")]
 mod peers;
 mod plot;
 mod proglog;
@@ -35,14 +36,15 @@ use crate::{
 };
 
 const USAGE: &str = "\
-bench [--only ROW,ROW…] [--rounds N] [--quick] [--long] [--directory DIR] [--output DIR]
+bench [--only ROW,ROW…] [--rounds N] [--quick] [--long] [--against PROGRAM] [--directory DIR] [--output DIR]
 
   --only       only these rows; see --list
   --rounds     how often each subject is run (3; with --quick once)
   --quick      a short form: smaller logs, shorter parts; its numbers say little
   --long       the rows that need a log of 10 GiB, too
+  --against    compare only with this program, as built with the library of another commit
   --directory  where the logs are made: on the disk that is to be measured
-  --output     where BENCHMARKS.md and tests/bench/plots/ are written; not with --only
+  --output     where BENCHMARKS.md and tests/bench/plots/ are written; not with --only or --against
   --list       the rows";
 
 #[derive(Default)]
@@ -52,6 +54,7 @@ struct Arguments {
     quick: bool,
     long: bool,
     list: bool,
+    against: Option<PathBuf>,
     directory: Option<PathBuf>,
     output: Option<PathBuf>,
 }
@@ -79,6 +82,7 @@ fn parse(mut given: impl Iterator<Item = String>) -> Result<Arguments> {
                 arguments.only.extend(rows.map(str::to_owned));
             }
             "--rounds" => arguments.rounds = Some(value()?.parse()?),
+            "--against" => arguments.against = Some(value()?.into()),
             "--directory" => arguments.directory = Some(value()?.into()),
             "--output" => arguments.output = Some(value()?.into()),
             "--quick" => arguments.quick = true,
@@ -113,6 +117,10 @@ fn all(arguments: Arguments) -> Result<()> {
             named(row)
         }
     });
+    if arguments.against.is_some() {
+        rows.iter_mut().for_each(Row::compare_with_other_commit);
+    }
+    let is_whole = arguments.only.is_empty() && arguments.against.is_none();
 
     let rounds = arguments
         .rounds
@@ -129,7 +137,12 @@ fn all(arguments: Arguments) -> Result<()> {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = load.split(' ').next().unwrap_or("?").to_owned();
     let start = Instant::now();
-    let mut runner = Runner::new(directory.clone(), arguments.quick, rounds)?;
+    let mut runner = Runner::new(
+        directory.clone(),
+        arguments.quick,
+        rounds,
+        arguments.against,
+    )?;
     let mut outcomes: Vec<Outcome> = Vec::new();
     while !rows.is_empty() {
         let row = rows.remove(0);
@@ -142,7 +155,7 @@ fn all(arguments: Arguments) -> Result<()> {
     runner.finish()?;
     let seconds = start.elapsed().as_secs();
     println!("{}", report::goals(&outcomes));
-    if let (Some(output), true) = (arguments.output, arguments.only.is_empty()) {
+    if let (Some(output), true) = (arguments.output, is_whole) {
         let run = report::Run {
             rounds,
             seconds,

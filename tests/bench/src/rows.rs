@@ -4,7 +4,7 @@ use crate::{
     floors::{self, *},
     peers,
     proglog::{KEPT, NO_CLOCK, PROGLOG, RESERVED},
-    subject::{Kind, Promise},
+    subject::{Group, Kind, Promise},
     workload::{Kill, Workload},
 };
 
@@ -19,6 +19,30 @@ pub struct Row {
     /// Whether to measure only once, because the numbers do not vary.
     pub once: bool,
     pub note: &'static str,
+}
+
+/// The name of proglog as it is in another commit.
+pub const OTHER_COMMIT: &str = "the other commit";
+
+impl Row {
+    /// Leaves two contenders: the row's main variant of proglog, and the same in another commit.
+    pub fn compare_with_other_commit(&mut self) {
+        let variants = || (self.contenders.iter()).filter(|c| c.kind.group == Group::Proglog);
+        let own = variants().find(|c| c.name == PROGLOG.name);
+        let own = own.or(variants().next_back());
+        let own = *own.expect("every row measures proglog");
+        let mut other = own;
+        (other.name, other.kind.name, other.kind.group) = (OTHER_COMMIT, OTHER_COMMIT, Group::Peer);
+        self.contenders = vec![own, other];
+        self.goals = vec![Goal {
+            text: "≥ 0.95 × the other commit",
+            check: Check::Ratio {
+                own: own.name,
+                factor: 0.95,
+                others: vec![OTHER_COMMIT],
+            },
+        }];
+    }
 }
 
 /// A subject in a row, with its name and workload there.

@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use crate::{
-    rows::{Contender, Row},
+    rows::{Contender, OTHER_COMMIT, Row},
     subject::Group,
     workload::Data,
 };
@@ -30,6 +30,8 @@ pub struct Runner {
     directory: PathBuf,
     quick: bool,
     rounds: usize,
+    /// The program that measures [`OTHER_COMMIT`].
+    against: Option<PathBuf>,
     /// The directories of the logs that were made for measurements, each with the error if its log could not be made.
     made: BTreeMap<PathBuf, Result<(), String>>,
 }
@@ -48,7 +50,12 @@ impl Outcome {
 }
 
 impl Runner {
-    pub fn new(directory: PathBuf, quick: bool, rounds: usize) -> Result<Self> {
+    pub fn new(
+        directory: PathBuf,
+        quick: bool,
+        rounds: usize,
+        against: Option<PathBuf>,
+    ) -> Result<Self> {
         remove(&directory)?;
         fs::create_dir_all(directory.join("data"))?;
         // Empty the page cache, because the logs of 10 GiB need the memory. Ignore errors: only root on Linux can do
@@ -58,6 +65,7 @@ impl Runner {
             directory,
             quick,
             rounds,
+            against,
             made: BTreeMap::new(),
         })
     }
@@ -188,8 +196,14 @@ impl Runner {
         contender: &Contender,
         directory: &Path,
     ) -> Result<String> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command.args([what, row.id, contender.name]).arg(directory);
+        let (program, name) = match &self.against {
+            Some(other) if contender.name == OTHER_COMMIT => {
+                (other.clone(), row.contenders[0].name)
+            }
+            _ => (std::env::current_exe()?, contender.name),
+        };
+        let mut command = Command::new(program);
+        command.args([what, row.id, name]).arg(directory);
         if self.quick {
             command.arg("--quick");
         }
