@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{Backend, Error, Offset, error::BoxedError, segment::sync_directory};
 
-/// Without a sealer, an append seals the full segments once this many have gathered, even if no one requests a sync. So
-/// a shorter burst of appends does not wait for the disk.
-const UNSEALED_KEPT: usize = 4;
+/// Full segments are sealed once this many have gathered, even if appends continue and no one requests a sync. So a
+/// shorter burst of appends does not compete with the disk.
+pub(super) const UNSEALED_KEPT: usize = 4;
 /// How many syncs a thread waits for before it goes to sleep. A thread that arrives during a sync also has to wait for
 /// the next one, because only the next one covers its records.
 const SYNCS_AWAKE: u32 = 2;
@@ -279,7 +279,7 @@ impl<B: Backend> Shared<B> {
         self.commit(next)
     }
 
-    /// Has the sealer seal the segments that wait for it. Without that thread, seals them if enough have gathered.
+    /// Leaves the full segments to the sealer. Without that thread, seals them if enough have gathered.
     pub(super) fn seal_soon(self: &Arc<Self>) -> Result<(), BoxedError> {
         if self.wake_sealer() || self.commit.unsealed() < UNSEALED_KEPT {
             return Ok(());

@@ -19,12 +19,14 @@ use std::{
 use super::{SegmentFiles, Shared};
 use crate::Backend;
 #[cfg(not(target_family = "wasm"))]
-use crate::{FsBackend, Log, Offset};
+use {
+    super::commit::UNSEALED_KEPT,
+    crate::{FsBackend, Log, Offset},
+    std::time::Instant,
+};
 
 /// The tasks of the worker.
 pub(super) struct Wanted<B: Backend> {
-    /// The only task of the sealer.
-    seal: bool,
     pub(super) sync_new_files: bool,
     /// Whether to remove expired segments.
     pub(super) retain: bool,
@@ -41,7 +43,6 @@ pub(super) struct Wanted<B: Backend> {
 impl<B: Backend> Default for Wanted<B> {
     fn default() -> Self {
         Self {
-            seal: false,
             sync_new_files: false,
             retain: false,
             prepare: None,
@@ -128,9 +129,9 @@ impl<B: Backend> Shared<B> {
         self.wake(&self.worker, want)
     }
 
-    /// Has the sealer seal all full segments. Returns `false` if there is no such thread.
+    /// Notifies the sealer of another full segment. Returns `false` if there is no such thread.
     pub(super) fn wake_sealer(self: &Arc<Self>) -> bool {
-        self.wake(&self.sealer, |wanted| wanted.seal = true)
+        self.wake(&self.sealer, |_| ())
     }
 
     /// Stops both threads, and waits until they have finished their current tasks.
@@ -252,19 +253,32 @@ impl<B: Backend> Shared<B> {
 
     /// Runs in the sealer's thread until it is stopped.
     #[cfg(not(target_family = "wasm"))]
-    fn seal_when_wanted(&self) {
+    fn seal_when_due(&self) {
         let _ended = PoisonIfPanicking(self);
-        let mut wanted = self.sealer.wanted();
-        while !wanted.stop {
-            wanted = if std::mem::take(&mut wanted.seal) {
-                drop(wanted);
-                // Ignore errors: a failure poisons the log, and the next append reports that.
-                let _ = self.lead().seal_all();
-                self.sealer.wanted()
-            } else {
-                let woken = self.sealer.changed.wait(wanted);
-                woken.unwrap_or_else(PoisonError::into_inner)
-            };
+        // A failure poisons the log, and the next append reports that.
+        while self.wait_until_sealing_is_due() && self.lead().seal_all().is_ok() {}
+    }
+
+    /// Waits for a full segment, and then until appends pause, [`UNSEALED_KEPT`] segments have gathered, or
+    /// [`UNSEALED_TIME_MAX`] is over. Sealing beside a burst of appends would slow it by a quarter. Returns `false` if the
+    /// sealer was stopped.
+    #[cfg(not(target_family = "wasm"))]
+    fn wait_until_sealing_is_due(&self) -> bool {
+        let changed = &self.sealer.changed;
+        let has_fewer = |wanted: &Wanted<B>, full| !wanted.stop && self.commit.unsealed() < full;
+        let woken = changed.wait_while(self.sealer.wanted(), |wanted| has_fewer(wanted, 1));
+        let mut wanted = woken.unwrap_or_else(PoisonError::into_inner);
+        let began = Instant::now();
+        loop {
+            let appended = self.appended();
+            let may_wait = |wanted: &mut _| has_fewer(wanted, UNSEALED_KEPT);
+            let woken = changed.wait_timeout_while(wanted, AT_REST, may_wait);
+            let waited;
+            (wanted, waited) = woken.unwrap_or_else(PoisonError::into_inner);
+            let has_paused = self.appended() == appended;
+            if !waited.timed_out() || has_paused || began.elapsed() >= UNSEALED_TIME_MAX {
+                return !wanted.stop;
+            }
         }
     }
 
@@ -299,6 +313,11 @@ fn look_every(age_max: Duration) -> Duration {
     (age_max / 8).clamp(Duration::from_secs(1), Duration::from_secs(60))
 }
 
+/// A full segment is sealed after this time, even if appends never pause. Opening a log after a crash has to copy all
+/// unsealed segments.
+#[cfg(not(target_family = "wasm"))]
+const UNSEALED_TIME_MAX: Duration = Duration::from_secs(1);
+
 /// After this time without an append, the log counts as idle.
 #[cfg(not(target_family = "wasm"))]
 const AT_REST: Duration = Duration::from_millis(50);
@@ -317,7 +336,7 @@ impl Log<FsBackend> {
             .set(|shared| thread().spawn(move || shared.work()));
         let _ = sealer
             .start
-            .set(|shared| thread().spawn(move || shared.seal_when_wanted()));
+            .set(|shared| thread().spawn(move || shared.seal_when_due()));
         if self.shared.options.retention.age_max.is_some() {
             self.shared.start(worker);
         }
