@@ -263,7 +263,10 @@ fn timed_appends(mut subject: Box<dyn Subject>, given: &Given<'_>, setup: &Setup
 
 /// Measures appends of batches of 1,000 records, in records per second. Syncs after each batch if `sync` is true.
 fn batches(kind: &Kind, given: &Given<'_>, sync: bool) -> Result<f64> {
-    let setup = given.setup(Promise::Buffered, 1 << 10, given.scaled(256 * MIB));
+    // Without syncs, end before the fourth segment is full. A log without threads then seals all four within one append.
+    // That takes longer than all other appends together, and only the faster runs would get that far in their time.
+    let bytes = if sync { 256 } else { 240 } * MIB;
+    let setup = given.setup(Promise::Buffered, 1 << 10, given.scaled(bytes));
     let values = Values::new(setup.value_bytes);
     let mut subject = (kind.open)(&setup)?;
     let mut stage = Stage::new(given, setup.records / 1000 * 1000, 1000)?;
