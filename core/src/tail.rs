@@ -173,6 +173,11 @@ impl Tail {
         self.view.clone()
     }
 
+    /// Returns the pages of the memory, which stay mapped while another thread takes the tail.
+    pub(crate) fn pages(&self) -> Pages {
+        Pages(Arc::clone(&self.memory))
+    }
+
     /// Returns the tail emptied, so that its heap memory can be used again. Returns `None` if a reader still has a
     /// slice of it, or if the memory belongs to a file.
     pub(crate) fn reuse(self) -> Option<Self> {
@@ -196,5 +201,49 @@ impl fmt::Debug for Tail {
             .field("filled", &self.filled)
             .field("capacity", &self.capacity())
             .finish_non_exhaustive()
+    }
+}
+
+/// The pages of a [`Tail`].
+pub(crate) struct Pages(Arc<Memory>);
+
+impl Pages {
+    /// Takes the page faults of a mapped file in advance, from index `from` on, in steps while `is_wanted` returns
+    /// `true`. Changes no byte. Leave out pages that may be clean: the next sync would write them again.
+    pub(crate) fn populate_while(&self, from: u64, is_wanted: impl Fn() -> bool) {
+        #[cfg(target_os = "linux")]
+        if let (Owner::Mapped { _map: map }, Ok(from)) = (&self.0.owner, usize::try_from(from)) {
+            const STEP_BYTES: usize = 256 << 10;
+            let steps = (from..map.len()).step_by(STEP_BYTES);
+            for at in steps.take_while(|_| is_wanted()) {
+                let bytes = STEP_BYTES.min(map.len() - at);
+                // Ignore errors: Linux has this advice since 5.14, and the file may have been cut meanwhile.
+                let _ = map.advise_range(memmap2::Advice::PopulateWrite, at, bytes);
+            }
+        }
+        #[cfg(not(target_os = "linux"))]
+        let _ = (&self.0, from, is_wanted);
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::{cell::Cell, fs};
+
+    use super::Tail;
+
+    #[test]
+    fn populating_ends_on_request_and_survives_a_cut_of_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(4 << 20).unwrap();
+        let mut tail = Tail::mapped(memmap2::MmapRaw::map_raw(file.as_file()).unwrap(), 0);
+        let pages = tail.pages();
+        tail.spare()[..5].copy_from_slice(b"frame");
+        drop(tail);
+        file.as_file().set_len(5).unwrap();
+        let steps = Cell::new(0);
+        pages.populate_while(0, || steps.replace(steps.get() + 1) < 3);
+        assert_eq!(steps.get(), 4);
+        assert_eq!(fs::read(file.path()).unwrap(), b"frame");
     }
 }

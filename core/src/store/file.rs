@@ -471,9 +471,14 @@ impl<F: BackendFile> StoreFile<F> {
         // Ignore errors. The writer will try to map the memory itself and will handle the error.
         let mapped = self.file().and_then(|file| file.map_tail(start, bytes));
         if let Ok(Some(tail)) = mapped {
+            let (first, pages) = (start - tail.filled() as u64, tail.pages());
+            let old_bytes = prepared.saturating_sub(first);
             *prepared = (start + bytes as u64).max(*prepared);
-            let start = start - tail.filled() as u64;
-            *self.next_tail() = Some((start, tail));
+            *self.next_tail() = Some((first, tail));
+            drop(prepared);
+            // Take the page faults only until the writer takes the memory. A writer that is faster than this thread
+            // would otherwise wait for them, and lose a sixth of its speed.
+            pages.populate_while(old_bytes, || self.next_tail().is_some());
         }
     }
 

@@ -214,7 +214,9 @@ impl StoreWriter {
             return Ok(Some(tail));
         }
         let tail = store.file()?.map_tail(self.end, bytes)?;
-        if tail.is_some() {
+        if let Some(tail) = &tail {
+            let old_bytes = prepared.saturating_sub(self.end - tail.filled() as u64);
+            tail.pages().populate_while(old_bytes, || true);
             *prepared = (self.end + bytes as u64).max(*prepared);
         }
         Ok(tail)

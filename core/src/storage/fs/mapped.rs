@@ -74,14 +74,6 @@ pub(super) fn map_tail(file: &File, position: u64, bytes: usize) -> io::Result<O
     ) else {
         return Ok(None);
     };
-    // Take the page faults now, in one call, and mostly in the worker. Leave out older pages, which may be clean: the
-    // next sync would write them again. Ignore errors: Linux has this advice since 5.14.
-    #[cfg(target_os = "linux")]
-    if let Ok(old) = usize::try_from(old_bytes.saturating_sub(position))
-        && old < bytes
-    {
-        let _ = map.advise_range(memmap2::Advice::PopulateWrite, before + old, bytes - old);
-    }
     Ok(Some(Tail::mapped(map, before)))
 }
 
