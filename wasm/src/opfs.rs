@@ -280,12 +280,14 @@ impl<H: Handle> Opfs<H> {
         self.state().erase()
     }
 
-    /// Closes all files. Every later call fails, because the browser does not use closed files.
+    /// Gives unused space back, and closes all files. Every later call fails, because the browser does not use closed
+    /// files.
     pub fn close(&self) {
         let mut state = self.state();
         // If this fails, some files end in zeros when the log is opened again. The log then removes the zeros.
         state.save_lengths();
-        let _ = state.write_manifest().and_then(|()| state.sync());
+        let saved = state.write_manifest().and_then(|()| state.sync());
+        let _ = saved.and_then(|()| state.give_back(true));
         state.data.close();
         state.copies.iter().for_each(H::close);
     }
@@ -360,7 +362,7 @@ impl<H: Handle> Backend for Opfs<H> {
         let mut state = self.state();
         state.sync()?;
         // If this fails, the space is only given back later.
-        let _ = state.give_back();
+        let _ = state.give_back(false);
         Ok(())
     }
 }

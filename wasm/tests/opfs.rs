@@ -697,3 +697,34 @@ fn space_is_used_again_and_given_back() {
     log.reset().unwrap();
     assert!(bytes() < 4 << 20, "{}", bytes());
 }
+
+#[test]
+fn a_small_log_is_small_once_it_is_closed_and_whole_wherever_that_stops() {
+    let with_records = |disk: &FaultBackend| {
+        let browser = Browser::on(disk.clone()).unwrap();
+        let log = browser.log(&without_clock()).unwrap();
+        (0..5).for_each(|_| append(&log).unwrap());
+        log.close().unwrap();
+        browser
+    };
+    let disk = FaultBackend::new();
+    let browser = with_records(&disk);
+    let first = disk.operations();
+    browser.files.close();
+    let closing = first..disk.operations();
+    let bytes = || disk.open("0", Access::Read).unwrap().len().unwrap();
+    assert!(bytes() <= 8 << 10, "{}", bytes());
+    with_records(&disk).files.close();
+    assert!(bytes() <= 8 << 10, "{}", bytes());
+
+    let held = [(Held::new(), 5), (Held::new(), 5)];
+    for (at, fault) in closing.flat_map(|at| [(at, Fault::Error), (at, Fault::Half)]) {
+        let disk = FaultBackend::new();
+        disk.fail(at, fault);
+        with_records(&disk).files.close();
+        is_sound(disk.killed(), &format!("killed at {at}"), &held);
+        for state in disk.power_cuts(12, at) {
+            is_sound(state, &format!("without power at {at}"), &held);
+        }
+    }
+}

@@ -20,6 +20,8 @@ const GROWTH_BYTES_MAX: u64 = 1 << 20;
 const GROWN_TO_BYTES: u64 = 3 * BLOCK_BYTES;
 /// Files are moved together if the data file is larger than twice their total size plus this many bytes.
 const UNUSED_BYTES_MAX: u64 = 4 << 20;
+/// Files that are at most this large together are also moved when they are closed, because a site may have thousands.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// After moving this many bytes, the other files are left for later, because the log waits in the meantime.
 const MOVED_BYTES_MAX: u64 = 256 << 20;
 
@@ -357,7 +359,7 @@ impl<H: Handle> State<H> {
 
     /// Gives the end of the data file back to the browser if no file uses it. If most of the data file is unused, first
     /// moves files from its end to free blocks before them.
-    pub(super) fn give_back(&mut self) -> io::Result<()> {
+    pub(super) fn give_back(&mut self, is_closing: bool) -> io::Result<()> {
         self.free_left();
         let used = self.used();
         let bytes = capacity(&used);
@@ -365,7 +367,11 @@ impl<H: Handle> State<H> {
             used.last()
                 .map_or(0, |last| u64::from(last.end()) * BLOCK_BYTES)
         };
-        if end(&used) > 2 * bytes + UNUSED_BYTES_MAX {
+        let unused_bytes_max = match is_closing && bytes <= SMALL_BYTES_MAX {
+            true => 0,
+            false => UNUSED_BYTES_MAX,
+        };
+        if end(&used) > 2 * bytes + unused_bytes_max {
             let mut moved_bytes = 0;
             for (_, file) in self.files.clone() {
                 let is_behind = |extent: &Extent| u64::from(extent.end()) * BLOCK_BYTES > bytes;
