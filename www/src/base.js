@@ -2,7 +2,7 @@
 // files are on disk.
 
 import { decodeFrame, decodeFrames, encodeBatch, isBytes, toBytes } from "../frame.js";
-import { checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
+import { asArgument, checkBytes, checkDurability, checkNumber, checkOffset, checkOptions, checkSignal, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
 import { Queue } from "./queue.js";
 import { SHIP_OPTIONS, ship } from "./ship.js";
@@ -515,7 +515,7 @@ export class LogBase {
     // Take the buffer while it is in use: a getter of a record may itself append.
     const spare = this.#spare;
     this.#spare = undefined;
-    const entries = encode(whole, spare);
+    const entries = asArgument(() => encodeBatch(whole, Date.now(), spare));
     if (entries.buffer !== spare) this.#spare ??= spare;
     const first = whole[0]?.producer;
     // Copy the id, because the caller may change its bytes while the append waits.
@@ -547,16 +547,4 @@ export class LogBase {
 /** @param {Uint8Array | string} id */
 function copied(id) {
   return new Uint8Array(toBytes(id));
-}
-
-/**
- * @param {NewRecord[]} records
- * @param {ArrayBuffer} [spare]
- */
-function encode(records, spare) {
-  try {
-    return encodeBatch(records, Date.now(), spare);
-  } catch (error) {
-    throw invalid(/** @type {Error} */ (error).message);
-  }
 }

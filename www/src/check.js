@@ -106,8 +106,18 @@ export function checkArchive(archive) {
 /** @param {unknown} bytes */
 export function checkBytes(bytes) {
   if (typeof bytes !== "string" && !isBytes(bytes)) throw invalid(`${show(bytes)} is neither a string nor a Uint8Array; give one of these`);
+  asArgument(() => toBytes(bytes));
+}
+
+/**
+ * Runs a task that fails only because of an argument.
+ *
+ * @template R
+ * @param {() => R} task
+ */
+export function asArgument(task) {
   try {
-    toBytes(bytes);
+    return task();
   } catch (error) {
     throw invalid(/** @type {Error} */ (error).message);
   }

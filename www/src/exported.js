@@ -5,6 +5,8 @@ import { ProglogError, receiveError, sendError } from "./error.js";
 import { check, openHandle, unpack, withBytes } from "./exports.js";
 
 /** @typedef {import("./exports.js").Exports} Exports */
+/** @typedef {Exclude<keyof Exports, "memory">} Name */
+/** @template {Name} N @typedef {Parameters<Exports[N]> extends [number, ...infer Rest] ? Rest : never} Arguments those after the handle */
 
 const DAY_MS = 24 * 60 * 60 * 1000;
 
@@ -45,20 +47,18 @@ export class ExportedLog {
    * @param {bigint} expected
    */
   appendEntries(request, promise, expected) {
-    return this.#given(request, (pointer, length) =>
-      this.#number((exports, handle) => exports.append_batch(handle, pointer, length, promise, expected)),
-    );
+    return this.#given(request, (pointer, length) => this.#number("append_batch", pointer, length, promise, expected));
   }
 
   /** Appends the frames of another log as they are, durably. @param {Uint8Array} frames */
   appendFrames(frames) {
-    this.#given(frames, (pointer, length) => this.#number((exports, handle) => exports.append_frames(handle, pointer, length)));
+    this.#given(frames, (pointer, length) => this.#number("append_frames", pointer, length));
   }
 
   /** Removes the records in these gaps. @param {number[][]} gaps for each, its first and last offset and its cause */
   applyGaps(gaps) {
     const numbers = new Uint8Array(BigUint64Array.from(gaps.flat(), BigInt).buffer);
-    this.#given(numbers, (pointer, length) => this.#number((exports, handle) => exports.apply_gaps(handle, pointer, length)));
+    this.#given(numbers, (pointer, length) => this.#number("apply_gaps", pointer, length));
   }
 
   /**
@@ -66,19 +66,17 @@ export class ExportedLog {
    * @param {number} cause of the gap
    */
   skipTo(next, cause) {
-    this.#number((exports, handle) => exports.skip_to(handle, next, cause));
+    this.#number("skip_to", next, cause);
   }
 
   /** @param {Uint8Array} id */
   producerLast(id) {
-    return this.#given(id, (pointer, length) =>
-      this.#numbers((exports, handle) => exports.producer_last(handle, pointer, length)),
-    );
+    return this.#given(id, (pointer, length) => this.#numbers("producer_last", pointer, length));
   }
 
   /** @param {bigint} offset */
   readFrame(offset) {
-    return this.#bytes((exports, handle) => exports.read(handle, offset));
+    return this.#bytes("read", offset);
   }
 
   /**
@@ -86,82 +84,78 @@ export class ExportedLog {
    * @param {number} bytesMax
    */
   readBatch(from, bytesMax) {
-    return this.#bytes((exports, handle) => exports.read_batch(handle, from, bytesMax));
+    return this.#bytes("read_batch", from, bytesMax);
   }
 
   /** @param {bigint} offset */
   locate(offset) {
-    return this.#numbers((exports, handle) => exports.locate(handle, offset));
+    return this.#numbers("locate", offset);
   }
 
   /** @param {bigint} offset */
   truncateBefore(offset) {
-    this.#number((exports, handle) => exports.truncate_before(handle, offset));
+    this.#number("truncate_before", offset);
   }
 
   /** @param {bigint} offset */
   truncateAfter(offset) {
-    this.#number((exports, handle) => exports.truncate_after(handle, offset));
+    this.#number("truncate_after", offset);
   }
 
   /** @param {bigint} offset */
   redact(offset) {
-    this.#number((exports, handle) => exports.redact(handle, offset));
+    this.#number("redact", offset);
   }
 
   /** @param {bigint} timestampMs */
   offsetSince(timestampMs) {
-    return BigInt(this.#number((exports, handle) => exports.first_since(handle, timestampMs)));
+    return BigInt(this.#number("first_since", timestampMs));
   }
 
   reset() {
-    this.#number((exports, handle) => exports.reset(handle));
+    this.#number("reset");
   }
 
   /** @param {import("./base.js").Compaction} options */
   compact({ memoryBytesMax = 0, tombstonesKeptMs = DAY_MS, nowMs = Date.now() }) {
-    return this.#json((exports, handle) =>
-      exports.compact(handle, toInteger(memoryBytesMax), toInteger(tombstonesKeptMs), toInteger(nowMs)),
-    );
+    return this.#json("compact", toInteger(memoryBytesMax), toInteger(tombstonesKeptMs), toInteger(nowMs));
   }
 
   /** @param {import("./base.js").Retention} options */
   enforceRetention({ bytesMax = 0, ageMaxMs = 0, nowMs = Date.now() }) {
-    this.#number((exports, handle) =>
-      exports.enforce_retention(handle, toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs)),
-    );
+    this.#number("enforce_retention", toInteger(bytesMax), toInteger(ageMaxMs), toInteger(nowMs));
   }
 
   sync() {
-    this.#number((exports, handle) => exports.sync(handle));
+    this.#number("sync");
   }
 
   close() {
-    this.#number((exports, handle) => exports.close(handle));
+    this.#number("close");
   }
 
   get lowestOffset() {
-    return this.#number((exports, handle) => exports.lowest_offset(handle));
+    return this.#number("lowest_offset");
   }
 
   get nextOffset() {
-    return this.#number((exports, handle) => exports.next_offset(handle));
+    return this.#number("next_offset");
   }
 
   get durableOffset() {
-    return this.#number((exports, handle) => exports.durable_offset(handle));
+    return this.#number("durable_offset");
   }
 
   recoveryReport() {
-    return this.#json((exports, handle) => exports.recovery_report(handle));
+    return this.#json("recovery_report");
   }
 
   verify() {
-    return this.#json((exports, handle) => exports.verify(handle));
+    return this.#json("verify");
   }
 
   segments() {
-    return this.#json((exports, handle) => exports.segments(handle));
+    return this.#json("segments");
   }
 
   /** Closes the log, if it is still open, and ignores errors. */
@@ -183,26 +177,30 @@ export class ExportedLog {
   }
 
   /**
-   * @template {number | bigint} T
-   * @param {(exports: Exports, handle: number) => T} call
+   * Calls a function of the module with the log's handle.
+   *
+   * @template {Name} N
+   * @param {N} name
+   * @param {Arguments<N>} args
+   * @returns {ReturnType<Exports[N]>}
    */
-  #number(call) {
-    return this.#guard(() => check(this.#exports, call(this.#exports, this.#handle)));
+  #number(name, ...args) {
+    return this.#guard(() => check(this.#exports, /** @type {any} */ (this.#exports[name])(this.#handle, ...args)));
   }
 
-  /** @param {(exports: Exports, handle: number) => bigint} call */
-  #bytes(call) {
-    return unpack(this.#exports, this.#number(call));
+  /** @template {Name} N @param {N} name @param {Arguments<N>} args */
+  #bytes(name, ...args) {
+    return unpack(this.#exports, /** @type {bigint} */ (this.#number(name, ...args)));
   }
 
-  /** @param {(exports: Exports, handle: number) => bigint} call */
-  #numbers(call) {
-    return new BigUint64Array(this.#bytes(call).buffer);
+  /** @template {Name} N @param {N} name @param {Arguments<N>} args */
+  #numbers(name, ...args) {
+    return new BigUint64Array(this.#bytes(name, ...args).buffer);
   }
 
-  /** @param {(exports: Exports, handle: number) => bigint} call */
-  #json(call) {
-    return new TextDecoder().decode(this.#bytes(call));
+  /** @template {Name} N @param {N} name @param {Arguments<N>} args */
+  #json(name, ...args) {
+    return new TextDecoder().decode(this.#bytes(name, ...args));
   }
 
   /**

@@ -4,7 +4,7 @@
 import { LogBase } from "./base.js";
 import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkName, checkOptions, invalid } from "./check.js";
 import { ProglogError } from "./error.js";
-import { forget, keptAppends } from "./kept.js";
+import { keptKeys } from "./kept.js";
 import { openTab, workerOf } from "./open_tab.js";
 import { spawn } from "./spawn.js";
 import { once } from "./tabs.js";
@@ -85,7 +85,7 @@ export class Log extends LogBase {
     checkLogName(name);
     checkOptions(options, "a log", OPTIONS);
     await once(workerOf(options, spawn), "delete", [name]);
-    if (typeof document !== "undefined") keptAppends(name).forEach(([key]) => forget(key));
+    for (const key of keptKeys(name)) localStorage.removeItem(key);
   }
 }
 

@@ -2,61 +2,84 @@
 // storage only localStorage can be written without waiting. The next page that opens the log appends the records,
 // unless the log has them.
 
-import { scope } from "./scope.js";
+import { fromBase64, toBase64 } from "./base64.js";
+import { NOT_WRITTEN } from "./error.js";
+import { newId, scope } from "./scope.js";
 
 /** @typedef {import("./appended.js").AppendCall} AppendCall */
 
 /** If the appends have more bytes than this in total, none is kept: localStorage has little space and is slow. */
 const BYTES_MAX = 32 << 10;
+/**
+ * The kinds of keys. Version 0.1.0 has the second. Its tabs must not find the first: they repeat kept appends several
+ * times at once, and its leader then stores each copy.
+ */
+const KINDS = /** @type {const} */ (["left", "kept"]);
 
 /**
  * Keeps these appends, in place of those that the tab kept before.
  *
  * @param {string} name of the log
- * @param {string} id of the tab
+ * @param {string} id of the tab's lock
  * @param {AppendCall[]} appends
  */
 export function keep(name, id, appends) {
   const bytes = appends.reduce((sum, { entries }) => sum + entries.length, 0);
-  const key = scope(name, "kept", id);
+  const key = scope(name, KINDS[0], id);
   try {
-    if (appends.length === 0) forget(key);
+    if (appends.length === 0) localStorage.removeItem(key);
     else if (bytes <= BYTES_MAX) localStorage.setItem(key, JSON.stringify(appends, toText));
   } catch {
     // The browser allows no localStorage, or it is full. The worker may still append the records.
   }
 }
 
-/**
- * Returns the kept appends of a log: for each page that kept some, its key in localStorage and its appends.
- *
- * @param {string} name
- * @returns {[string, AppendCall[]][]}
- */
-export function keptAppends(name) {
+/** Returns whether a key of localStorage has kept appends of a log. @param {string} name @param {string | null} key */
+export function isKept(name, key) {
+  return KINDS.some((kind) => key?.startsWith(scope(name, kind, "")));
+}
+
+/** Returns the keys of a log's kept appends. @param {string} name */
+export function keptKeys(name) {
   try {
-    const keys = Object.keys(localStorage).filter((key) => key.startsWith(scope(name, "kept", "")));
-    return keys.map((key) => [key, JSON.parse(localStorage.getItem(key) ?? "[]", fromText)]);
+    return Object.keys(localStorage).filter((key) => isKept(name, key));
   } catch {
+    // A worker has no localStorage, and a browser may allow none.
     return [];
   }
 }
 
-/** @param {string} key */
-export function forget(key) {
-  localStorage.removeItem(key);
+/**
+ * Appends what closed pages have kept, unless the log has it. If that fails, the next page tries again.
+ *
+ * @param {import("./tabs.js").Tab} tab
+ */
+export async function appendKept(tab) {
+  const append = async (/** @type {string} */ key) => {
+    // The leader answers this after the closed page's own calls, so it gets no append twice in a row.
+    await tab.call("look", []);
+    const sender = newId();
+    const appends = JSON.parse(localStorage.getItem(key) ?? "[]", fromText).map((/** @type {AppendCall} */ kept) => ({ ...kept, sender }));
+    /** @type {{ error?: import("./error.js").SentError }[]} */
+    const results = await tab.call("append", [appends]);
+    if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) localStorage.removeItem(key);
+  };
+  for (const key of keptKeys(tab.name)) {
+    // The page holds its lock until it is gone. After that, the lock lets one tab at a time append.
+    await navigator.locks.request(scope(tab.name, "tab", key.split(":").at(-1)), () => append(key)).catch(() => {});
+  }
 }
 
 /** @param {string} _ @param {unknown} value */
 function toText(_, value) {
   if (typeof value === "bigint") return { bigint: `${value}` };
-  if (value instanceof Uint8Array) return { bytes: btoa(String.fromCharCode(...value)) };
+  if (value instanceof Uint8Array) return { bytes: toBase64(value) };
   return value;
 }
 
 /** @param {string} _ @param {any} value */
 function fromText(_, value) {
   if (typeof value?.bigint === "string") return BigInt(value.bigint);
-  if (typeof value?.bytes === "string") return Uint8Array.from(atob(value.bytes), (letter) => letter.charCodeAt(0));
+  if (typeof value?.bytes === "string") return fromBase64(value.bytes);
   return value;
 }

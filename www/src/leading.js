@@ -3,7 +3,7 @@
 
 import init from "../dist/proglog.js";
 import { ProglogError, sendError } from "./error.js";
-import { deleteFiles, hasFiles, logDirectory } from "./files.js";
+import { hasFiles, logDirectory } from "./files.js";
 import { Leader } from "./leader.js";
 import { hold, newId, scope } from "./scope.js";
 import { wasm } from "./wasm.js";
@@ -16,6 +16,7 @@ import { wasm } from "./wasm.js";
  * @typedef {object} Subject
  * @property {(call: OpenCall, module: Promise<import("./exports.js").Exports>) => Promise<import("./leader.js").Led>} open
  *   is called with the lock held
+ * @property {(name: string) => Promise<void>} [remove] deletes a log that no tab has open
  * @property {string} [file] a file that `open` creates, if not those of a log
  */
 
@@ -31,9 +32,6 @@ function load(wasmUrl) {
   loaded.catch(() => (loaded = undefined));
   return loaded;
 }
-
-/** How long a deletion waits for the log's lock. A tab that was just closed may hold it for a moment. */
-const DELETED_WITHIN_MS = 1000;
 
 /** The id by which the tabs know this worker. */
 const id = newId();
@@ -54,9 +52,9 @@ const WATCHED_AFTER_MS = 300;
 async function lead(call) {
   const { name, wasmUrl } = call;
   let hasYielded = false;
-  // Load the module and find the directory now, so that the log opens faster later.
-  load(wasmUrl).catch(() => {});
+  // Find the directory and load the module now, so that the log opens faster later.
   if (!call.isInMemory) logDirectory(name).catch(() => {});
+  load(wasmUrl).catch(() => {});
   try {
     await navigator.locks.request(scope(name), async () => {
       leader = new Leader(newId(), name, (answer, transfer = []) => self.postMessage(answer, { transfer }), isVisible);
@@ -108,21 +106,6 @@ function watchSiteData(name) {
   request.onerror = check;
 }
 
-/** @param {string} name */
-async function deleteLog(name) {
-  try {
-    const signal = AbortSignal.timeout(DELETED_WITHIN_MS);
-    await navigator.locks.request(scope(name), { signal }, () => deleteFiles(name));
-  } catch (error) {
-    if (!(error instanceof DOMException && error.name === "TimeoutError")) throw error;
-    // A busy browser may need longer than that even for a lock that is free.
-    await navigator.locks.request(scope(name), { ifAvailable: true }, (lock) => {
-      if (lock) return deleteFiles(name);
-      throw new ProglogError("Locked", `the log "${name}" is open in a tab or worker; close it there, then delete it`);
-    });
-  }
-}
-
 /** @param {OpenCall} call */
 async function open(call) {
   const led = lead(call);
@@ -149,7 +132,7 @@ async function answer({ data }) {
   }
   if (call !== "delete") return leader?.ask(data);
   try {
-    self.postMessage({ id, result: await deleteLog(args[0]) });
+    self.postMessage({ id, result: await subject.remove?.(args[0]) });
   } catch (error) {
     self.postMessage({ id, error: sendError(error) });
   }

@@ -7,10 +7,12 @@ import { LogBase } from "./base.js";
 import { LOG_OPTIONS, checkArchive, checkDurability, checkLimits, checkOptions } from "./check.js";
 import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
+import { KnownOffsets } from "./known_offsets.js";
 import { DiskFiles, checkDirectory, deleteFiles, typed } from "./node/files.js";
 import { instantiate } from "./node/module.js";
 import { GUEST_PATH, Wasi } from "./node/wasi.js";
 import { OpenLog } from "./open_log.js";
+import { Slots } from "./waiting.js";
 
 export { ProglogError };
 
@@ -121,7 +123,7 @@ async function openLog(directory, given, openFiles, tar) {
  *
  * @implements {Calls}
  */
-class OwnCalls {
+class OwnCalls extends KnownOffsets {
   #log;
   #wasi;
   /** Settles when all calls so far are done. @type {Promise<unknown>} */
@@ -129,19 +131,14 @@ class OwnCalls {
   /** @type {ProglogError | undefined} */
   #ended;
   #connection = new AbortController();
-  /** @type {Set<(error?: Error) => void>} */
-  #watchers = new Set();
-  /** The latest task of each lock; see `alone`. @type {Map<string, Promise<void>>} */
-  #turns = new Map();
+  /** @type {Map<string, Slots>} */
+  #locks = new Map();
   /** The members of all channels. @type {Set<{ name: string, heard: (message: any) => void }>} */
   #members = new Set();
 
   name;
   /** @type {Role} */
   role = "leader";
-  offsets;
-  /** The log's next offset after each time that it became lower. @type {bigint[]} */
-  ends = [];
   isShared = false;
 
   /**
@@ -150,6 +147,7 @@ class OwnCalls {
    * @param {Wasi} wasi
    */
   constructor(name, log, wasi) {
+    super();
     this.name = name;
     this.#log = log;
     this.#wasi = wasi;
@@ -185,14 +183,14 @@ class OwnCalls {
     if (this.#ended) throw this.#ended;
     const isClose = call === "close";
     // The offsets cannot be read once the log is closed.
-    if (isClose) this.#note();
+    if (isClose) this.#read();
     try {
       return await /** @type {any} */ (this.#log)[call](...args);
     } catch (error) {
       throw typed(error);
     } finally {
       if (isClose) this.end();
-      else this.#note();
+      else this.#read();
     }
   }
 
@@ -203,17 +201,7 @@ class OwnCalls {
   async changed(offsets, signal) {
     if (this.#ended) throw this.#ended;
     if (this.offsets !== offsets || signal?.aborted) return;
-    await new Promise((/** @type {(value: void) => void} */ resolve, reject) => {
-      const wake = (/** @type {Error | undefined} */ error) => {
-        this.#watchers.delete(wake);
-        signal?.removeEventListener("abort", abort);
-        if (error) reject(error);
-        else resolve();
-      };
-      const abort = () => wake(undefined);
-      this.#watchers.add(wake);
-      signal?.addEventListener("abort", abort);
-    });
+    await this.nextChange(signal);
   }
 
   /**
@@ -224,19 +212,10 @@ class OwnCalls {
    * @param {AbortSignal} signal
    * @param {() => Promise<void>} run
    */
-  async alone(lock, signal, run) {
-    const before = this.#turns.get(lock);
-    const turn = (async () => {
-      await before;
-      if (!signal.aborted) await run();
-    })();
-    const ended = turn.catch(() => {});
-    this.#turns.set(lock, ended);
-    try {
-      await turn;
-    } finally {
-      if (this.#turns.get(lock) === ended) this.#turns.delete(lock);
-    }
+  alone(lock, signal, run) {
+    const slot = this.#locks.get(lock) ?? new Slots(1);
+    this.#locks.set(lock, slot);
+    return slot.run(signal, run);
   }
 
   /**
@@ -263,23 +242,14 @@ class OwnCalls {
     this.#ended = reason;
     this.#connection.abort();
     this.#wasi.end();
-    this.#watchers.forEach((wake) => wake(reason));
+    this.watchers.forEach((wake) => wake(reason));
   }
 
-  #note() {
-    const { lowestOffset, nextOffset, durableOffset } = this.offsets;
-    let offsets;
+  #read() {
     try {
-      ({ offsets } = this.#log);
+      this.note(this.#log.offsets);
     } catch {
       // The module has failed, which its calls report.
-      return;
     }
-    const isSame =
-      offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset;
-    if (isSame) return;
-    if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);
-    this.offsets = offsets;
-    this.#watchers.forEach((wake) => wake());
   }
 }

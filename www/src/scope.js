@@ -4,7 +4,7 @@
  * Returns the name of a lock or a channel. Encodes the log's name, so that no two logs share a lock.
  *
  * @param {string} name of the log
- * @param {"tab" | "worker" | "ship" | "kept"} [what]
+ * @param {"tab" | "worker" | "ship" | "kept" | "left"} [what]
  * @param {string} [id]
  */
 export function scope(name, what, id) {

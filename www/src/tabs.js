@@ -5,8 +5,9 @@
 // When the leader is closed or its worker ends, the browser gives the lock to the next worker. The tabs then send the
 // new leader the calls that were not answered. Before the browser freezes a page, the page gives up its worker.
 
-import { NOT_WRITTEN, ProglogError, receiveError } from "./error.js";
-import { forget, keep, keptAppends } from "./kept.js";
+import { ProglogError, receiveError } from "./error.js";
+import { appendKept, isKept, keep } from "./kept.js";
+import { KnownOffsets } from "./known_offsets.js";
 import { hold, newId, scope } from "./scope.js";
 
 /** @typedef {import("./base.js").Offsets} Offsets */
@@ -53,7 +54,7 @@ const HANDED_BYTES_MAX = 4 << 20;
 const ONCE = ["truncateAfter", "redact", "reset"];
 
 /** A tab's connection to a log. Sends the calls to the leader, wherever that is. */
-export class Tab {
+export class Tab extends KnownOffsets {
   #opening;
   #makeWorker;
   #id = newId();
@@ -84,22 +85,17 @@ export class Tab {
   /** @type {(opened?: Error) => void} */
   #opened = () => {};
   #lifecycle = new AbortController();
-  /** @type {Set<(error?: Error) => void>} */
-  #watchers = new Set();
   #isWatching = false;
-  #isLeaving = false;
+  /** While the page is being closed: the id that it had then. */
+  #leavingId = "";
   #wasOpen = false;
-  #keptId = newId();
+  #sender = newId();
   /** The last buffer that the worker handed back. Its length is 0 while the worker has it again. */
   #handed = new ArrayBuffer(0);
 
   /** The appends that have no answer yet. @type {Set<import("./appended.js").AppendCall>} */
   unanswered = new Set();
 
-  /** The log's offsets, as of the last answer. @type {Offsets} */
-  offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
-  /** The log's next offset after each time that it became lower. @type {bigint[]} */
-  ends = [];
   /**
    * Whether appends may have to be sent again. This is so once another tab was the leader, or this tab's worker ended.
    * Until then, records need no producer, and are stored just as other programs write them.
@@ -128,7 +124,7 @@ export class Tab {
     try {
       tab.#wait();
       await Promise.all([opened, tab.#connect()]);
-      await tab.#appendKept();
+      await appendKept(tab);
       return tab;
     } catch (error) {
       tab.end();
@@ -145,6 +141,7 @@ export class Tab {
    * @param {() => Worker} makeWorker
    */
   constructor(opening, makeWorker) {
+    super();
     this.#opening = opening;
     this.#makeWorker = makeWorker;
   }
@@ -202,18 +199,7 @@ export class Tab {
       this.#hello();
     }
     this.#wait();
-    await new Promise((/** @type {(value: void) => void} */ resolve, reject) => {
-      /** @param {Error} [error] */
-      const wake = (error) => {
-        this.#watchers.delete(wake);
-        signal?.removeEventListener("abort", abort);
-        if (error) reject(error);
-        else resolve();
-      };
-      const abort = () => wake();
-      this.#watchers.add(wake);
-      signal?.addEventListener("abort", abort);
-    });
+    await this.nextChange(signal);
   }
 
   /**
@@ -243,26 +229,9 @@ export class Tab {
 
   /** If the page is being closed, keeps the appends that have no answer for the next page. */
   keep() {
-    if (!this.#isLeaving) return;
+    if (!this.#leavingId) return;
     const { nextOffset } = this.offsets;
-    keep(this.name, this.#keptId, Array.from(this.unanswered, (append) => ({ sentAt: nextOffset, ...append })));
-  }
-
-  /** Appends what closed pages kept, unless the log has it. */
-  async #appendKept() {
-    if (typeof document === "undefined") return;
-    for (const [key, appends] of keptAppends(this.name)) {
-      // The leader may get the same appends twice in a row, and must search for each copy from the beginning.
-      const sender = newId();
-      try {
-        /** @type {{ error?: import("./error.js").SentError }[]} */
-        const results = await this.call("append", [appends.map((append) => ({ ...append, sender }))]);
-        // If there was no space, for example, the next page tries again.
-        if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) forget(key);
-      } catch {
-        // The same holds if there is no answer.
-      }
-    }
+    keep(this.name, this.#leavingId, Array.from(this.unanswered, (append) => ({ sentAt: nextOffset, ...append })));
   }
 
   /** Leaves the log. @param {ProglogError} [reason] the error of all later calls */
@@ -274,7 +243,7 @@ export class Tab {
     this.#opened(reason);
     this.#waiting.forEach(({ reject }) => reject(reason));
     this.#waiting.clear();
-    this.#watchers.forEach((wake) => wake(reason));
+    this.watchers.forEach((wake) => wake(reason));
     this.listener?.end(reason);
   }
 
@@ -285,12 +254,11 @@ export class Tab {
   #watchLifecycle() {
     if (typeof document === "undefined" || this.#opening.isInMemory) return;
     const { signal } = this.#lifecycle;
-    const isKept = (/** @type {Event} */ event) => /** @type {PageTransitionEvent} */ (event).persisted;
+    const isCached = (/** @type {Event} */ event) => /** @type {PageTransitionEvent} */ (event).persisted;
     const leave = () => this.#disconnect();
     // Another page of this site was closed. Append what it kept soon, before newer records follow, but after its own
     // message has reached the leader.
-    const isOfLog = (/** @type {StorageEvent} */ { key, newValue }) => newValue && key?.startsWith(scope(this.name, "kept", ""));
-    addEventListener("storage", (event) => isOfLog(event) && setTimeout(() => this.#appendKept(), KEPT_AFTER_MS), { signal });
+    addEventListener("storage", ({ key, newValue }) => newValue && isKept(this.name, key) && setTimeout(appendKept, KEPT_AFTER_MS, this), { signal });
     const comeBack = () => {
       if (!this.#worker) void this.#connect().catch((error) => this.end(error));
     };
@@ -300,18 +268,18 @@ export class Tab {
     addEventListener(
       "pagehide",
       (event) => {
-        this.#isLeaving = true;
+        this.#leavingId ||= this.#id;
         this.keep();
-        if (isKept(event)) leave();
+        if (isCached(event)) leave();
       },
       { signal },
     );
     addEventListener(
       "pageshow",
       (event) => {
-        this.#isLeaving = false;
-        keep(this.name, this.#keptId, []);
-        if (isKept(event)) comeBack();
+        keep(this.name, this.#leavingId, []);
+        this.#leavingId = "";
+        if (isCached(event)) comeBack();
       },
       { signal },
     );
@@ -418,13 +386,13 @@ export class Tab {
       this.#live();
       this.#hello();
     } else if (said.leads) {
-      this.#note(said.offsets);
+      this.note(said.offsets);
       this.#follow(said.leads);
     } else if (said.news) {
       this.listener?.hear(said.news);
     } else {
       this.#handed = said.handed ?? this.#handed;
-      this.#note(said.offsets);
+      this.note(said.offsets);
       this.#answered(said);
     }
   }
@@ -460,7 +428,7 @@ export class Tab {
   #heard(said) {
     this.#live();
     if (this.#isOwn) return;
-    this.#note(said.offsets);
+    this.note(said.offsets);
     if (said.welcome) {
       this.isShared = true;
       this.#follow(said.leader);
@@ -519,7 +487,7 @@ export class Tab {
       if (!isNew && waiting.call === "append") {
         for (const append of waiting.args[0]) {
           append.sentAt ??= waiting.nextOffset;
-          append.sender ??= this.#keptId;
+          append.sender ??= this.#sender;
         }
       }
       if (isNew || !ONCE.includes(waiting.call)) this.#send(id, waiting);
@@ -575,18 +543,6 @@ export class Tab {
     reject(new ProglogError("Unavailable", `${reason}; ${advice}`));
   }
 
-  /** @param {Offsets | undefined} offsets */
-  #note(offsets) {
-    if (!offsets) return;
-    const { lowestOffset, nextOffset, durableOffset } = this.offsets;
-    const isSame =
-      offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset;
-    if (isSame) return;
-    if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);
-    this.offsets = offsets;
-    this.#watchers.forEach((wake) => wake());
-  }
-
   /** Notes that the leader gave a sign. */
   #live() {
     this.#heardMs = performance.now();
@@ -606,7 +562,7 @@ export class Tab {
     this.#live();
     this.#timer = setInterval(() => {
       const isOpening = !this.#leader;
-      if (this.#ended || (this.#waiting.size === 0 && this.#watchers.size === 0 && !isOpening)) {
+      if (this.#ended || (this.#waiting.size === 0 && this.watchers.size === 0 && !isOpening)) {
         clearInterval(this.#timer);
         this.#timer = undefined;
         return;
@@ -621,7 +577,7 @@ export class Tab {
       const reason = this.#silence();
       const error = new ProglogError("Unavailable", `${reason}; close it, or try again later`);
       this.#opened(error);
-      this.#watchers.forEach((wake) => wake(error));
+      this.watchers.forEach((wake) => wake(error));
       for (const [id, waiting] of this.#waiting) {
         if (this.#isSilent(waiting.sinceMs)) this.#giveUp(id, waiting, reason);
       }

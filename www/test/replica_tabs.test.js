@@ -41,7 +41,7 @@ function open(page, stream, options, host = server) {
     const [path, all] = ["/src/replica.js", /** @type {any} */ (globalThis)];
     const { Device, Replica } = await import(path);
     Object.assign(all, { Device, Replica, replicas: all.replicas ?? {}, shown: all.shown ?? {}, workers: all.workers ?? [] });
-    const worker = () => all.workers[all.workers.push(new Worker("/src/replica/worker.js", { type: "module" })) - 1];
+    const worker = () => all.workers[all.workers.push(new Worker(all.script ?? "/src/replica/worker.js", { type: "module" })) - 1];
     const rebase = (/** @type {any[]} */ pending) => pending.map((entry) => ({ ...entry, value: `${entry.value} rebased` }));
     const replica = (all.replicas[stream] = await Replica.open(url, { create: true, worker, ...options, ...(rebases && { rebase }) }));
     const add = (/** @type {string[]} */ list, /** @type {any} */ { value, isPending }) => [...list, isPending ? `${value}?` : value];
@@ -139,6 +139,31 @@ test("what a tab appends while it is closed arrives once, and its closed replica
   await becomes(() => messages("alone").catch(() => []), ["alone"]);
   await run(stays, "device.settled()");
   assert.deepEqual(await run(stays, "shown.closing"), ["draft", "left"]);
+});
+
+test("a leader of version 0.1.0, which would store both, gets no kept append twice at once, and its tabs find none", async () => {
+  const [leader, other, closes] = [await site.newEmptyPage(), await site.newEmptyPage(), await site.newEmptyPage()];
+  // This leader takes a while for each append, so that the calls of several tabs pile up.
+  const text = `import "${site.origin}/src/replica/worker.js";
+    import { Hub } from "${site.origin}/src/replica/hub.js";
+    const { append } = Hub.prototype;
+    Hub.prototype.append = async function (appends) {
+      new BroadcastChannel("calls").postMessage(appends.map(({ id }) => id));
+      await new Promise((resolve) => setTimeout(resolve, 300));
+      return append.call(this, appends);
+    };`;
+  await run(leader, `(
+    globalThis.script = URL.createObjectURL(new Blob([${JSON.stringify(text)}], { type: "text/javascript" })),
+    globalThis.seen = { calls: [], keys: [], channel: new BroadcastChannel("calls") },
+    seen.channel.onmessage = ({ data }) => seen.calls.push(data),
+    addEventListener("storage", ({ key }) => seen.keys.push(key)))`);
+  for (const page of [leader, other, closes]) await open(page, "piled", { user: "h" });
+  await run(closes, `(dispatchEvent(new PageTransitionEvent("pagehide")), void replicas.piled.append("draft"), void replicas.piled.append("left"))`);
+  await closes.close();
+  await becomes(() => run(leader, "[seen.keys.length > 0, localStorage.length, shown.piled]"), [true, 0, ["draft", "left"]]);
+  await run(other, "replicas.piled.append('later')");
+  assert.deepEqual(await run(leader, "seen.calls.filter((ids) => new Set(ids).size < ids.length)"), []);
+  assert.deepEqual(await run(leader, "seen.keys.filter((key) => key.includes(':kept:'))"), []);
 });
 
 test("a page's last replica sends its records after it is closed", async () => {

@@ -79,11 +79,6 @@ export class DiskFiles {
     this.#lock = lock;
   }
 
-  /** The path of the directory. */
-  get path() {
-    return this.#directory;
-  }
-
   /** Operations on whole files, like those of the browser's `Directory`; see ../module.d.ts. */
   get directory() {
     return {

@@ -1,0 +1,41 @@
+// A log's offsets as its callers know them, and the waits for a change. `Tab` of tabs.js and `OwnCalls` of node.js build on it.
+
+/** @typedef {import("./base.js").Offsets} Offsets */
+
+export class KnownOffsets {
+  /** As of the last answer. @type {Offsets} */
+  offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
+  /** The log's next offset after each time that it became lower. @type {bigint[]} */
+  ends = [];
+  /** Each ends one wait, with an error if it gets one. @type {Set<(error?: Error) => void>} */
+  watchers = new Set();
+
+  /** @param {Offsets | undefined} offsets */
+  note(offsets) {
+    const { lowestOffset, nextOffset, durableOffset } = this.offsets;
+    if (!offsets || (offsets.nextOffset === nextOffset && offsets.durableOffset === durableOffset && offsets.lowestOffset === lowestOffset)) return;
+    if (offsets.nextOffset < nextOffset) this.ends.push(offsets.nextOffset);
+    this.offsets = offsets;
+    this.watchers.forEach((wake) => wake());
+  }
+
+  /**
+   * Waits until the offsets change, or the signal is aborted.
+   *
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<void>}
+   */
+  nextChange(signal) {
+    return new Promise((resolve, reject) => {
+      const wake = (/** @type {Error | undefined} */ error) => {
+        this.watchers.delete(wake);
+        signal?.removeEventListener("abort", abort);
+        if (error) reject(error);
+        else resolve();
+      };
+      const abort = () => wake(undefined);
+      this.watchers.add(wake);
+      signal?.addEventListener("abort", abort);
+    });
+  }
+}
