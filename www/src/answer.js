@@ -8,6 +8,7 @@ import { ProglogError } from "./error.js";
  * @property {string} text
  * @property {number | undefined} [waitMs] how long the header `Retry-After` asks to wait
  * @property {string | null} [etag]
+ * @property {string | null} [type] the content type
  * @property {boolean} [isOfSearch] whether the request searched the log at `/` for a source
  * @property {boolean} [canRenew] whether another request may have another token
  */

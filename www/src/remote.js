@@ -1,6 +1,7 @@
 // Makes the HTTP requests to a server.
 
 import { Passing, senseless } from "./answer.js";
+import { toBase64 } from "./base64.js";
 import { invalid } from "./check.js";
 import { within } from "./waiting.js";
 
@@ -118,15 +119,15 @@ export class Remote {
       return await within({ signals: [ended], ms }, async (signal, renew) => {
         // After a replica's token has expired, a browser would ask its user for a password.
         const credentials = this.#option === "token" && new Headers(request.headers).has("authorization") ? "omit" : "same-origin";
-        // Only a GET can be cached. With "no-store", Chromium also repeats the CORS preflight before each request.
-        const cache = (request.method ?? "GET") === "GET" ? "no-store" : "default";
+        // Only a GET or a HEAD can be cached. With "no-store", Chromium also repeats the CORS preflight before each request.
+        const cache = ["GET", "HEAD"].includes(request.method ?? "GET") ? "no-store" : "default";
         const { body = null } = request;
         const sent = body instanceof Uint8Array && body.length >= BLOB_BYTES_MIN ? new Blob([/** @type {BlobPart} */ (body)]) : body;
         response = await fetch(url, { ...request, body: sent, credentials, cache, redirect: "manual", signal });
         if (take && response.ok) {
           const reader = response.body?.getReader();
           for (let piece; (piece = (await reader?.read())?.value) && !signal.aborted; renew()) await take(piece);
-          return { status: response.status, text: "", etag: response.headers.get("etag") };
+          return { status: response.status, text: "", etag: response.headers.get("etag"), type: response.headers.get("content-type") };
         }
         // Redirects are not followed, because a POST could become a GET or reach another host. Networks that require a
         // login redirect, too.
@@ -184,5 +185,5 @@ function msOf(retryAfter) {
 
 /** @param {Uint8Array} bytes */
 function base64url(bytes) {
-  return btoa(String.fromCharCode(...bytes)).replace(/\+/g, "-").replace(/\//g, "_").replace(/=+$/, "");
+  return toBase64(bytes).replace(/\+/g, "-").replace(/\//g, "_").replace(/=+$/, "");
 }

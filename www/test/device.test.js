@@ -66,7 +66,7 @@ async function restart(meanwhile, ...args) {
  *
  * @param {TestContext} t
  * @param {string} directory
- * @param {string[]} [failing] the logs that fail to open once
+ * @param {string[]} [failing] the logs that fail to open once, or with "stamp " to be looked at
  */
 async function openHub(t, directory, failing = []) {
   const { storage, end } = await openStorage(join(scratch.path, directory));
@@ -78,7 +78,11 @@ async function openHub(t, directory, failing = []) {
     names.add(name);
     return { ...place, files: { directory: place.files.directory, close: () => (names.delete(name), place.files.close()) } };
   };
-  const hub = new Hub({ ...storage, open });
+  const stamp = async (/** @type {string} */ name) => {
+    if (failing.includes(`stamp ${name}`)) throw new Error(`no ${failing.splice(failing.indexOf(`stamp ${name}`), 1)}`);
+    return storage.stamp(name);
+  };
+  const hub = new Hub({ ...storage, open, stamp });
   t.after(() => hub.close().then(end));
   /** @type {any[]} */
   const news = [];
@@ -154,6 +158,52 @@ test("a device counts an outbox that could not be opened at first", async (t) =>
   await until(() => listed().pending === 1 && !listed().error);
 });
 
+test("a device counts an outbox that the catalogue lacks and that could not be looked at at first", async (t) => {
+  const first = await openHub(t, "unseen");
+  await first.attach("a", "create");
+  await first.hub.append([appendOf("a", "page.0")]);
+  await first.hub.close();
+  rmSync(join(scratch.path, "unseen/catalogue.outbox"), { recursive: true });
+  const { hub, post, news } = await openHub(t, "unseen", ["stamp a.outbox"]);
+  await (await hub.perform("open device", [undefined, { id: "device", callbacks: [] }], post))();
+  assert.match(news.at(-1).replicas[0][1].error.message, /no stamp/);
+  await until(() => news.at(-1).replicas[0][1].pending === 1);
+});
+
+test("a tab of version 0.1.0 disconnects a replica only by saying so, or by appending before it connects", async (t) => {
+  goOffline(t);
+  const { hub, post, news } = await openHub(t, "undecided");
+  const ask = async (/** @type {string} */ call, /** @type {any[]} */ ...args) => (await hub.perform(call, [targetOf("a"), ...args], post))();
+  const isHeld = () => news.filter(({ replicas }) => replicas?.length).at(-1).replicas[0][1].isHeld;
+  await (await hub.perform("open device", [undefined, { id: "device", callbacks: [] }], post))();
+  await ask("attach", { id: "new", isOnline: true, isHeld: false }, "create");
+  await hub.append([appendOf("a", "page.0")]);
+  await ask("attach", { id: "drain", isOnline: true, isClosed: true });
+  await ask("detach", "new");
+  await ask("attach", { id: "old", isOnline: false }, "create");
+  assert.deepEqual([isHeld(), news.filter((one) => one.isHeld)], [false, []]);
+  await ask("detach", "drain");
+  await hub.append([appendOf("a", "old.0")]);
+  assert.equal(isHeld(), true);
+  await ask("attach", { id: "old", isOnline: true });
+  assert.equal(isHeld(), false);
+  await ask("attach", { id: "old", isOnline: false });
+  assert.equal(isHeld(), true);
+});
+
+test("a replica reports a stream whose values are of another kind, also offline, until it is created again", async () => {
+  await ask("PUT", "stream/typed", undefined, { "content-type": "text/plain" });
+  const [json, text] = [await open("typed", "typed"), await open("typed", "typed", { type: "text/markdown" })];
+  await Promise.all([json.settled(), text.settled()]);
+  assert.deepEqual([json.status.error?.kind, text.status.error], ["InvalidArgument", undefined]);
+  await Promise.all([json.close(), text.close()]);
+  const again = await open("typed", "typed", { online: false });
+  assert.match(`${again.status.error}`, /has the type text\/plain, not application\/json/);
+  await createAgain("typed");
+  await sync(again);
+  assert.equal(again.status.error, undefined);
+});
+
 test("a replica is not live while `resend` fails for its lost records", async () => {
   const replica = await open("doubted", "doubted", { resend: () => Promise.reject(new Error("undecided")) });
   await replica.append("mine");
@@ -210,13 +260,14 @@ test("a device counts and sends the records of earlier visits, each with the tok
   assert.deepEqual([await device.replicas(), filesWith("visit", "visit/")], [[], []]);
 });
 
-test("a device sends with its own token if that of a closed replica is bad, and beside tokens that never come", async (t) => {
+test("a device sends with its own token if that of a closed replica is bad, and beside tokens that do not come", async (t) => {
   const names = Array.from({ length: 5 }, (_, n) => `tokens/${n}`);
   for (const name of names) await saveOffline(t, name, "slow");
-  const asked = new Set();
-  const device = await openDevice("slow", { token: (url) => (url.endsWith("bad") || asked.add(url).size > 4 ? admin : new Promise(() => {})) });
+  const [asked, answers] = [new Set(), /** @type {((token: string) => void)[]} */ ([])];
+  const device = await openDevice("slow", { token: (url) => (url.endsWith("bad") || asked.add(url).size > 4 ? admin : new Promise((answer) => answers.push(answer))) });
   await until(() => asked.size > 4);
   assert.equal(device.status.error, undefined, "a call of `token` has timed out first");
+  for (const answer of answers) answer(admin);
   await device.settled();
   const bad = await open("tokens/bad", "slow", { token: "expired" });
   await bad.append("saved");
@@ -330,6 +381,20 @@ test("large downloads run two at a time, delay no other stream, and go on while 
   assert.equal(downloads.length, 3);
 });
 
+test("pending records do not wait for a large download, unless they may need `rebase`", async (t) => {
+  let go = () => {};
+  const downloads = new Promise((resolve) => (go = () => resolve(undefined)));
+  intercept(t, (url, { body }) => (url.endsWith("/follow") && !`${body}`.includes("bytesMax") ? downloads : undefined));
+  for (const [name, options] of Object.entries({ rebased: { rebase: () => [] }, plain: {} })) {
+    await ask("PUT", `stream/ahead/${name}`, ["x".repeat(90_000)]);
+    await (await open(`ahead/${name}`, "ahead", options)).append("mine");
+  }
+  await until(async () => (await messages("ahead/plain")).length === 2);
+  go();
+  await (await openDevice("ahead")).settled();
+  assert.deepEqual([(await messages("ahead/plain")).slice(1), (await messages("ahead/rebased")).slice(1)], [["mine"], []]);
+});
+
 test("a replica is not live while its records get no answer", async (t) => {
   const replica = await open("stuck", "stuck");
   await replica.settled();
@@ -347,7 +412,7 @@ test("a silent connection fails within 20 s, however often its streams change", 
   const [link, failed] = [new Link(), new Set()];
   const remote = { request: () => new Promise(() => {}) };
   /** @type {any[]} */
-  const followers = ["a", "b", "c", "d", "e"].map((stream) => ({ stream, remote, token: {}, begin: () => "-1", fail: () => failed.add(stream) }));
+  const followers = ["a", "b", "c", "d", "e"].map((stream) => ({ stream, remote, token: {}, isOpen: () => true, begin: () => "-1", fail: () => failed.add(stream) }));
   for (const follower of followers) {
     link.add(follower, 0);
     for (let ms = 0; ms < 4000; ms += 100) t.mock.timers.tick(100), await tick();
@@ -467,4 +532,26 @@ test("only the replicas beyond the server's limit of live readers go offline", a
   await Promise.all([until(() => first.shown.length === 1), second.append("edit").then(() => second.settled())]);
   await first.close();
   await third.settled();
+});
+
+test("at that limit, closed replicas send all the same, and leave their places to open ones", async (t) => {
+  for (const name of ["known", "stuck"]) await ask("PUT", `stream/full/${name}`);
+  for (const name of ["known", "new"]) await saveOffline(t, `full/${name}`, "full");
+  const first = await open("full/first", "full");
+  await first.settled();
+  intercept(t, (url, init) => (url.endsWith("stuck") && hasRecords(url, init) ? new Response("{}", { status: 507 }) : undefined));
+  const stuck = await open("full/stuck", "full");
+  await stuck.settled();
+  await stuck.append("saved");
+  await stuck.close();
+  const second = await open("full/second", "full");
+  await second.settled();
+
+  const device = await openDevice("full");
+  await until(async () => `${await Promise.all(["known", "new"].map((name) => messages(`full/${name}`).catch(() => [])))}` === "saved,saved");
+  await until(() => /429/.test(`${device.status.error}`));
+  assert.deepEqual([first.status.state, second.status.state, device.status.pending], ["live", "live", 3]);
+  await Promise.all([first.close(), second.close()]);
+  await until(() => device.status.pending === 1);
+  assert.deepEqual([await messages("full/known"), await messages("full/new")], [["saved"], ["saved"]]);
 });

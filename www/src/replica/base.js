@@ -1,7 +1,7 @@
 // The methods of an open replica. They are the same in browsers and in Node.js.
 
 import { isBytes } from "../../frame.js";
-import { checkOptions, invalid } from "../check.js";
+import { asArgument, checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
 import { callBack } from "./callbacks.js";
 import { Client } from "./client.js";
@@ -83,7 +83,7 @@ export class ReplicaBase {
     const { type = "application/json", create, revive, online = true } = (this.#options = options);
     this.#codec = new Codec(type);
     const callbacks = /** @type {const} */ (["token", "rebase", "resend"]).filter((name) => options[name]);
-    this.#wish = { id: "", isOnline: false, isHeld: !online, callbacks, create: create ? creationOf(type, create) : undefined, revive };
+    this.#wish = { id: "", isOnline: false, isHeld: !online, type, callbacks, create: create ? creationOf(type, create) : undefined, revive };
     resolve(this.#open(url, homeOf, online));
   }
 
@@ -452,18 +452,4 @@ export async function remove(url, options, homeOf) {
   const prefix = url === null ? "" : (await targetOf(url)).name;
   const client = await Client.take(await homeOf(options));
   await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
-}
-
-/**
- * Runs a task that fails only because of an argument.
- *
- * @template R
- * @param {() => R} task
- */
-function asArgument(task) {
-  try {
-    return task();
-  } catch (error) {
-    throw invalid(/** @type {Error} */ (error).message);
-  }
 }

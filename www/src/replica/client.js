@@ -1,5 +1,6 @@
 // A page's connection to the hub of a user, which all its replicas of that user share.
 
+import { toBase64 } from "../base64.js";
 import { Queue } from "../queue.js";
 
 /** @typedef {import("../error.js").ProglogError} ProglogError */
@@ -15,7 +16,7 @@ export class Client {
   #users = 0;
   #isEnded = false;
   /** The name of this page in the ids of its records. A letter comes first, so that it is no number. */
-  #writer = `r${btoa(String.fromCharCode(...crypto.getRandomValues(new Uint8Array(9)))).replace(/[+/]/g, "_")}`;
+  #writer = `r${toBase64(crypto.getRandomValues(new Uint8Array(9))).replace(/[+/]/g, "_")}`;
   #records = 0;
   #isExclusive;
   /** By the name of the replica. @type {Map<string, Queue>} */

@@ -1,6 +1,7 @@
 // A request to `/v1/follow`. When its streams change it is made again, and each goes on after its last notice.
 
 import { Passing } from "../answer.js";
+import { fromBase64 } from "../base64.js";
 import { retryMs } from "../sending.js";
 import { varied } from "../waiting.js";
 import { NO_BYTES } from "./records.js";
@@ -16,6 +17,7 @@ import { checked, failure } from "./syncing.js";
  * @property {string} stream
  * @property {Token} token
  * @property {import("../remote.js").Remote} remote makes requests with that token
+ * @property {() => boolean} isOpen false if its replica only sends what is pending
  * @property {() => string} begin drops the notices that are not handled yet, and returns the cursor to read from
  * @property {(notice: Notice) => void} hear
  * @property {(error: unknown) => void} fail
@@ -205,14 +207,4 @@ function bodyOf(followers, first, isOld) {
   });
   if (isOld) return JSON.stringify({ format: "frames", streams: Object.fromEntries(list.map(({ stream, offset }) => [stream, offset])) });
   return JSON.stringify({ format: "frames", list, bytesMax: first.isLarge ? undefined : NOTICE_BYTES_MAX });
-}
-
-/** @param {string} base64 @returns {import("./records.js").Bytes} */
-function fromBase64(base64) {
-  const native = /** @type {any} */ (Uint8Array).fromBase64?.(base64);
-  if (native) return native;
-  const text = atob(base64);
-  const bytes = new Uint8Array(text.length);
-  for (let n = 0; n < text.length; n++) bytes[n] = text.charCodeAt(n);
-  return bytes;
 }

@@ -42,6 +42,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
  * @property {number} lifeFrom
  * @property {string | undefined} [revision] the server's removals up to this one are applied
+ * @property {string | null} [type] the stream's content type, if it is known
  * @property {number} lowest the confirmed log has no records below this offset
  * @property {(Kept & { id: string, offset: number }) | undefined} [summary]
  * @property {number[][]} [redacted]
@@ -175,6 +176,11 @@ export class Copy {
   at(offset) {
     const [record] = this.confirmed(offset);
     return record?.offset === offset ? record : undefined;
+  }
+
+  /** @param {number} sequence */
+  isPending(sequence) {
+    return this.pending[this.#indexFrom(sequence)]?.offset === sequence;
   }
 
   // Calls of the application.
@@ -424,7 +430,7 @@ export class Copy {
    */
   settle(last) {
     if (last.sequence < this.state.floor) return;
-    if (this.#isPending(last.sequence) && !this.at(last.offset)) this.#pass(last);
+    if (this.isPending(last.sequence) && !this.at(last.offset)) this.#pass(last);
     else this.#renew(this.pending);
     this.#trim();
   }
@@ -508,11 +514,6 @@ export class Copy {
     return n;
   }
 
-  /** @param {number} sequence */
-  #isPending(sequence) {
-    return this.pending[this.#indexFrom(sequence)]?.offset === sequence;
-  }
-
   /** Adds records of the outbox to the pending ones. @param {Iterable<Stored>} records */
   #take(records) {
     const { writers } = this.state;
@@ -556,7 +557,7 @@ export class Copy {
 
   /** Stops showing the records that a summary may or may not have. @param {Passed} passed */
   #hide({ sequence, original, last }) {
-    if (last >= this.state.floor && !this.#isPending(last)) this.#setAside(this.#indexFrom(sequence + 1), { kind: "Gap", message: OF_BACKUP }, true);
+    if (last >= this.state.floor && !this.isPending(last)) this.#setAside(this.#indexFrom(sequence + 1), { kind: "Gap", message: OF_BACKUP }, true);
     if (this.recovery.hasOriginals(last)) this.#setCopiesAside(original);
     this.recovery.mark(this.recovery.mayHave(last, this.recovery.doubted).filter((one) => Number(one.original) <= original));
   }

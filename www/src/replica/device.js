@@ -3,7 +3,7 @@
 import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
 import { retryMs } from "../sending.js";
-import { varied } from "../waiting.js";
+import { isLate, varied, within } from "../waiting.js";
 import { tokenOf } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
@@ -208,7 +208,7 @@ export class DeviceBase {
     };
     const ended = drain.ended.then(() => (this.#drains.delete(name), this.#update()));
     this.#countedDrains++;
-    void Promise.race([ended, new Promise((slow) => setTimeout(slow, SLOW_MS))]).then(() => (this.#countedDrains--, this.#update()));
+    void isLate(within({ signals: [], ms: SLOW_MS }, () => ended)).then(() => (this.#countedDrains--, this.#update()));
   }
 
   #retryNow = () => {

@@ -2,7 +2,7 @@
 
 import { isBytes } from "../../frame.js";
 import { checkOptions, invalid } from "../check.js";
-import { NO_BYTES, RESERVED, recordsIn, textOf } from "./records.js";
+import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
 
 /**
  * A record as the application gets it.
@@ -40,7 +40,7 @@ export class Codec {
 
   /** @param {string} type */
   constructor(type) {
-    this.#kind = /^application\/json\s*(;|$)/i.test(type) ? "JSON" : /^text\//i.test(type) ? "a string" : "a Uint8Array";
+    this.#kind = valuesOf(type);
   }
 
   /**

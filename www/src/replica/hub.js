@@ -88,9 +88,10 @@ export class Hub {
       const own = appends.filter(({ target }) => target.name === name);
       try {
         if (!session.isLoaded) await session.use(APPEND, () => {});
+        if (own.some(({ wish }) => !wish)) for (const replica of session.replicas) replica.isUndecided = false;
         // The appends that a closed tab has kept come without an open replica.
         const wishes = session.replicas.length > 0 ? [] : own.slice(-1).flatMap(({ wish }) => wish ?? []);
-        this.#catalogue.note(name, { url, stamp: "", ...(wishes.length > 0 && settingsOf(wishes)) });
+        this.#catalogue.note(name, { url, stamp: "", ...settingsOf(wishes) });
         await this.#catalogue.save(APPEND, name);
         // An earlier leader may have had the records confirmed. Subscribers must get them before the append returns.
         await session.change(APPEND, () => copy.append(own), () => !own.some((append) => copy.isPast(append)));
@@ -163,10 +164,11 @@ export class Hub {
     const { handles } = session;
     const known = handles.get(handle.id);
     session.mayCreate ||= cause === "create";
+    handle.isUndecided = cause === "create" && handle.isHeld === undefined;
     // The hub knows better than the tab what it has sent to a subscriber.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
     // A disconnection also stops what closed replicas are sending.
-    const isHeld = session.replicas.length > 0 ? session.replicas.every(holds) : this.#catalogue.entries.get(session.name)?.isHeld;
+    const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
     for (const { id, post, isClosed } of handles.values()) if (isHeld && isClosed && handles.delete(id)) post({ news: { id, isHeld } });
     session.update(handle.isOnline && (cause === "network" || (session.isFailing && !handle.isClosed)));
     // A new leader opens the files when it has nothing more urgent to do.
@@ -275,15 +277,13 @@ export class Hub {
   }
 }
 
-/** @param {Wish[]} wishes of a replica in all tabs @returns {import("./catalogue.js").Settings} */
+/** @param {(Wish & { isUndecided?: boolean })[]} wishes of a replica in all tabs @returns {import("./catalogue.js").Settings} */
 function settingsOf(wishes) {
+  if (wishes.length === 0) return {};
   const { create, revive } = wishes.find(({ create }) => create) ?? {};
-  return { create, revive, resends: wishes.some(({ callbacks }) => callbacks?.includes("resend")), isHeld: wishes.every(holds) };
-}
-
-/** Returns whether a replica is disconnected. Earlier versions say only whether it is online yet. @param {Wish} wish */
-function holds({ isHeld, isOnline }) {
-  return isHeld ?? !isOnline;
+  const resends = wishes.some(({ callbacks }) => callbacks?.includes("resend"));
+  const decided = wishes.filter(({ isUndecided }) => !isUndecided);
+  return { create, revive, resends, ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
 /** Returns a result for which later calls do not wait. @param {Promise<unknown>} result */

@@ -28,7 +28,7 @@ export class Link {
   uploads = new Slots(LARGE_AT_ONCE);
   /** Whether the server is of a version that takes one token for each request. */
   isOld = false;
-  /** At a limit of the server, the first ones are served. @type {Set<Follower>} */
+  /** At a limit of the server, the first ones are served, but those of open replicas before all others. @type {Set<Follower>} */
   #followers = new Set();
   /** @type {Map<string, Connection>} */
   #connections = new Map();
@@ -84,7 +84,7 @@ export class Link {
     /** @type {Map<string, Follower[]>} */
     const groups = new Map();
     let [live, count, bytes] = [0, 0, 0];
-    for (const follower of this.#followers) {
+    for (const follower of [...this.#followers].sort((a, b) => Number(b.isOpen()) - Number(a.isOpen()))) {
       const { stream, token, isLarge, isPaused } = follower;
       if (isPaused) continue;
       if (++count > STREAMS_MAX || (bytes += token.text?.length ?? 0) > TOKENS_BYTES_MAX) [live, count, bytes] = [live + 1, 1, 0];

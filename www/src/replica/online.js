@@ -194,6 +194,7 @@ export class Online {
       stream: decodeURIComponent(this.#path),
       token,
       remote: this.#remote(token),
+      isOpen: () => this.#session.replicas.length > 0,
       begin() {
         const feed = syncing.connect();
         ({ notices } = feed);
@@ -203,7 +204,7 @@ export class Online {
         if (follower !== this.#follower) return;
         if (this.#signer.note(token, notice.status)) return void this.#follow(0);
         this.#pull.await(notice.upToDate || notice.streamClosed ? undefined : true);
-        if (notice.isLarge || !syncing.hear(notices, notice)) return;
+        if (!syncing.hear(notices, notice)) return;
         follower.isPaused = notices.length > NOTICES_MAX;
         this.wake();
       },

@@ -90,10 +90,11 @@ export class Overview {
       if (stamp !== undefined && (!stamp || stamp !== catalogue.entries.get(name)?.stamp)) await this.#outboxes.look(name);
       this.#errors.delete(name);
     } catch (error) {
-      if (sendError(error).kind === "Closed") catalogue.drop(name);
-      else this.#errors.set(name, sendError(error));
+      if (sendError(error).kind === "Closed") return catalogue.drop(name), this.tell(name);
+      catalogue.note(name, {});
+      this.#errors.set(name, sendError(error));
       const again = () => (this.devices.size > 0 ? void this.#count(name, failures + 1) : (this.#checked = undefined));
-      if (catalogue.entries.has(name)) /** @type {any} */ (setTimeout(again, retryMs(failures))).unref?.();
+      /** @type {any} */ (setTimeout(again, retryMs(failures))).unref?.();
     }
     this.tell(name);
   }

@@ -174,6 +174,11 @@ export function join(parts) {
   return joined;
 }
 
+/** Returns what the values of a content type are. @param {string} type */
+export function valuesOf(type) {
+  return /^application\/json\s*(;|$)/i.test(type) ? "JSON" : /^text\//i.test(type) ? "a string" : "a Uint8Array";
+}
+
 /** Returns the life and the offset of a cursor. @param {string} cursor */
 export function partsOf(cursor) {
   const [life = "", offset] = cursor.split("_");

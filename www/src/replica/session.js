@@ -8,6 +8,7 @@ import { within } from "../waiting.js";
 import { Copy } from "./copy.js";
 import { Online } from "./online.js";
 import { IDLE, SYNC, openOrReplace } from "./open_files.js";
+import { valuesOf } from "./records.js";
 
 /** @typedef {import("../leader.js").Post} Post */
 
@@ -20,11 +21,17 @@ import { IDLE, SYNC, openOrReplace } from "./open_files.js";
  * @property {string} id
  * @property {boolean} [isOnline]
  * @property {boolean} [isClosed] whether it only sends what is pending; see drain.js
+ * @property {string} [type] the content type that it expects
  * @property {string[]} [callbacks] the names of its functions
  * @property {import("./copy.js").View} [view]
  */
 
-/** @typedef {Wish & { post: Post, told?: string }} Handle `told` identifies the last news */
+/**
+ * `told` identifies the last news. A tab of version 0.1.0 is *undecided* while it opens a replica: it says only later, or
+ * never, that it wants to connect.
+ *
+ * @typedef {Wish & { post: Post, told?: string, isUndecided?: boolean }} Handle
+ */
 
 /**
  * What a session needs of its hub.
@@ -301,7 +308,9 @@ export class Session {
     const aside = this.isLoaded ? copy.state.aside.filter(({ reason }) => reason).at(-1)?.reason : undefined;
     for (const handle of this.handles.values()) {
       if (handle.view) continue;
-      const status = { ...state, ...counted, error: error ?? (handle.isClosed ? undefined : aside) };
+      // A closed replica would end at the error of its pull.
+      const own = handle.isClosed ? (this.#online?.syncing.isPushingAhead ? undefined : error) : (error ?? aside ?? mismatchOf(handle.type, copy.state?.type));
+      const status = { ...state, ...counted, error: own };
       const told = JSON.stringify(status);
       if (handle.told !== told) handle.post({ news: { id: handle.id, status } });
       handle.told = told;
@@ -328,4 +337,15 @@ export class Session {
     this.#reloading = setTimeout(() => this.#failure && this.change(SYNC, () => {}).catch(() => {}), RELOADED_MS);
     if (!this.#online) this.#reloading.unref?.();
   }
+}
+
+/**
+ * Returns an error if a replica takes the stream's values for another kind.
+ *
+ * @param {string | undefined} expected
+ * @param {string | null | undefined} type of the stream
+ */
+function mismatchOf(expected, type) {
+  if (!expected || !type || valuesOf(expected) === valuesOf(type)) return undefined;
+  return { kind: "InvalidArgument", message: `the stream has the type ${type}, not ${expected}; give that as the option \`type\`` };
 }

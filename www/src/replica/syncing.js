@@ -81,6 +81,8 @@ export class Syncing {
   /** Limits a push after the server had no space for a larger one. */
   #spaceBytes = Infinity;
   #isLive = false;
+  /** Whether the pull has much to read, or waits at a limit of the server. Records are then pushed ahead of it. */
+  #isDelayed = false;
   #pullFailures = 0;
   #pushFailures = 0;
   /** @type {import("../error.js").SentError | undefined} */
@@ -106,6 +108,11 @@ export class Syncing {
     return this.#pullError ?? (this.#isPushed ? undefined : this.#pushError);
   }
 
+  /** Whether records are on their way to the server, although the pull is not up to date. */
+  get isPushingAhead() {
+    return !this.#isLive && this.#mayPush && !this.#pushError && this.#last?.sequence !== this.#copy.pending.at(-1)?.offset;
+  }
+
   /** How many notices wait. */
   get queued() {
     return this.#feed?.notices.length ?? 0;
@@ -118,6 +125,13 @@ export class Syncing {
 
   get #isDoubting() {
     return this.#copy.recovery.phase === "doubting";
+  }
+
+  /** Copies, and records that a `rebase` may replace, go only on top of all that the server has. */
+  get #mayPush() {
+    const { state, pending, recovery } = this.#copy;
+    const isPlain = state.basis === undefined && Number(pending[0]?.offset) >= state.guarded && !recovery.isUnsure && !this.#comparison;
+    return this.#isLive || (this.#isDelayed && isPlain);
   }
 
   /** Begins a connection. Returns where it reads from, and its queue of notices. */
@@ -140,7 +154,10 @@ export class Syncing {
    * @param {Notice} notice
    */
   hear(notices, notice) {
-    return notices === this.#feed?.notices && notices.push(notice) > 0;
+    if (notices !== this.#feed?.notices) return false;
+    this.#isDelayed = notice.status ? notice.status === 429 : !notice.upToDate && !notice.streamClosed;
+    if (!notice.isLarge) notices.push(notice);
+    return true;
   }
 
   /** Notes that the stream cannot be followed. @param {unknown} error */
@@ -184,7 +201,7 @@ export class Syncing {
       const isDone = this.#isPushed;
       try {
         if (isDone && this.#pushError) yield* this.#succeed();
-        else if (isDone || !this.#isLive) yield REST;
+        else if (isDone || !this.#mayPush) yield REST;
         else yield* this.#advance();
       } catch (error) {
         this.#last = undefined;
@@ -323,10 +340,15 @@ export class Syncing {
       const advice = headers ? `; ${cause}, so it is not created again without the option \`revive\`` : "";
       throw failure({ status, text: "" }, `${error}${advice}`);
     }
+    yield* this.#put(headers);
+    return false;
+  }
+
+  /** Creates the stream, unless it exists. @param {Record<string, string>} headers @returns {Steps} */
+  *#put(headers) {
     const answer = yield { do: "fetch", route: "stream", request: { method: "PUT", headers } };
     if (answer.status === 501 && headers["stream-compact"]) throw failure(answer, "it cannot compact streams; leave `compact` out of the option `create`");
     if (kindOf(answer) !== "exists") checked(answer);
-    return false;
   }
 
   /**
@@ -386,6 +408,8 @@ export class Syncing {
       gaps = gaps.concat(removals.gaps);
       redacted ??= removals.redacted;
     }
+    // The stream is new to the device, or may be another one.
+    if (!copy.state.revision || copy.next === 0) copy.state.type = (yield { do: "fetch", route: "stream", request: { method: "HEAD" } }).type;
     const [{ summary }, allRedacted] = [removals, redactedIn({ gaps, redacted })];
     if (copy.next > 0 && countOf(allRedacted) > countOf(copy.state.redacted ?? [])) this.#checkAttended();
     const isNew = summary && summary.id !== copy.state.summary?.id;
@@ -444,13 +468,13 @@ export class Syncing {
   /** Takes one step towards an empty outbox. @returns {Steps} */
   *#advance() {
     yield OPEN;
-    if (this.#isPushed || !this.#isLive) return;
+    if (this.#isPushed || !this.#mayPush) return;
     const [copy, last] = [this.#copy, this.#last];
     const { state, next, pending } = copy;
     const first = pending[0]?.offset ?? Infinity;
     const isAhead = last !== undefined && last.sequence >= first;
     const hasConflict = copy.conflict() !== undefined;
-    if (!last || this.#isDoubting || hasConflict || (isAhead && last.offset < next)) return yield* this.#settle(hasConflict);
+    if (!last || this.#isDoubting || hasConflict || (isAhead && last.offset < next)) return yield* (this.#isLive ? this.#settle(hasConflict) : this.#askAhead());
     // A copy goes only on top of all that was pulled, so that it is dropped if its original has arrived.
     const cursor = state.basis !== undefined || first < state.guarded ? copy.cursor : undefined;
     const shipment = copy.shipment(last.sequence + 1, Math.min(this.#sending.bytesMax, this.#spaceBytes));
@@ -475,8 +499,27 @@ export class Syncing {
       this.#last = this.#lastIn(answer);
       if (this.#last.sequence < shipment.last) throw new Passing("the server has not taken all records");
       this.#spaceBytes *= 2;
-      if (this.#pushError) yield* this.#succeed();
+      if (this.#pushError || !this.#isLive) yield* this.#succeed();
     }
+  }
+
+  /** Asks what the server has before the pull is up to date. Leaves anything unexpected to the pull. @returns {Steps} */
+  *#askAhead() {
+    const [copy, { create, revive }] = [this.#copy, this.#wishes()];
+    const { epoch } = copy.state;
+    let last;
+    try {
+      last = yield* this.#ask();
+    } catch (error) {
+      const isNew = /** @type {any} */ (error).status === 404 && copy.recovery.phase === "unseen";
+      if (!isNew || !create || revive === false) throw error;
+      yield* this.#put(create);
+      last = yield* this.#ask();
+    }
+    if (this.#isLive || copy.state.epoch !== epoch) return;
+    this.#isDelayed &&= last.sequence === copy.state.receipt.sequence || (copy.isPending(last.sequence) && last.offset >= copy.next);
+    this.#last = this.#isDelayed ? last : undefined;
+    yield* this.#succeed();
   }
 
   /**
@@ -609,7 +652,7 @@ export function failure(answer, reason = errorIn(answer).error ?? answer.text.sl
   const { status, waitMs = 0 } = answer;
   const isRefused = status < 408 || ([410, 413, 501].includes(status) && !waitMs);
   const error = new Passing(`the server answers with ${status}: ${reason}`);
-  return Object.assign(error, { waitMs, reason, kind: status === 507 ? "StorageFull" : isRefused ? "Refused" : "Unavailable" });
+  return Object.assign(error, { status, waitMs, reason, kind: status === 507 ? "StorageFull" : isRefused ? "Refused" : "Unavailable" });
 }
 
 /** Returns an error that lasts until the application or the operator acts. @param {string} message */
