@@ -22,6 +22,9 @@ const BUGS = /** @type {const} */ ([
   ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
+  ["a stream that the server has lost is not created again", "syncing.js", "const isLost = wasSeen &&", "const isLost = false &&", /saved, but not sent|counts \d+ pending/],
+  ["a replica stays live while its records are stuck", "online.js", "(error || this.#push.isOver)", "error", /its records are stuck/],
+  ["a replica stays live on a dead connection", "connection.js", "SILENT_MS_MAX = 19_000", "SILENT_MS_MAX = 90_000", /its network is dead/],
   ["a push ignores what its device has seen", "syncing.js", "...this.#receipt(last), cursor }", "...this.#receipt(last) }", /twice|has not seen/],
   ["the outbox keeps confirmed records", "copy.js", "this.#outbox.remove(", "void (", /is redacted, and in/],
   ["lost records are dropped", "loss.js", "if (!resent.has(one.id)) one.reason", "if (false) one.reason", /lost without a report/],
@@ -47,7 +50,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
     const modules = await load(copy);
     // It takes a few seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
-      if (await search(modules, seed, file === "base.js").catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
+      if (await search(modules, seed, /not sent/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }
     assert.fail("no seed finds it");
   });

@@ -19,6 +19,8 @@ export class Notes {
   #open;
   /** By value. @type {Map<string, Written>} */
   #written = new Map();
+  /** The values that a restore has taken from the server. @type {Set<string>} */
+  #lost = new Set();
   /** @type {Map<Page, Map<string, Promise<Replica>>>} */
   #opened = new Map();
 
@@ -59,17 +61,29 @@ export class Notes {
     this.#opened.delete(page);
   }
 
+  /** Restores the server, and notes which values it loses. @param {number} backup */
+  async restore(backup) {
+    const before = await this.#arrived();
+    await this.#host.restart("restore", backup);
+    const after = await this.#arrived();
+    for (const value of before) if (!after.includes(value)) this.#lost.add(value);
+  }
+
   /**
-   * Returns the saved records that the server lacks, although their tab or their device is open.
-   *
-   * @param {Set<Page>} pages the open ones
-   * @returns {Promise<[string, Written][]>}
+   * Creates the missing notes without `revive` if the server cannot rule out their deletion, as their owner would have to.
+   * That is so after it was killed before it had stored which stream was deleted.
    */
+  async createDoubtful() {
+    for (const stream of this.#streams().filter((stream) => stream !== HELD && !reviveOf(stream))) {
+      if ((await this.#host.ask(`stream/${stream}`, { method: "HEAD" })).status !== 404) continue;
+      const { body } = await this.#host.ask(`follow?stream=${stream}`);
+      if (!`${body}`.includes('"removedLife":0')) await this.#host.ask(`stream/${stream}`, { method: "PUT", headers: { "content-type": "application/json" } });
+    }
+  }
+
+  /** Returns a saved value that has never reached the server, although its tab or its device is open. @param {Set<Page>} pages the open ones */
   async unsent(pages) {
-    const arrived = await this.#arrived();
-    return [...this.#written].filter(([value, { stream, page, isSaved }]) => {
-      return isSaved && stream !== HELD && (pages.has(page) || page.hasDevice) && !arrived.includes(value);
-    });
+    return (await this.#missing(pages)).find(([value]) => !this.#lost.has(value))?.[0];
   }
 
   /** Returns at least and at most how many records wait in a device's disconnected note. @param {number} device */
@@ -79,32 +93,44 @@ export class Notes {
   }
 
   /**
-   * Opens the notes whose records a restored server lacks. Each must then arrive or be reported.
+   * Opens the notes whose records a restore has taken. Each must then arrive or be reported.
    *
    * @param {Set<Page>} pages
    * @param {<T>(result: Promise<T>) => Promise<T>} awaited lets the world run until there is a result
    */
   async checkLost(pages, awaited) {
     const reports = new Map();
-    for (const [value, { stream, page }] of await this.unsent(pages)) {
+    for (const [value, { stream, page }] of await this.#missing(pages)) {
       const tab = [...pages].find(({ device }) => device === page.device) ?? assert.fail();
       const refused = this.#openNote(tab, stream).then((note) => note.settled().then(() => note.refused()));
       reports.set(value, await awaited(refused));
     }
-    for (const [value] of await this.unsent(pages)) {
+    for (const [value] of await this.#missing(pages)) {
       assert.ok(reports.get(value)?.some((/** @type {any} */ report) => report.value === value), `${value} is lost without a report`);
     }
   }
 
   /** @param {Page} page @param {string} stream @returns {Promise<Replica>} */
   #openNote(page, stream) {
-    return this.#open(page, stream, { create: true, revive: true, online: stream !== HELD });
+    return this.#open(page, stream, { create: true, ...(reviveOf(stream) !== undefined && { revive: Boolean(reviveOf(stream)) }), online: stream !== HELD });
+  }
+
+  /** @param {Set<Page>} pages */
+  async #missing(pages) {
+    const arrived = await this.#arrived();
+    return [...this.#written].filter(([value, { stream, page, isSaved }]) => {
+      return isSaved && stream !== HELD && (pages.has(page) || page.hasDevice) && !arrived.includes(value);
+    });
+  }
+
+  #streams() {
+    return [...new Set(Array.from(this.#written.values(), ({ stream }) => stream))];
   }
 
   async #arrived() {
     /** @type {string[]} */
     const all = [];
-    for (const stream of new Set(Array.from(this.#written.values(), ({ stream }) => stream))) {
+    for (const stream of this.#streams()) {
       const { status, body } = await this.#host.ask(`stream/${stream}?offset=-1`);
       assert.ok(stream !== HELD || status === 404, "a disconnected replica has reached the server");
       if (status !== 404) all.push(...JSON.parse(`${body}`));
@@ -112,4 +138,9 @@ export class Notes {
     assert.deepEqual(all.filter((value, n) => all.indexOf(value) !== n), [], "the server has a note's record twice");
     return all;
   }
+}
+
+/** No note is ever deleted, so a lost one must come back whatever this option is. @param {string} stream */
+function reviveOf(stream) {
+  return [undefined, true, false][NOTES.indexOf(stream) % 3];
 }

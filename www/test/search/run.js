@@ -8,6 +8,7 @@ import { setImmediate as tick, setTimeout as sleep } from "node:timers/promises"
 
 import { decodeFrames } from "../../frame.js";
 import { seeded } from "../order.js";
+import { Liveness } from "./liveness.js";
 import { Notes } from "./notes.js";
 import { Clock, Device, Host, Network } from "./world.js";
 
@@ -24,6 +25,7 @@ import { Clock, Device, Host, Network } from "./world.js";
  * @property {boolean} hasDevice whether the device's tabs open it, so that it sends what closed replicas have saved
  * @property {import("../../src/replica/device.js").DeviceBase} [opened]
  * @property {() => Promise<import("../../src/replica/options.js").Home>} homeOf
+ * @property {() => boolean} isInformed
  * @property {() => void} kill
  * @property {(stored: () => void) => void} close
  * @property {string[]} [watched] what `watch` has rendered
@@ -46,7 +48,7 @@ export class Run {
   #clock;
   #network;
   #notes;
-  #wasRestored = false;
+  #liveness = new Liveness();
   /** @type {Device[]} */
   #devices;
   /** For each device, whether it rebases, whether it sends lost records again, and whether its tabs open it. */
@@ -123,6 +125,7 @@ export class Run {
     for (const device of this.#devices) isBusy = (await device.deliver()) || isBusy;
     await tick();
     if (this.#failures.length > 0) throw this.#failures[0];
+    this.#liveness.check(this.#pages, this.#devices);
     return isBusy;
   }
 
@@ -148,6 +151,7 @@ export class Run {
       [12, "kills its worker", () => (device.fault = { after: below(below(3) ? 8 : 60), is: "kill" })],
       [2, "fills its disk", () => (this.#wasFull.add(page.device), (device.fault = { after: below(30), is: "full" }))],
       [4, "loses its network", () => (device.network = below(3) ? "down" : "silent") === "down" && this.#network.interrupt(device)],
+      [2, "appends while its network is silent", () => this.#appendInSilence(page, device)],
       [8, "all get their network", () => this.#devices.forEach((one) => (one.network = "up"))],
       [2, "disconnects", () => replica.disconnect()],
       [3, "connects", () => replica.connect()],
@@ -167,7 +171,7 @@ export class Run {
       acts.push(
         [2, "the server is cut", lose((next) => remove(`after=${Math.max(next - 2 - below(6), 0)}`))],
         [2, "the server is backed up", () => host.restart("back up")],
-        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => ((this.#wasRestored = true), host.restart("restore", below(host.backups))))],
+        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => this.#notes.restore(below(host.backups)))],
         [1, "the stream is created again", lose(() => this.#createAgain())],
       );
     }
@@ -217,9 +221,23 @@ export class Run {
    * @param {import("../../src/replica/base.js").Options} options
    * @returns {Promise<Replica>}
    */
-  #openReplica({ device, homeOf }, stream, options) {
+  #openReplica(page, stream, options) {
+    const { device, homeOf } = page;
     const token = () => `${this.#devices[device]?.token} ${stream}`;
-    return new Promise((resolve) => new this.#package.ReplicaBase(`http://127.0.0.1/${device}/v1/stream/${stream}`, { token, ...options }, homeOf, resolve));
+    const opened = new Promise((resolve) => new this.#package.ReplicaBase(`http://127.0.0.1/${device}/v1/stream/${stream}`, { token, ...options }, homeOf, resolve));
+    opened.then((replica) => this.#liveness.add(replica, page, stream)).catch(() => {});
+    return opened;
+  }
+
+  /** @param {Page} page @param {Device} device */
+  async #appendInSilence(page, device) {
+    device.network = "silent";
+    this.#append(page);
+    for (const ms of [0, 6000, 15_000].slice(0, 2 + this.#below(2))) {
+      this.#clock.advance(ms);
+      await this.#round();
+    }
+    device.network = "up";
   }
 
   /** @param {Page} page */
@@ -348,6 +366,7 @@ export class Run {
     this.story.push("all is well");
     this.#network.isTroubled = false;
     for (const device of this.#devices) Object.assign(device, { network: "up", fault: undefined });
+    await this.#notes.createDoubtful();
     const [untilMs, connected] = [Date.now() + CONVERGED_WITHIN_MS, new Set()];
     for (let idle = 0, waits = 0; ; ) {
       for (const { replica } of this.#pages) if (replica && !connected.has(replica) && connected.add(replica)) replica.connect();
@@ -372,10 +391,10 @@ export class Run {
     }
   }
 
-  /** Says which saved records are still unsent, or wrongly counted. A restored server may lack some that were sent. */
+  /** Says which saved records are still unsent, or wrongly counted. */
   async #unsent() {
-    const [[value] = []] = await this.#notes.unsent(this.#pages);
-    if (value && !this.#wasRestored) return `${value} is saved, but not sent`;
+    const value = await this.#notes.unsent(this.#pages);
+    if (value) return `${value} is saved, but not sent`;
     for (const { device, hasDevice, opened } of this.#pages) {
       const [{ min, max }, { pending = -1, error } = {}] = [this.#notes.held(device), opened?.status];
       if (hasDevice && (pending < min || pending > max)) return `device ${device} counts ${pending} pending records instead of ${min} to ${max}: ${error}`;

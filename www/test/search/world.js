@@ -237,9 +237,8 @@ export class Network {
         const secret = secretOf(authorization?.replace("Bearer ", ""));
         if (!secret) return whole({ status: 401, headers: {}, body: Buffer.from("{}") });
         const request = { method, headers: { ...headers, authorization: `Bearer ${secret}` }, body };
-        if (path === "follow") request.body = JSON.stringify(JSON.parse(body, withSecrets));
         if (this.#happens(40)) return fail();
-        if (path === "follow") return signal.aborted || answer(200, {}, await this.#follow(device, request, signal));
+        if (path === "follow") return signal.aborted || answer(200, {}, await this.#follow(device, { ...request, body: JSON.parse(body, withSecrets) }, signal));
         // The request arrives long after its sender has given up, or a second time.
         const isLate = path.startsWith("producers") && this.#happens(8);
         if (isLate) this.#travelling.push({ isLate, go: () => this.#host.ask(path, request) });
@@ -255,13 +254,18 @@ export class Network {
 
   /**
    * @param {Device} device
-   * @param {object} request
+   * @param {{ body: { list: { stream: string }[] } }} request
    * @param {AbortSignal} signal
    */
-  async #follow(device, request, signal) {
-    const answer = await this.#host.begin("follow", request);
+  async #follow(device, { body, ...request }, signal) {
     const follow = { device, body: new Body(), pieces: /** @type {(Uint8Array | Error | undefined)[]} */ ([]) };
     this.#follows.add(follow);
+    // The last streams meet the limit of live readers. The real server would report that only after a second.
+    for (const { stream } of this.#happens(5) ? body.list.splice(this.#below(body.list.length)) : []) {
+      follow.pieces.push(Buffer.from(`event: stream\ndata:${JSON.stringify({ stream, status: 429, error: "too many live readers" })}\n\n`));
+    }
+    if (body.list.length === 0) return follow.body;
+    const answer = await this.#host.begin("follow", { ...request, body: JSON.stringify(body) });
     let rest = "";
     // Whole events, so that `interrupt` can add one.
     answer.on("data", (piece) => {
@@ -342,7 +346,7 @@ export class Device {
     return this.isDying ? EIO : ENOSPC;
   }
 
-  /** Returns where a new tab finds its hub, a function that kills the tab, and one that closes it. */
+  /** Returns where a new tab finds its hub, and functions that kill it, close it, and say whether it has all news of a working hub. */
   newTab() {
     const tab = new Tab(this);
     this.#tabs.add(tab);
@@ -358,7 +362,7 @@ export class Device {
       this.#kept.add({ appends: [...own, ...tab.unanswered, ...(this.#below(2) ? tab.unanswered : [])], stored });
       kill();
     };
-    return { homeOf: async () => home, kill, close };
+    return { homeOf: async () => home, kill, close, isInformed: () => tab.inbox.length === 0 && !this.isDying };
   }
 
   /** Carries the messages between the tabs and the worker, which it replaces if it is dead. Returns whether there were any. */
