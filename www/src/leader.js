@@ -200,7 +200,7 @@ export class Leader {
     this.#isAnswering = true;
     while (!this.#isClosed && (this.#isToYield || this.#asked.length > 0)) {
       // First receive the messages that other tabs have already sent, so that their appends share the flush.
-      if (this.#tabs.size > 0) await turn();
+      if (this.#tabs.size > 0 && (this.#isToYield || this.#asked[0]?.call === "append")) await turn();
       const log = /** @type {Led} */ (this.#log);
       if (this.#isToYield) {
         this.#isToYield = false;

@@ -32,6 +32,8 @@ import { sendError } from "../error.js";
 export const [APPEND, CALL, SYNC, IDLE] = [0, 1, 2, 3];
 /** For each rank, its tasks wait while the files of this many owners are being opened. */
 const OPENING_MAX = [4, 3, 2, 1];
+/** Work that nobody waits for begins after this time, because a new leader first hears of all open replicas, and then of their appends. */
+const IDLE_AFTER_MS = 200;
 const OPEN_MAX = 8;
 /** After this time without a task an owner's files are closed, unless it is among the latest `KEPT`. */
 const UNUSED_MS = 2000;
@@ -49,6 +51,8 @@ export class OpenFiles {
   /** @type {any} */
   #timer;
   #isEnded = false;
+  /** Set until `IDLE_AFTER_MS` have passed. @type {any} */
+  #starting = setTimeout(() => ((this.#starting = undefined), this.#openNext()), IDLE_AFTER_MS);
 
   /**
    * @param {Storage} storage
@@ -100,6 +104,7 @@ export class OpenFiles {
   /** Closes all files, and opens none again. */
   async end() {
     this.#isEnded = true;
+    clearTimeout(this.#starting);
     await Promise.all([...this.#open.keys(), ...this.#waiting.keys()].map((owner) => this.release(owner)));
     await Promise.all(this.#opening.values());
   }
@@ -112,7 +117,7 @@ export class OpenFiles {
       // Of the replicas that a new leader inherits, the user most likely looks at the latest.
       if (!this.#opening.has(owner.name) && (!next || rank < next[1] || next[1] === IDLE)) next = [owner, rank];
     }
-    if (!next || this.#opening.size >= Math.min(Number(OPENING_MAX[next[1]]), this.#openMax)) return;
+    if (!next || (next[1] === IDLE && this.#starting) || this.#opening.size >= Math.min(Number(OPENING_MAX[next[1]]), this.#openMax)) return;
     const [[owner], [oldest]] = [next, this.#open.keys()];
     if (oldest && this.#open.size + this.#opening.size >= this.#openMax) this.#close(oldest);
     const opening = this.#openFor(owner).finally(() => {
