@@ -57,7 +57,7 @@ function watchFollows(t) {
 /** Stops the server, and starts it at the same address. @param {() => unknown} meanwhile @param {string[]} args */
 async function restart(meanwhile, ...args) {
   await server.stop();
-  meanwhile();
+  await meanwhile();
   await start(new URL(server.url).host, ...args);
 }
 
@@ -506,6 +506,24 @@ test("a stream is created again on an emptied server, but not on one that cannot
   replica.connect();
   await until(() => /may have been deleted on purpose/.test(`${replica.status.error}`));
   await disconnect(replica);
+});
+
+test("closed replicas create their streams again on an emptied server, and send what is pending", async (t) => {
+  const [now, visit] = [await open("emptied/now", "emptied"), await open("emptied/visit", "emptied visit")];
+  for (const replica of [now, visit]) await replica.append("lost").then(() => replica.settled());
+  // This one keeps the directory open, so that the closed replica goes on trying.
+  await open("emptied/index", "emptied");
+  await visit.close();
+  await saveOffline(t, "emptied/visit", "emptied visit");
+  await restart(async () => {
+    await now.append("saved");
+    await now.close();
+    rmSync(join(scratch.path, "server"), { recursive: true });
+  });
+  const device = await openDevice("emptied visit");
+  await device.settled();
+  await until(async () => (await messages("emptied/now").catch(() => [])).length > 0);
+  assert.deepEqual([await messages("emptied/visit"), await messages("emptied/now"), device.status.refused], [["saved"], ["saved"], 1]);
 });
 
 test("a deletion that a replica has seen outlasts the server's memory", async () => {
