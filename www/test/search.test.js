@@ -12,6 +12,8 @@ import { makeTokens } from "./search/world.js";
 
 const FIRST_SEED = Number(process.env["PROGLOG_SEED"] ?? 0);
 const SEEDS = Number(process.env["PROGLOG_SEEDS"] ?? 5);
+/** `make test-long` searches for all planted bugs, and `make test` for the first ones. */
+const PLANTED = Number(process.env["PROGLOG_PLANTED"] ?? 2);
 const WWW = fileURLToPath(new URL("..", import.meta.url));
 /** In memory if possible, where a sync costs nothing. */
 const scratch = mkdtempSync(join(existsSync("/dev/shm") ? "/dev/shm" : tmpdir(), "proglog-"));
@@ -19,9 +21,9 @@ const tokens = makeTokens(join(scratch, "tokens"));
 
 /** Each with its file, the text that is replaced, the replacement, and the failure that must be found. */
 const BUGS = /** @type {const} */ ([
-  ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
   ["the append of a closing tab is stored twice", "copy.js", "distinct.filter(", "appends.filter(", /twice/],
   ["a closed replica stops sending", "base.js", "if (isSending) await", "if (false) await", /saved, but not sent/],
+  ["an append is repeated for a new leader", "copy.js", "distinct.filter((append) => !this.has(append))", "distinct", /twice/],
   ["a stream that the server has lost is not created again", "syncing.js", "const isLost = wasSeen &&", "const isLost = false &&", /saved, but not sent|counts \d+ pending/],
   ["a replica stays live while its records are stuck", "online.js", "(error || this.#push.isOver)", "error", /its records are stuck/],
   ["a replica stays live on a dead connection", "connection.js", "SILENT_MS_MAX = 19_000", "SILENT_MS_MAX = 90_000", /its network is dead/],
@@ -39,13 +41,16 @@ test(`five devices converge on the server's records, whatever happens, with ${SE
   for (let seed = FIRST_SEED; seed < FIRST_SEED + SEEDS; seed++) await search(modules, seed);
 });
 
-for (const [n, [bug, file, right, wrong, failure]] of BUGS.entries()) {
+test("each bug can be planted", () => {
+  for (const [, file, right] of BUGS) assert.ok(readFileSync(join(WWW, "src/replica", file), "utf8").includes(right), right);
+});
+
+for (const [n, [bug, file, right, wrong, failure]] of BUGS.slice(0, PLANTED).entries()) {
   test(`it finds a planted bug: ${bug}`, async (t) => {
     const copy = join(scratch, `bug-${n}`);
     for (const name of ["src", "frame.js", "package.json"]) cpSync(join(WWW, name), join(copy, name), { recursive: true });
     symlinkSync(join(WWW, "dist"), join(copy, "dist"));
     const path = join(copy, "src/replica", file);
-    assert.ok(readFileSync(path, "utf8").includes(right), right);
     writeFileSync(path, readFileSync(path, "utf8").replace(right, wrong));
     const modules = await load(copy);
     // It takes a few seeds.
