@@ -238,6 +238,17 @@ pub struct Copies {
     pub is_history_gone: bool,
 }
 
+impl Copies {
+    #[doc(hidden)]
+    pub fn new(are_left: bool, streams: Vec<String>) -> Self {
+        Self {
+            are_left,
+            streams,
+            ..Self::default()
+        }
+    }
+}
+
 /// Whether a log is opened for writing or read-only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
