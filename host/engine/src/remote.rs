@@ -297,7 +297,7 @@ impl Engine for RemoteLog {
     }
 
     fn removed_effects(&self) -> Result<Option<String>> {
-        // The route does not exist for the log at `/`, or on older servers.
+        // Older servers lack the route.
         match self
             .connection
             .json::<Vec<Value>>(Method::GET, "effects", "", &[])
@@ -308,11 +308,15 @@ impl Engine for RemoteLog {
     }
 
     fn adopt_effects(&self, effects: &str) -> Result<()> {
-        if self.connection.is_for_stream() {
-            self.connection
-                .change(Method::POST, "effects", effects.as_bytes())?;
+        match (self.connection).change(Method::POST, "effects", effects.as_bytes()) {
+            // Older servers have the route only for streams.
+            Err(error)
+                if error.server_kind() == Some("not_found") && !self.connection.is_for_stream() =>
+            {
+                Ok(())
+            }
+            adopted => adopted.map(drop),
         }
-        Ok(())
     }
 
     fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {

@@ -1,17 +1,14 @@
 //! Finds the producers of a log's records.
 //!
-//! A single writer keeps them in memory when it removes their records. A joined server may never have seen those
-//! records, so whoever removes them first stores their producers in [`FILE`].
+//! A server remembers those of removed records itself. Earlier versions have stored them in [`FILE`], which is only read.
 
-use std::{iter, ops::Range, time::Instant};
+use std::{iter, ops::Range};
 
 use proglog::{LastBatches, Offset, Options, Sequencer};
-use proglog_engine::joined::is_lost_race;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde::Deserialize;
 
 use crate::{
-    Error, ErrorKind, Result,
+    ErrorKind, Result,
     block::records,
     reader::{Reader, SearchKey},
     scan::READ_BYTES,
@@ -23,7 +20,7 @@ const WINDOW_BYTES: u64 = 256 << 20;
 const WINDOW_FRAMES: u64 = 1_000_000;
 
 /// The content of [`FILE`].
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Default, Deserialize)]
 struct Removed {
     /// The offset of a block. No removed record from here on has a producer.
     end: Offset,
@@ -101,37 +98,6 @@ impl Producers {
         });
         self.sequencer.remember(read.flatten());
         outcome
-    }
-
-    /// Stores these producers for all joined servers, so that their records can be removed.
-    pub(super) fn store(&self, reader: &Reader) -> Result<()> {
-        let (end, producers) = (self.end, self.sequencer.last_batches());
-        let Some(home) = reader
-            .home
-            .joined()
-            .filter(|_| producers != LastBatches::default())
-        else {
-            return Ok(());
-        };
-        let (removed, began) = (Removed { end, producers }, Instant::now());
-        let content = json!(removed).to_string();
-        loop {
-            let (version, stored) = (home.version()?, Removed::read(reader)?);
-            if stored.end >= end || stored.producers == removed.producers {
-                return Ok(());
-            }
-            match home.write_if(FILE, content.as_bytes(), version) {
-                Err(error)
-                    if is_lost_race(&error)
-                        && began.elapsed() < reader.stream.cluster.options.timeout => {}
-                Err(error) if error.kind() == ErrorKind::Full => {
-                    let message = "NATS has no room to store the producers of these records before their removal; \
-                                   delete a stream, or stop the servers and run `proglog truncate`";
-                    return Err(Error::new(ErrorKind::Full, message));
-                }
-                written => return written,
-            }
-        }
     }
 }
 

@@ -22,7 +22,6 @@ mod health;
 mod http1;
 mod http2;
 mod joined;
-mod observe;
 mod openapi;
 mod page;
 mod positions;
@@ -39,13 +38,15 @@ mod tokens;
 mod unpack;
 mod upload;
 
-use std::sync::{Arc, atomic::AtomicU32};
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, AtomicUsize},
+};
 
 use axum::{
     Router,
     body::Bytes,
-    http::{HeaderValue, Method, StatusCode, header},
-    middleware::from_fn_with_state,
+    http::{HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
 #[doc(inline)]
@@ -68,7 +69,7 @@ use crate::{
     Engine, Outcome, Quotas, ServerError, Streams, Tokens,
     access::Verifier,
     budget::{BUDGET, Charged},
-    served::ServedLog,
+    served::{NoPolicy, ServedLog},
     tenant::Tenants,
 };
 
@@ -119,7 +120,7 @@ pub struct Guards {
 ///
 /// The log is shared, so that the caller can close it after serving.
 pub fn app(engine: Arc<Box<dyn Engine>>, options: HttpOptions) -> Router {
-    router(&Server::new(engine, options, None, None), &[])
+    Server::new(engine, options, None, Guards::default()).into_router()
 }
 
 /// Returns a router like [`app`] that also serves `streams` at `/v1/stream/{name}`. It answers only the requests that
@@ -130,34 +131,7 @@ pub fn app_with_streams(
     streams: Arc<Streams>,
     guards: Guards,
 ) -> Router {
-    App::with_streams(engine, options, streams, guards).router
-}
-
-fn router(server: &Arc<Server>, hosts: &[String]) -> Router {
-    let mut app = routes::router(server)
-        .merge(page::router())
-        .fallback(async || {
-            ServerError::protocol(
-                404,
-                "not_found",
-                "there is nothing at this path; append and read records at /",
-            )
-        })
-        .method_not_allowed_fallback(async |method: Method| {
-            let advice = match method {
-                Method::OPTIONS => "to answer a browser's preflight, allow its page with `proglog serve --allow-origin`",
-                _ => "use a method from the Allow header",
-            };
-            let message = format!("{method} is not supported at this path; {advice}");
-            ServerError::protocol(405, "method_not_allowed", message)
-        });
-    if !server.options.allowed_origins.is_empty() {
-        app = app.layer(from_fn_with_state(Arc::clone(server), cors::layer));
-    }
-    if !hosts.is_empty() {
-        app = app.layer(from_fn_with_state(hosts.into(), access::check_host));
-    }
-    observe::observed(app)
+    Server::new(engine, options, Some(streams), guards).into_router()
 }
 
 /// The state that all request handlers share.
@@ -168,6 +142,9 @@ struct Server {
     /// Whether other servers answer for the same logs.
     is_joined: bool,
     options: HttpOptions,
+    routes: routes::Routes,
+    /// See [`Guards::hosts`].
+    hosts: Vec<String>,
     tokens: Option<Arc<Verifier>>,
     tenants: Tenants,
     calls: Arc<Semaphore>,
@@ -175,6 +152,8 @@ struct Server {
     groups: durable::Groups,
     /// See [`App::with_cache_seconds`].
     cache_seconds: AtomicU32,
+    /// See [`App::with_catch_up_bytes_max`].
+    catch_up_bytes_max: AtomicUsize,
     uploads: book::Uploads,
     stopping: watch::Receiver<bool>,
 }
@@ -184,13 +163,18 @@ impl Server {
         engine: Arc<Box<dyn Engine>>,
         options: HttpOptions,
         streams: Option<Arc<Streams>>,
-        tokens: Option<Arc<Tokens>>,
+        guards: Guards,
     ) -> Arc<Self> {
         let home = streams.as_ref().map(|it| it.home().clone());
-        let tokens = tokens.map(|it| Verifier::new(it, home.clone()));
+        let tokens = guards.tokens.map(|it| Verifier::new(it, home));
         Arc::new(Self {
             is_joined: streams.as_ref().is_some_and(|it| it.is_joined()),
-            root: ServedLog::shared(engine, home),
+            root: match &streams {
+                Some(streams) => streams.serve_root(engine),
+                None => ServedLog::shared(engine, Box::new(NoPolicy), None),
+            },
+            routes: routes::Routes::new(streams.is_some()),
+            hosts: guards.hosts,
             stopping: streams
                 .as_ref()
                 .map_or_else(|| watch::channel(false).1, |it| it.stopping()),
@@ -202,6 +186,7 @@ impl Server {
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             groups: durable::Groups::default(),
             cache_seconds: AtomicU32::new(0),
+            catch_up_bytes_max: AtomicUsize::new(16 << 20),
             uploads: book::Uploads::default(),
         })
     }

@@ -17,6 +17,8 @@ mod reserve;
 mod served;
 #[cfg(test)]
 mod simulator;
+mod sound;
+mod state;
 mod streams;
 mod tenant;
 
@@ -35,7 +37,9 @@ pub use metrics::count_dropped_lines;
 pub use mirror::{Mirror, Mirrored};
 pub use quota::{Quota, Quotas};
 #[doc(hidden)]
-pub use served::{first_of_last, sound_records};
+pub use served::first_of_last;
+#[doc(hidden)]
+pub use sound::sound_records;
 pub use streams::{
     CopiedStreams, DirectoryCopy, StreamLimits, Streams, snapshot, snapshot_streams,
 };

@@ -16,7 +16,7 @@ use crate::{
     access::SIGNING_KEY_FILE,
     home::{CONFIG_FILE, corrected, disk::failed},
     journal,
-    served::sound_records,
+    sound::sound_records,
     streams::{
         Config, GAPS_FILE, METADATA_FILES,
         backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},

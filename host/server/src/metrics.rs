@@ -20,7 +20,7 @@ use prometheus_client::{
     registry::{Registry, Unit},
 };
 
-use crate::{Error, posted::PostedRecord};
+use crate::Error;
 
 /// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
@@ -101,7 +101,7 @@ fn durations() -> Histogram {
 }
 
 impl Metrics {
-    pub(crate) fn appended(&self, records: &[PostedRecord]) {
+    pub(crate) fn appended(&self, records: &[proglog::NewRecord<'_>]) {
         self.records.inc_by(records.len() as u64);
         self.record_bytes
             .inc_by(records.iter().map(|it| it.value.len() as u64).sum());

@@ -1,36 +1,31 @@
 //! `positions.json`: how far `proglog append --follow` has read each file. The command line uses this module.
 //!
 //! A position is atomic with its lines: each followed file has a producer, the sequence is the position, and the last
-//! record of each batch has the header [`MARK_HEADER`]. `positions.json` is a checkpoint of those records that outlives
-//! them. [`exchange`] brings it up to date from the log, so a follower that is killed between two checkpoints loses
-//! nothing. Only if retention removes records first is a position [in doubt](FilePosition::is_in_doubt).
+//! record of each batch has the header [`MARK_HEADER`]. So the log's state has the positions. `positions.json` adds each
+//! file's path. For a log without a server, it also keeps the positions once their records are removed. Only if records
+//! are removed that neither has seen is a position [in doubt](FilePosition::is_in_doubt).
 
-use std::{
-    borrow::Cow,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use proglog::{Frame, Offset, Record};
+use proglog::{Offset, Record};
 use serde::{Deserialize, Serialize};
 
+pub use crate::state::MARK_HEADER;
 use crate::{
     Engine, Error, ErrorKind, Home, Result,
-    served::{flush, sound_records},
-    sha256,
+    served::flush,
+    sound::{fingerprint_before, read_sound},
+    state::{NO_HEADERS, State, replay},
 };
 
 pub(crate) const FILE: &str = "positions.json";
-/// The header with the follower's fingerprint of the file. Only the follower interprets its value.
-pub const MARK_HEADER: &str = "file-mark";
-const MARK_BYTES_MAX: usize = 128;
 const POSITION_BYTES_MAX: usize = 16 << 10;
 /// Beyond this size, the files that have been idle longest are forgotten. Each change rewrites the whole checkpoint.
 const CHECKPOINT_BYTES_MAX: usize = 16 << 20;
 /// The approximate size of a position in JSON, without its texts.
 const POSITION_OVERHEAD_BYTES: usize = 140;
 const FORMER_OVERHEAD_BYTES: usize = 50;
-const READ_BYTES: usize = 64 << 10;
 
 /// How far one followed file was appended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,7 +102,7 @@ pub struct Response {
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Checkpoint {
+pub(crate) struct Positions {
     /// Sorted by [key](FilePosition::key).
     files: Vec<FilePosition>,
     incomplete_ms: Option<u64>,
@@ -135,7 +130,7 @@ pub fn exchange(
     if log.durable_offset()? < end {
         flush(log)?;
     }
-    let (response, changed) = update(log, end, home, request, now_ms, &|id| Some(id.into()))?;
+    let (response, changed) = update(log, None, end, home, request, now_ms, &|id| Some(id.into()))?;
     if let Some((home, changed)) = home.zip(changed) {
         home.write_json(FILE, &changed)?;
     }
@@ -143,21 +138,22 @@ pub fn exchange(
 }
 
 /// Does the work of [`exchange`] for the durable records below `end`. Returns the checkpoint if it must be stored.
-/// `stored_id` returns the id that a producer of this follower has in records.
+/// `state` is that of the log's server. `stored_id` returns the id that a producer of this follower has in records.
 pub(crate) fn update(
     log: &dyn Engine,
+    state: Option<&State>,
     end: Offset,
     home: Option<&Home>,
     request: Request,
     now_ms: u64,
     stored_id: &dyn Fn(&str) -> Option<Vec<u8>>,
-) -> Result<(Response, Option<Checkpoint>)> {
-    let key_of = |id: &str| Some(key(&stored_id(id)?).into_owned());
+) -> Result<(Response, Option<Positions>)> {
+    let key_of = |id: &str| Some(key(&stored_id(id)?));
     request
         .files
         .iter()
         .try_for_each(|it| it.check(key_of(&it.id).is_some()))?;
-    let stored = match home.map_or(Ok(None), |home| home.read_json::<Checkpoint>(FILE)) {
+    let stored = match home.map_or(Ok(None), |home| home.read_json::<Positions>(FILE)) {
         // `read_json` has reported the damage. The search restores all positions whose records remain.
         Err(error) if error.kind() == ErrorKind::Corrupt => None,
         stored => stored?,
@@ -169,20 +165,40 @@ pub(crate) fn update(
         .iter()
         .map(|it| (it.key().to_owned(), it.clone()));
     let (mut files, mut from): (Files, _) = (by_id.collect(), stored.end);
-    let (last, mut cut) = (hash_before(log, from)?, BTreeSet::new());
+    let (last, mut cut) = (fingerprint_before(log, from)?, BTreeSet::new());
     if from > end || last.is_some() && stored.last.is_some() && last != stored.last {
-        cut = forget_cut(log, end, &mut files)?;
         from = log.lowest_offset()?;
+        let is_in_doubt = from > Offset(0) && state.is_none_or(|it| it.unseen_below > Offset(0));
+        cut = forget_cut(log, end, is_in_doubt, &mut files)?;
     }
-    let mut gap = None;
-    let unseen = search(log, from, end, &mut files, &mut gap)?;
-    // A gap may have had a file's last lines, unless the checkpoint says where the file ended.
-    for (key, file) in files.iter_mut().filter(|it| it.1.offset < gap) {
+    // Read the records that the server has not seen either.
+    let (unseen, mut found) = (
+        from..state.map_or(end, |it| it.unseen_below),
+        State::default(),
+    );
+    let is_overtaken = from < log.lowest_offset()?.min(unseen.end);
+    let absent_below = replay(log, unseen, NO_HEADERS, |it| found.remember(it))?.absent_below;
+    if let Some(state) = state.filter(|it| !it.is_full()) {
+        // The state also knows of a cut whose offsets have got other records, which were removed since.
+        let lasts = state
+            .record_producers()
+            .map(|(id, last)| (key(&id), last.offset));
+        let lasts = BTreeMap::from_iter(lasts);
+        for (key, file) in files
+            .iter_mut()
+            .filter(|it| it.1.offset >= Some(state.unseen_below))
+        {
+            if lasts.get(key).copied() < file.offset {
+                file.rewind(false);
+            }
+        }
+    }
+    for state in [&found].into_iter().chain(state) {
+        note(log, state, end, &mut files)?;
+    }
+    // Removed records may have had a file's last lines, unless the checkpoint says where the file ended.
+    for (key, file) in files.iter_mut().filter(|it| it.1.offset < absent_below) {
         file.is_in_doubt |= file.is_open || file.origin.is_none() || cut.contains(key);
-    }
-    let is_stale = |it: &&mut FilePosition| unseen.is_some_and(|end| it.offset < Some(end));
-    for file in files.values_mut().filter(is_stale) {
-        file.is_in_doubt |= file.is_open;
     }
     let is_loading = request.is_loading;
     let mut response = Response::default();
@@ -198,7 +214,7 @@ pub(crate) fn update(
         }
     }
     let mut files: Vec<_> = files.into_values().collect();
-    let is_incomplete = forget_idle(&mut files) || is_new && unseen.is_some();
+    let is_incomplete = forget_idle(&mut files) || is_new && is_overtaken;
     response.incomplete_ms = is_incomplete.then_some(now_ms).or(stored.incomplete_ms);
     let is_asked = |it: &&FilePosition| match &it.origin {
         Some(origin) => request.origins.contains(origin),
@@ -215,11 +231,11 @@ pub(crate) fn update(
         .files
         .iter_mut()
         .for_each(|it| it.stored_id.clear());
-    let checkpoint = Checkpoint {
+    let checkpoint = Positions {
         files,
         incomplete_ms: response.incomplete_ms,
         end,
-        last: hash_before(log, end)?,
+        last: fingerprint_before(log, end)?,
     };
     let is_changed = checkpoint != stored;
     Ok((response, is_changed.then_some(checkpoint)))
@@ -233,6 +249,12 @@ impl FilePosition {
         } else {
             &self.stored_id
         }
+    }
+
+    /// Forgets a position whose record was cut.
+    fn rewind(&mut self, is_in_doubt: bool) {
+        (self.sequence, self.offset, self.mark) = (0, None, String::new());
+        (self.is_in_doubt, self.is_gone) = (is_in_doubt, false);
     }
 
     fn bytes(&self) -> usize {
@@ -260,7 +282,7 @@ impl FilePosition {
     fn merge(&mut self, sent: Self, log: &dyn Engine, end: Offset, is_loading: bool) -> Result<()> {
         let is_taken = match sent.offset {
             _ if sent.sequence <= self.sequence => sent.sequence == self.sequence,
-            Some(offset) => offset < end && read(log, offset)?.is_none(),
+            Some(offset) => offset < end && read_sound(log, offset)?.is_none(),
             None => false,
         };
         let known = std::mem::replace(self, sent);
@@ -280,115 +302,64 @@ fn file_id(id: &[u8]) -> Option<&str> {
     str::from_utf8(id).ok().filter(|_| is_of_file)
 }
 
-fn key(producer: &[u8]) -> Cow<'_, str> {
-    file_id(producer).map_or_else(|| BASE64_STANDARD.encode(producer).into(), Cow::from)
+fn key(producer: &[u8]) -> String {
+    file_id(producer).map_or_else(|| BASE64_STANDARD.encode(producer), str::to_owned)
 }
 
-/// Notes the positions in the records from `from` to `end`. If some of those were removed, returns their end.
-/// Sets `gap` to the start of the last gap.
-fn search(
-    log: &dyn Engine,
-    mut from: Offset,
-    end: Offset,
-    files: &mut Files,
-    gap: &mut Option<Offset>,
-) -> Result<Option<Offset>> {
-    let mut unseen = None;
-    while from < end {
-        let mut frames = match log.read_batch(from, READ_BYTES) {
-            Err(error) if error.kind() == ErrorKind::OffsetOutOfRange => {
-                let lowest = log.lowest_offset()?;
-                if lowest <= from {
-                    return Err(error);
-                }
-                (from, unseen) = (lowest, Some(lowest));
-                continue;
-            }
-            Err(error) if error.kind() == ErrorKind::Corrupt => Default::default(),
-            frames => frames?,
-        };
-        let (before, mut last) = (from, None);
-        while let Some(Ok(frame)) = frames.next_frame()
-            && frame.offsets().start < end
+/// Takes the positions of followed files below `end` from a state.
+fn note(log: &dyn Engine, state: &State, end: Offset, files: &mut Files) -> Result<()> {
+    for (producer, last) in state.record_producers() {
+        let (key, id) = (key(&producer), file_id(&producer));
+        let known = files.get(&key);
+        let is_followed = known.is_some() || id.is_some() || !last.mark.is_empty();
+        // After a cut, another record of the file may have the same offset.
+        let is_later = known.is_none_or(|it| {
+            it.offset < Some(last.offset)
+                || it.offset == Some(last.offset) && it.sequence != last.seq
+        });
+        if is_followed
+            && is_later
+            && last.offset < end
+            && !is_cut(log, &key, last.seq, last.offset)?
         {
-            let offsets = frame.offsets();
-            from = offsets.end;
-            if let Frame::Record(record) = frame {
-                note(&record, files);
-                last = Some(record);
-            } else {
-                *gap = Some(offsets.start);
-            }
-        }
-        if from == before {
-            // The slow way gets past damage, and past a gap at the end.
-            let mut next = from;
-            sound_records(log, from..end, |record| {
-                *gap = Some(next).filter(|&it| it < record.offset()).or(*gap);
-                next = record.offset().next();
-                note(record, files);
-            })?;
-            *gap = Some(next).filter(|&it| it < end).or(*gap);
-            let lowest = log.lowest_offset()?;
-            return Ok(Some(lowest).filter(|&it| it > from).or(unseen));
-        }
-        // A batch has one producer, so its last record says all. Skip to that, unless it was removed.
-        if let Some(record) = last.filter(|it| (from..end).contains(&it.batch_last()))
-            && let Some(last) = read(log, record.batch_last())?
-            && u64::from(last.batch_records()) > last.offset().since(record.offset())
-        {
-            note(&last, files);
-            from = last.offset().next();
+            let file = files.entry(key.clone()).or_insert_with(|| FilePosition {
+                id: id.unwrap_or_default().to_owned(),
+                stored_id: if id.is_none() { key } else { String::new() },
+                ..FilePosition::default()
+            });
+            (file.sequence, file.offset, file.mark) =
+                (last.seq, Some(last.offset), last.mark.clone());
+            (file.is_in_doubt, file.is_gone) = (false, false);
         }
     }
-    Ok(unseen)
-}
-
-fn note(record: &Record, files: &mut Files) {
-    let Some(producer) = record.producer() else {
-        return;
-    };
-    let (key, id) = (key(producer.id), file_id(producer.id));
-    let marks = record.headers().filter(|(name, _)| *name == MARK_HEADER);
-    let mark = marks.last().filter(|it| it.1.len() <= MARK_BYTES_MAX);
-    let file = match files.get_mut(&*key) {
-        Some(file) => file,
-        None if id.is_none() && mark.is_none() => return,
-        None => files.entry(key.to_string()).or_insert(FilePosition {
-            id: id.unwrap_or_default().to_owned(),
-            stored_id: if id.is_none() {
-                key.into_owned()
-            } else {
-                String::new()
-            },
-            ..FilePosition::default()
-        }),
-    };
-    if file.offset < Some(record.offset()) {
-        file.mark = mark.map_or(String::new(), |it| String::from_utf8_lossy(it.1).into());
-        (file.sequence, file.offset) = (producer.sequence, Some(record.offset()));
-        (file.is_in_doubt, file.is_gone) = (false, false);
-    }
+    Ok(())
 }
 
 /// Forgets the positions whose records were cut from the end of the log, so that their lines are appended again.
 /// Returns their keys.
-fn forget_cut(log: &dyn Engine, end: Offset, files: &mut Files) -> Result<BTreeSet<String>> {
+fn forget_cut(
+    log: &dyn Engine,
+    end: Offset,
+    is_in_doubt: bool,
+    files: &mut Files,
+) -> Result<BTreeSet<String>> {
     let mut cut = BTreeSet::new();
-    let has_removals = log.lowest_offset()? > Offset(0);
     for file in files.values_mut() {
         let Some(offset) = file.offset else { continue };
-        let is_same = |record: Record| {
-            let producer = record.producer();
-            producer.is_some_and(|it| key(it.id) == file.key() && it.sequence == file.sequence)
-        };
-        if offset >= end || !read(log, offset)?.is_none_or(is_same) {
-            (file.sequence, file.offset, file.mark) = (0, None, String::new());
-            (file.is_in_doubt, file.is_gone) = (has_removals, false);
+        if offset >= end || is_cut(log, file.key(), file.sequence, offset)? {
+            file.rewind(is_in_doubt);
             cut.insert(file.key().to_owned());
         }
     }
     Ok(cut)
+}
+
+/// Returns whether another record has taken the offset of a file's record.
+fn is_cut(log: &dyn Engine, file_key: &str, sequence: u64, offset: Offset) -> Result<bool> {
+    let is_same = |record: Record| {
+        (record.producer()).is_some_and(|it| key(it.id) == file_key && it.sequence == sequence)
+    };
+    Ok(!read_sound(log, offset)?.is_none_or(is_same))
 }
 
 /// Keeps the checkpoint within its size. Returns whether a file that may still exist was forgotten.
@@ -404,19 +375,4 @@ fn forget_idle(files: &mut Vec<FilePosition>) -> bool {
         files.sort_by(|a, b| a.key().cmp(b.key()));
     }
     is_missed
-}
-
-/// Reads a record. Returns `None` if it is missing, removed or damaged.
-fn read(log: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
-    use ErrorKind::{Corrupt, Gap, OffsetOutOfRange};
-    match log.read(offset) {
-        Err(error) if matches!(error.kind(), Corrupt | Gap | OffsetOutOfRange) => Ok(None),
-        record => record.map(Some),
-    }
-}
-
-fn hash_before(log: &dyn Engine, end: Offset) -> Result<Option<String>> {
-    let last = end.0.checked_sub(1);
-    let record = last.map_or(Ok(None), |last| read(log, Offset(last)))?;
-    Ok(record.map(|it| sha256(it.frame())))
 }

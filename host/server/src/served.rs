@@ -7,6 +7,7 @@
 mod blocking_permit;
 mod body;
 mod chunk;
+mod commit;
 mod joined;
 mod journal;
 mod journaling;
@@ -19,6 +20,7 @@ mod queue;
 mod read;
 mod readers;
 mod redacted;
+mod request;
 mod resting;
 mod tail;
 mod writer;
@@ -38,23 +40,24 @@ use tokio::{
 };
 
 pub use self::last::first_of_last;
-pub use self::read::sound_records;
 pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
+    commit::Commit,
     joined::Need,
     journal::{Journal, JournalLimits, Member, Observer, Replayed, Unreadable},
     lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
-    policy::{Change, Policy, Summary},
+    policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},
-    read::{Read, Scope, Start, sound_records_while},
+    read::{Read, Scope, Start},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
     redacted::{OffsetRange, Redacted},
+    request::{Append, Appended, Messages, Posted, Request},
     resting::Resting,
     tail::Tail,
-    writer::{Append, Appended, flush},
+    writer::flush,
 };
-use self::{joined::Joined, live::Rounds, open_logs::OpenLog, policy::NoPolicy, writer::Writer};
+use self::{joined::Joined, live::Rounds, open_logs::OpenLog, writer::Writer};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
@@ -73,7 +76,7 @@ pub(crate) struct ServedLog {
     member: Option<Member>,
     /// Set if other servers append to the log too.
     joined: Option<Box<Joined>>,
-    queue: Queue<writer::Job>,
+    queue: Queue<commit::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
     /// Held during a removal or a fork. Appends continue meanwhile.
@@ -130,6 +133,8 @@ pub(crate) struct Bounds {
     pub(crate) summary: Option<Arc<Summary>>,
     pub(crate) may_have_gaps: bool,
     pub(crate) redacted: Redacted,
+    /// The approximate size of a stream's records.
+    pub(crate) bytes: u64,
     /// Incremented before offsets are reused for new records.
     cuts: u64,
     is_deleted: bool,
@@ -139,6 +144,11 @@ impl Bounds {
     /// Returns the offset after the last message.
     pub(crate) fn end(&self) -> Offset {
         self.closed_at.unwrap_or(self.next)
+    }
+
+    /// Estimates the size of a chunk of up to `bytes_max` that begins at the lowest offset.
+    fn chunk_bytes(&self, bytes_max: usize) -> usize {
+        usize::try_from(self.bytes).map_or(bytes_max, |it| it.min(bytes_max))
     }
 }
 
@@ -153,34 +163,34 @@ impl Drop for InUse {
 }
 
 impl ServedLog {
-    /// Serves the log at `/`, which has no policy and stays open. `home` stores the positions of its readers.
-    pub(crate) fn shared(engine: Arc<Box<dyn Engine>>, home: Option<Home>) -> Arc<Self> {
-        let writer = Writer::new(Box::new(NoPolicy), Some(OpenLog::shared(engine)), false);
-        Self::with(
-            "the log at /".to_owned(),
-            writer,
-            home,
-            None,
-            Resting::new(false),
-        )
+    /// Serves the log at `/`, which stays open. `home` stores its metadata.
+    pub(crate) fn shared(
+        engine: Arc<Box<dyn Engine>>,
+        policy: Box<dyn Policy>,
+        home: Option<Home>,
+    ) -> Arc<Self> {
+        let writer = Writer::new(policy, Some(OpenLog::shared(engine)), false);
+        let label = "the log at /".to_owned();
+        Self::with(label, writer, home, None, Resting::new(false), None)
     }
 
-    /// Serves a log that `policy` opens on demand.
+    /// Serves a log that `policy` opens on demand. If it expires, joined servers share its use every `use_step`.
     pub(crate) fn new(
         label: String,
         policy: Box<dyn Policy>,
         home: Home,
         member: Option<Member>,
         resting: Resting,
+        use_step: Option<Duration>,
     ) -> Arc<Self> {
         let writer = Writer::new(policy, None, resting.is_settled);
-        Self::with(label, writer, Some(home), member, resting)
+        Self::with(label, writer, Some(home), member, resting, use_step)
     }
 
     /// Returns a log that cannot be opened, so that the journal carries its tail forward.
     pub(crate) fn held_back(home: Home, member: Member) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
-        let log = Self::new(label, policy, home, Some(member), Resting::new(false));
+        let log = Self::new(label, policy, home, Some(member), Resting::new(false), None);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
             "it could not be read at the start",
@@ -194,6 +204,7 @@ impl ServedLog {
         home: Option<Home>,
         member: Option<Member>,
         resting: Resting,
+        use_step: Option<Duration>,
     ) -> Arc<Self> {
         let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
@@ -207,7 +218,7 @@ impl ServedLog {
             STREAM_CALLS_MAX
         };
         let joined = home.as_ref().is_some_and(Home::is_joined);
-        let joined = joined.then(|| Joined::new(writer.policy.use_step()));
+        let joined = joined.then(|| Joined::new(use_step));
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             label,
@@ -229,6 +240,11 @@ impl ServedLog {
             used_ms: AtomicU64::new(0),
             users: AtomicUsize::new(0),
         })
+    }
+
+    /// Returns where the log's metadata is kept. `None` on a server without streams.
+    pub(crate) fn home(&self) -> Option<&Home> {
+        self.readers.home.as_ref()
     }
 
     /// Runs `work`, which may block, on another thread. Use this to call the methods that are not `async`.

@@ -72,6 +72,7 @@ impl Run {
         run.plan
             .draw_replicas(&mut Rng::with_seed(seed.rotate_left(32) ^ 1));
         (run.plan).draw_removal(&mut Rng::with_seed(seed.rotate_left(32) ^ 0x46));
+        run.plan.numbers_records = Rng::with_seed(seed.rotate_left(32) ^ 2).u8(..5) < 2;
         run
     }
 

@@ -17,13 +17,14 @@ pub(crate) mod offline;
 mod policy;
 mod redact;
 mod remains;
+mod remnants;
 mod removal;
 mod replay;
 mod revision;
+mod root;
 mod settings;
 pub(crate) mod snapshot;
 mod space;
-mod state;
 mod stream;
 pub(crate) mod summary;
 mod tidy;
@@ -33,13 +34,13 @@ use std::{
     collections::{BTreeMap, HashMap},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, RwLock,
+        Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak,
         atomic::{AtomicBool, AtomicU64},
     },
     time::Duration,
 };
 
-use proglog::{Offset, Options};
+use proglog::{Offset, Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
 pub(crate) use self::{
@@ -49,8 +50,8 @@ pub(crate) use self::{
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
     gaps::{FILE as GAPS_FILE, Gap},
+    remnants::{adopt_effects, removed_effects},
     settings::for_full_batches,
-    state::{Effect, ProducerSeq, is_of_source, is_reserved, source_headers},
     stream::Stream,
     summary::Summarize,
 };
@@ -65,7 +66,7 @@ pub use self::{
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, blocking, lock,
     reserve::Reserve,
-    served::{Journal, JournalLimits, Queue, Unreadable},
+    served::{Journal, JournalLimits, Queue, ServedLog, Unreadable},
 };
 
 /// How many threads read the streams' configurations at the start.
@@ -96,6 +97,9 @@ pub struct Streams {
     held_back: BTreeMap<String, Error>,
     remains: Remains,
     removed_kept: Duration,
+    /// The log at `/`, while it is served.
+    root: Mutex<Weak<ServedLog>>,
+    root_retention: Retention,
     deletions: Queue<Deletion>,
     /// Read during a batch of removals in the background, and written while the streams are closed.
     removing: RwLock<()>,
@@ -196,6 +200,8 @@ impl Streams {
             journal_error: None,
             held_back: BTreeMap::new(),
             removed_kept: REMOVED_KEPT_DEFAULT,
+            root: Mutex::default(),
+            root_retention: Retention::new(),
             deletions: Queue::default(),
             removing: RwLock::default(),
             has_expired_file: Mutex::default(),
@@ -318,7 +324,7 @@ impl Streams {
     /// Remove such headers before appending a record to another stream.
     #[must_use]
     pub fn is_state_header(name: &str) -> bool {
-        state::HEADERS.contains(&name)
+        crate::state::HEADERS.contains(&name)
     }
 
     /// Returns an error message for each stream that could not be read at startup. The other streams still work.

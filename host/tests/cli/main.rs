@@ -49,6 +49,7 @@ mod serve_limits;
 mod serve_logging;
 mod serve_readers;
 mod serve_removal;
+mod serve_senders;
 mod serve_sockets;
 mod serve_state;
 mod serve_streams;

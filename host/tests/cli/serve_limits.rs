@@ -226,8 +226,10 @@ fn every_kind_of_live_read_counts_until_its_client_has_left() {
     let waiting = b.begin(poll, "", b"");
     waiting.shutdown(Shutdown::Write).unwrap();
     drop(readers);
-    eventually(|| head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200);
+    // The server writes to a follower at once, and notices any other departure at its next event.
+    eventually(|| head(&a.begin(follow, "", b"")).0 == 200);
     assert_eq!([a.append("s", 1), head(&waiting).0], [204, 200]);
+    eventually(|| head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200);
 }
 
 #[test]
@@ -351,7 +353,7 @@ fn stalled_readers_hold_only_their_tenants_share() {
         )
     };
     let _stalled = Vec::from_iter((0..40).map(stall));
-    eventually(|| a.status("GET /v1/stream/s", "") == 429);
+    eventually(|| a.status("GET /v1/stream/s?last=60", "") == 429);
     assert_eq!(b.read("s").len(), 900_004);
     assert_eq!((a.append("s", 1), &*a.read("s?last=1")), (204, "[\"x\"]"));
 }

@@ -141,6 +141,8 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         let messages: Vec<(u64, String)> = serde_json::from_slice(body).unwrap();
         messages.into_iter().map(|(number, _)| number).collect()
     };
+    // Unlike a plain read, this one ends after a megabyte.
+    let part = format!("{STREAM}?last=1000");
     for (removal, first) in [("offset=0", [1, 2]), ("after=1", [0, 1])] {
         let live = Live::new(engine);
         for number in 0..40 {
@@ -148,14 +150,14 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         }
         // Other tests displace lingering chunks, so try more than once.
         let shared = (0..100).find_map(|_| {
-            let earlier = live.get(STREAM);
+            let earlier = live.get(&part);
             live.append(&json!([message(40)]).to_string());
-            (live.get(STREAM).as_ptr() == earlier.as_ptr()).then_some(earlier)
+            (live.get(&part).as_ptr() == earlier.as_ptr()).then_some(earlier)
         });
         assert_eq!(numbers(&shared.unwrap())[..2], [0, 1]);
         let path = format!("/v1/records/s?{removal}");
         assert_eq!(live.server.status(request("DELETE", &path, &[], "")), 200);
-        let after = numbers(&live.get(STREAM));
+        let after = numbers(&live.get(&part));
         assert_eq!(after[..2], first, "{removal}");
         assert_eq!(after.len() == 2, removal == "after=1");
     }

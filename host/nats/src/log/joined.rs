@@ -15,7 +15,6 @@ use crate::{
     cluster::WRONG_SEQUENCE,
     lock,
     notices::{Notice, Notices},
-    producers::Producers,
     reader::SearchKey,
     wire::time_of,
     writer::Writer,
@@ -26,7 +25,7 @@ impl NatsLog {
         call(lock(&self.writer).as_mut().map_err(|error| error.clone())?)
     }
 
-    /// Stores the producers of the blocks below an offset, and removes those blocks. This does not involve the writer,
+    /// Removes the blocks below an offset. This does not involve the writer,
     /// which may be behind or in mid-turn.
     pub(super) fn remove_before(&self, offset: Offset) -> Result<()> {
         let reader = &self.reader;
@@ -39,7 +38,6 @@ impl NatsLog {
         }
         let kept = reader.first_above(SearchKey::Offset, offset.0)?;
         if kept > bounds.first.first {
-            Producers::below(kept, None, reader, &self.options)?.store(reader)?;
             self.purge_before(kept)?;
         }
         Ok(())

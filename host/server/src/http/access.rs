@@ -1,13 +1,8 @@
 //! Refuses requests that a token does not allow, requests from pages of other origins, and requests for other hosts.
 
-use std::{borrow::Cow, sync::Arc};
+use std::borrow::Cow;
 
-use axum::{
-    extract::{Request, State},
-    http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority},
-    middleware::Next,
-    response::{IntoResponse, Response},
-};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
 use super::call::Call;
@@ -80,8 +75,8 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
 }
 
 /// Returns whether a script has sent the request with a token, and will get a new one if that is refused.
-pub(super) fn is_bearer(request: &Request) -> bool {
-    bearer_in(request.headers()).is_some() || token_in_url(request.uri()).is_some()
+pub(super) fn is_bearer(head: &Parts) -> bool {
+    bearer_in(&head.headers).is_some() || token_in_url(&head.uri).is_some()
 }
 
 /// Replaces the offer of Basic authentication in a refusal. A browser would show its login dialog instead of letting the
@@ -146,20 +141,19 @@ fn without_token(uri: &Uri) -> Option<Uri> {
 
 /// Refuses requests for hosts that are not in the list. This prevents DNS rebinding, which would let another site's
 /// page send same-origin requests to this server.
-pub(super) async fn check_host(
-    State(hosts): State<Arc<[String]>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    if is_known_host(&hosts, request.headers()) {
-        return next.run(request).await;
+pub(super) fn check_host(hosts: &[String], headers: &HeaderMap) -> Outcome<()> {
+    let asked = || {
+        headers
+            .get(header::HOST)?
+            .to_str()
+            .ok()?
+            .parse::<Authority>()
+            .ok()
+    };
+    let is_listed = |asked: Authority| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host()));
+    if hosts.is_empty() || asked().is_some_and(is_listed) {
+        return Ok(());
     }
     let message = "this server does not answer to this host name; allow the name with `proglog serve --allow-host`";
-    ServerError::protocol(421, "other_host", message).into_response()
-}
-
-pub(super) fn is_known_host(hosts: &[String], headers: &HeaderMap) -> bool {
-    let asked = headers.get(header::HOST);
-    let asked = asked.and_then(|host| host.to_str().ok()?.parse::<Authority>().ok());
-    asked.is_some_and(|asked| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host())))
+    Err(ServerError::protocol(421, "other_host", message))
 }

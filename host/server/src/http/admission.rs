@@ -26,7 +26,7 @@ use crate::{
 const PACED_BYTES: usize = 16 << 10;
 
 /// Calls `handler`, unless the request's tenant is at a limit.
-pub(super) fn admit(call: Call, handler: fn(Call) -> Answer) -> Answer {
+pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer {
     let Some(caller) = &call.caller else {
         return handler(call);
     };

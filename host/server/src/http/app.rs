@@ -1,52 +1,53 @@
-//! Takes the most frequent requests, appends to streams and their reads, past axum's router.
+//! Answers a request: checks its host and origin, finds its route, and measures it.
 
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Instant,
 };
 
 use axum::{
     Router,
+    body::{Body, HttpBody},
     extract::Request,
-    http::{Method, Version},
-    response::Response,
+    http::{HeaderValue, Method, header},
+    response::{IntoResponse, Response},
+    routing::any,
 };
-use futures_util::{TryFutureExt, future::Either};
+use futures_util::future::{Either, ready};
 use tower::Service;
+use tracing::Level;
 
 use super::{
     Guards, HttpOptions, Server, access,
-    call::Params,
-    cors::Grant,
-    observe, router,
-    routes::{REST, Route},
+    call::Call,
+    cors::{self, Grant},
+    routes::Target,
+    serve::Encrypted,
     socket::Lender,
 };
-use crate::{Engine, Streams};
+use crate::{Engine, Streams, metrics::METRICS};
 
 /// The routes of a server, to be served without additions.
 ///
 /// It gives the same answers as the router of [`app_with_streams`](super::app_with_streams), but takes less processor
-/// time for an append to a stream, and for a server-sent event.
-#[derive(Clone, Debug)]
-pub struct App {
-    pub(super) router: Router,
-    shortcut: Option<Shortcut>,
-    /// Whether the router may have layers of an embedding program.
-    is_foreign: bool,
-}
-
-/// Calls the handlers of `POST` and `GET /v1/stream/{name}`, and does the work of the router's layers.
+/// time for each request, and for a server-sent event.
 #[derive(Clone)]
-struct Shortcut {
-    server: Arc<Server>,
-    hosts: Arc<[String]>,
-    routes: Vec<&'static Route>,
+pub struct App {
+    handler: Handler,
+    pub(super) is_encrypted: bool,
 }
 
-impl std::fmt::Debug for Shortcut {
+#[derive(Clone)]
+enum Handler {
+    Own(Arc<Server>),
+    /// A router of an embedding program, which may have layers.
+    Foreign(Router),
+}
+
+impl std::fmt::Debug for App {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shortcut").finish_non_exhaustive()
+        f.debug_struct("App").finish_non_exhaustive()
     }
 }
 
@@ -58,22 +59,9 @@ impl App {
         streams: Arc<Streams>,
         guards: Guards,
     ) -> Self {
-        // Only the router logs requests.
-        let is_allowed = !observe::logs_requests();
-        let server = Server::new(engine, options, Some(streams), guards.tokens);
-        let is_frequent = |route: &&Route| {
-            is_allowed
-                && route.path == "/v1/stream/{*name}"
-                && matches!(route.method, Method::POST | Method::GET)
-        };
         Self {
-            router: router(&server, &guards.hosts),
-            is_foreign: false,
-            shortcut: Some(Shortcut {
-                server,
-                hosts: guards.hosts.into(),
-                routes: REST.iter().filter(is_frequent).collect(),
-            }),
+            handler: Handler::Own(Server::new(engine, options, Some(streams), guards)),
+            is_encrypted: false,
         }
     }
 
@@ -81,134 +69,113 @@ impl App {
     /// then be served for that long. The default is 0. If the server needs tokens, only private caches may store them.
     #[must_use]
     pub fn with_cache_seconds(self, seconds: u32) -> Self {
-        if let Some(Shortcut { server, .. }) = &self.shortcut {
+        if let Handler::Own(server) = &self.handler {
             server.cache_seconds.store(seconds, Relaxed);
+        }
+        self
+    }
+
+    /// Lets a plain read of a stream from its beginning return this many bytes of records. The default is 16 MiB. Other
+    /// reads return up to 1 MiB, which is also the lowest limit.
+    #[must_use]
+    pub fn with_catch_up_bytes_max(self, bytes: usize) -> Self {
+        if let Handler::Own(server) = &self.handler {
+            server.catch_up_bytes_max.store(bytes, Relaxed);
         }
         self
     }
 
     pub(super) fn of(router: Router) -> Self {
         Self {
-            router,
-            shortcut: None,
-            is_foreign: true,
+            handler: Handler::Foreign(router),
+            is_encrypted: false,
         }
     }
 
-    /// Answers a request. `lender` is that of the connection, unless the connection is encrypted.
+    /// Answers a request. `lender` is that of the connection, if it has HTTP/1 without encryption.
     pub(super) fn answer(
         &self,
-        request: Request,
+        mut request: Request,
         lender: Option<&Lender>,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        let mut request = observe::add_host(request);
-        if let Some(lender) = lender.filter(|_| !self.is_foreign)
-            && (request.method(), request.version()) == (&Method::GET, Version::HTTP_11)
-        {
-            request.extensions_mut().insert(lender.clone());
+        if self.is_encrypted {
+            request.extensions_mut().insert(Encrypted);
         }
-        if let Some(shortcut) = &self.shortcut
-            && let Some((route, params)) = shortcut.find(&request)
-        {
-            let grant = Grant::of(&shortcut.server, request.headers());
-            let answer = route.answer(Arc::clone(&shortcut.server), Ok(params), request);
-            let answer = answer.map_ok(|mut response| {
-                grant.add_to(response.headers_mut());
-                response
-            });
-            return Either::Left(observe::measure(answer));
+        match &self.handler {
+            Handler::Own(server) => Either::Left(server.answer(request, lender.cloned())),
+            // A router is always ready. Its future is boxed because it is large, and every request would move that much.
+            Handler::Foreign(router) => Either::Right(Box::pin(router.clone().call(request))),
         }
-        // A router is always ready. Its future is boxed because it is large, and every request would move that much.
-        Either::Right(Box::pin(self.router.clone().call(request)))
     }
 }
 
-impl Shortcut {
-    /// Returns `None` for other routes, and for any request that the router would refuse.
-    fn find(&self, request: &Request) -> Option<(&'static Route, Params)> {
-        let route = self
-            .routes
-            .iter()
-            .find(|it| it.method == request.method())?;
-        let params = Params::of_stream(request.uri().path())?;
-        (self.hosts.is_empty() || access::is_known_host(&self.hosts, request.headers()))
-            .then_some((route, params))
+impl Server {
+    /// Returns a router that passes all requests to [`Server::answer`]. It has each path, so that it can be merged and nested.
+    pub(super) fn into_router(self: Arc<Self>) -> Router {
+        let paths = self.routes.paths.clone();
+        let answer = any(move |request| self.answer(request, None));
+        let router = (paths.iter()).fold(Router::new(), |router, path| {
+            router.route(path, answer.clone())
+        });
+        router.fallback_service(answer)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use axum::{
-        body::{Body, to_bytes},
-        http::header,
-    };
-    use proglog::Options;
-
-    use super::*;
-    use crate::{EngineKind, Mode, StreamLimits};
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_shortcut_answers_like_the_router() {
-        let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
-        let engine = crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap();
-        let streams = Streams::open(
-            directory.path(),
-            kind,
-            Options::new(),
-            StreamLimits::default(),
+    fn answer(
+        self: &Arc<Self>,
+        mut request: Request,
+        lender: Option<Lender>,
+    ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
+        let (began, is_head) = (Instant::now(), request.method() == Method::HEAD);
+        // HTTP/2 has the host in the URI, and all later checks read the header.
+        if let Some(host) = request
+            .uri()
+            .authority()
+            .and_then(|it| it.as_str().parse().ok())
+        {
+            request.headers_mut().entry(header::HOST).or_insert(host);
+        }
+        let asked = tracing::enabled!(Level::DEBUG).then(|| {
+            // A mistyped URL may have its token in the path.
+            let path = request.uri().path().split("access_token").next();
+            format!("{} {}", request.method(), path.unwrap_or_default())
+        });
+        let (grant, is_post) = (
+            Grant::of(self, request.headers()),
+            request.method() == Method::POST,
         );
-        let guards = Guards {
-            tokens: None,
-            hosts: vec!["here".to_owned()],
-        };
-        let mut options = HttpOptions::for_records(100);
-        options.allowed_origins = vec!["https://app.example".parse().unwrap()];
-        let app = App::with_streams(Arc::new(engine), options, Arc::new(streams), guards);
-        let routed = App::of(app.router.clone());
-        let request = |method: &str, name: &str, host: &str| {
-            let request = Request::builder().method(method).header("host", host);
-            let request = request.uri(format!("/v1/stream/{name}"));
-            // Every append after the first is a retry, and so gets the same answer.
-            let headers = [
-                ("producer-id", "p"),
-                ("producer-epoch", "0"),
-                ("producer-seq", "0"),
-                ("origin", "https://app.example"),
-            ];
-            let request = headers
-                .iter()
-                .fold(request, |it, (name, value)| it.header(*name, *value));
-            let request = request.header("content-type", "text/plain");
-            request.body(Body::from("hello")).unwrap()
-        };
-        let ask = async |app: &App, request| {
-            let (mut head, body) = app.answer(request, None).await.unwrap().into_parts();
-            // The connection adds the length if the router has not.
-            head.headers.remove(header::CONTENT_LENGTH);
-            (
-                head.status,
-                head.headers,
-                to_bytes(body, 1000).await.unwrap(),
-            )
-        };
-        let names = ["a", "a/b/", "%C3%A4%2F+", "/a", "100%"];
-        for name in names {
-            assert_eq!(ask(&routed, request("PUT", name, "here")).await.0, 201);
-            assert_eq!(ask(&app, request("POST", name, "here")).await.0, 200);
-            let shortcut = app.shortcut.as_ref().unwrap();
-            assert!(shortcut.find(&request("POST", name, "here:80")).is_some());
-        }
-        for name in names
-            .into_iter()
-            .chain(["", "missing", "%FF", "a?offset=x"])
-        {
-            for method in ["POST", "GET", "HEAD", "PATCH"] {
-                for host in ["here", "elsewhere"] {
-                    let expected = ask(&routed, request(method, name, host)).await;
-                    let answer = ask(&app, request(method, name, host)).await;
-                    assert_eq!(answer, expected, "{method} {name} at {host}");
-                }
+        let at_once = |response: Response| Either::Right(ready(response));
+        let answer = match access::check_host(&self.hosts, request.headers()) {
+            Err(error) => at_once(error.into_response()),
+            Ok(()) if request.method() == Method::OPTIONS && grant.is_used() => {
+                at_once(cors::preflight(self))
             }
+            Ok(()) => match self.routes.find(&request) {
+                Target::Route(route, params) => {
+                    Either::Left(route.answer(Call::new(Arc::clone(self), params, request, lender)))
+                }
+                Target::Answered(response) => at_once(response),
+            },
+        };
+        async move {
+            let mut response = answer.await;
+            let (status, bytes) = (response.status(), response.body().size_hint().exact());
+            let headers = response.headers_mut();
+            grant.add_to(headers);
+            // No cache stores the empty answer to an append.
+            if !(is_post && bytes == Some(0)) {
+                let no_store = const { HeaderValue::from_static("no-store") };
+                headers.entry(header::CACHE_CONTROL).or_insert(no_store);
+            }
+            if is_head {
+                headers.extend(bytes.map(|it| (header::CONTENT_LENGTH, it.into())));
+                *response.body_mut() = Body::empty();
+            }
+            let took = began.elapsed();
+            METRICS.answered(took, status.is_server_error());
+            asked.inspect(|asked| {
+                tracing::debug!("{asked} {} {} us", status.as_u16(), took.as_micros())
+            });
+            Ok(response)
         }
     }
 }

@@ -15,11 +15,12 @@ pub(super) use self::{
     request::parse_producer_id,
     ship::{Uploads, ship},
 };
-use super::{RecordJson, call::Call, json, json_line, json_response, page};
+use super::{RecordJson, call::Call, json, json_line, json_response};
 use crate::{
     Engine, Outcome, ServerError,
     blocking::{self, Abandoned},
-    served::{Append, Bounds, Format, Read, Scope, Start, sound_records_while},
+    served::{Bounds, Format, Posted, Read, Scope, Start},
+    sound::sound_records_while,
     tenant::Work,
 };
 
@@ -34,8 +35,10 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         ));
     }
     let body = call.records_body().await?;
-    let (request, memory) = call.parse(body, true, AppendRequest::parse).await?;
-    let mut append = Append::from(request);
+    let (request, memory) = call
+        .parse(body, true, |it| AppendRequest::parse(&it))
+        .await?;
+    let mut append = Posted::from(request);
     (append.records.iter_mut()).try_for_each(|it| call.owner().mark(it))?;
     let offset = call.server.root.append(append, memory).await?.first;
     json(&OffsetJson { offset })
@@ -44,9 +47,6 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
 pub(super) async fn read(mut call: Call) -> Outcome<Response> {
     let body = call.small_body().await?;
     let query = call.head.uri.query().unwrap_or_default();
-    if query.is_empty() && body.0.is_empty() && call.accepts("text/html") {
-        return Ok(page::index());
-    }
     let read = one_record(parse_offset(query, &body.0)?);
     let (_, body) = call
         .server
@@ -86,7 +86,7 @@ pub(super) fn one_record(offset: Offset) -> Read {
 }
 
 pub(super) async fn producer(call: Call) -> Outcome<Response> {
-    let id = (call.owner()).producer_id(parse_producer_id(call.param("id"))?)?;
+    let id = (call.owner()).producer_id(parse_producer_id(&call.params.other)?)?;
     let searches = match call.head.uri.query().unwrap_or_default() {
         "" => false,
         "search=log" => true,
@@ -97,9 +97,8 @@ pub(super) async fn producer(call: Call) -> Outcome<Response> {
         }
     };
     let (log, key) = (Arc::clone(&call.server.root), id.clone());
-    let remembered = move |engine: &dyn Engine, _| Ok(engine.producer_last(&key)?);
-    let mut last = log.call(|log| log.inspect(remembered)).await?;
-    // The log remembers only the producers of its recent records.
+    let mut last = log.call(move |log| log.producer_last(&key)).await?;
+    // The server may not have seen all records.
     if last.is_none() && searches {
         let search = move |abandoned: &_| log.inspect(|engine, _| search(engine, &id, abandoned));
         last = blocking::run_long(Work::Search, &call.server.searches, search).await?;

@@ -1,15 +1,14 @@
 //! The request that a handler receives. Provides the target log, the query and the body.
 
-use std::{borrow::Cow, mem, sync::Arc};
+use std::{mem, sync::Arc};
 
 use axum::{
     body::Body,
-    extract::{RawPathParams, Request},
+    extract::Request,
     http::{header, request::Parts},
 };
-use percent_encoding::percent_decode_str;
 
-use super::{Server, query::Query, upload::Upload};
+use super::{Server, query::Query, socket::Lender, upload::Upload};
 use crate::{
     Outcome, ServerError,
     access::{Caller, LogName, Owner, Right},
@@ -36,52 +35,39 @@ pub(super) struct Call {
     pub(super) body: Body,
     /// `None` if the server or the route needs no token.
     pub(super) caller: Option<Arc<Caller>>,
-    params: Params,
+    pub(super) lender: Option<Lender>,
+    pub(super) params: Params,
 }
 
-/// The parameters in a request's path.
-pub(super) enum Params {
-    Routed(RawPathParams),
-    /// The path is that of a stream. Holds the stream's name if the path has it with escapes.
-    Stream(Option<String>),
-}
-
-impl Params {
-    /// Returns `None` unless the path is that of a stream, with a name that is valid UTF-8.
-    pub(super) fn of_stream(path: &str) -> Option<Self> {
-        let name = path.strip_prefix(STREAM_PATH).filter(|it| !it.is_empty())?;
-        Some(Self::Stream(
-            match percent_decode_str(name).decode_utf8().ok()? {
-                Cow::Borrowed(_) => None,
-                Cow::Owned(name) => Some(name),
-            },
-        ))
-    }
+/// The parameters in a request's path. Each is empty if the route lacks it.
+#[derive(Default)]
+pub(super) struct Params {
+    /// The name of the stream.
+    pub(super) name: String,
+    /// The id of the producer, or the name of the reader.
+    pub(super) other: String,
 }
 
 impl Call {
-    pub(super) fn new(server: Arc<Server>, params: Params, request: Request) -> Self {
+    pub(super) fn new(
+        server: Arc<Server>,
+        params: Params,
+        request: Request,
+        lender: Option<Lender>,
+    ) -> Self {
         let (head, body) = request.into_parts();
         Self {
             server,
             head,
             body,
             caller: None,
+            lender,
             params,
         }
     }
 
-    /// Returns a path parameter, or an empty string if the route has no such parameter.
-    pub(super) fn param(&self, name: &str) -> &str {
-        match &self.params {
-            Params::Routed(params) => params
-                .iter()
-                .find(|(param, _)| *param == name)
-                .map_or("", |(_, value)| value),
-            Params::Stream(_) if name != "name" => "",
-            Params::Stream(Some(name)) => name,
-            Params::Stream(None) => &self.head.uri.path()[STREAM_PATH.len()..],
-        }
+    pub(super) fn name(&self) -> &str {
+        &self.params.name
     }
 
     /// Frees the headers before a long wait, except those that shape the answer to a read.
@@ -105,14 +91,14 @@ impl Call {
     }
 
     pub(super) fn log_name(&self) -> LogName<'_> {
-        match self.param("name") {
+        match self.name() {
             "" => LogName::Root,
             name => LogName::Stream(name),
         }
     }
 
     pub(super) fn stream(&self) -> Outcome<Arc<Stream>> {
-        self.server.streams()?.get(self.param("name"))
+        self.server.streams()?.get(self.name())
     }
 
     /// Returns the log that the path names, and its stream (`None` for the log at `/`). Resets the log's idle time.
@@ -213,19 +199,25 @@ impl Call {
         &mut self,
         body: Charged,
         is_list: bool,
-        parse: impl FnOnce(&[u8]) -> Outcome<T> + Send + 'static,
+        parse: impl FnOnce(Vec<u8>) -> Outcome<T> + Send + 'static,
     ) -> Outcome<(T, Share)> {
-        let separators = if is_list {
-            memchr::memchr2_iter(b',', b'\n', &body.0).count()
-        } else {
-            0
-        };
-        let memory = append_memory(body.0.len(), separators + 1).await?;
-        if body.0.len() <= PARSED_INLINE_BYTES {
-            return Ok((parse(&body.0)?, memory));
+        let separators = is_list.then(|| memchr::memchr2_iter(b',', b'\n', &body.0).count());
+        let memory = append_memory(body.0.len(), separators.unwrap_or(0) + 1).await?;
+        let bytes = body.0.len();
+        self.compute(bytes, move || Ok((parse(body.0)?, memory)))
+            .await
+    }
+
+    /// Runs `work`, which goes through this many bytes: on another thread if they are many.
+    pub(super) async fn compute<T: Send + 'static>(
+        &mut self,
+        bytes: usize,
+        work: impl FnOnce() -> Outcome<T> + Send + 'static,
+    ) -> Outcome<T> {
+        match bytes <= PARSED_INLINE_BYTES {
+            true => work(),
+            false => Box::pin(blocking::run(&self.server.calls, work)).await,
         }
-        let parse = move || Ok((parse(body.as_ref())?, memory));
-        Box::pin(blocking::run(&self.server.calls, parse)).await
     }
 }
 

@@ -1,14 +1,11 @@
 //! Lets pages of the allowed origins send requests and read the answers (CORS).
 //!
-//! Both the router and the shortcut of [`App`](super::App) use this. An answer gets a single `Vary` header, because the
-//! cache of nginx before version 1.23 heeds only the last of several.
+//! An answer gets a single `Vary` header, because the cache of nginx before version 1.23 heeds only the last of several.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use axum::{
-    extract::{Request, State},
-    http::{HeaderMap, HeaderName, HeaderValue, Method, header},
-    middleware::Next,
+    http::{HeaderMap, HeaderName, HeaderValue, header},
     response::Response,
 };
 
@@ -47,6 +44,10 @@ impl Grant {
         (origin.filter(|it| allowed.contains(it)).cloned()).map_or(Self::Refused, Self::Allowed)
     }
 
+    pub(super) fn is_used(&self) -> bool {
+        !matches!(self, Self::Unused)
+    }
+
     pub(super) fn add_to(self, headers: &mut HeaderMap) {
         match self {
             Self::Unused => return,
@@ -68,22 +69,7 @@ pub(super) fn add_vary(headers: &mut HeaderMap, name: HeaderValue) {
     headers.insert(header::VARY, joined.unwrap_or(name));
 }
 
-/// The router's layer. Answers preflight requests itself.
-pub(super) async fn layer(
-    State(server): State<Arc<Server>>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let grant = Grant::of(&server, request.headers());
-    let mut response = match *request.method() {
-        Method::OPTIONS => preflight(&server),
-        _ => next.run(request).await,
-    };
-    grant.add_to(response.headers_mut());
-    response
-}
-
-fn preflight(server: &Server) -> Response {
+pub(super) fn preflight(server: &Server) -> Response {
     let (methods, names) = match server.streams {
         Some(_) => ("GET,HEAD,POST,PUT,DELETE", ALLOWED.clone()),
         None => ("GET,POST", header::CONTENT_TYPE.into()),

@@ -1,8 +1,7 @@
 //! Notices that a client has left while its request runs, so that the request's work can stop.
 //!
 //! The end of a client's bytes does not prove that: some clients close only their sending side, and still wait for the
-//! answer. The two differ only in how they take a write. So the server sends one byte of TCP's urgent data. A client that
-//! has left answers it with a reset, and one that still reads never sees it.
+//! answer. One that has left answers the server's next write with a reset.
 
 use std::{
     io,
@@ -12,38 +11,28 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use socket2::SockRef;
 use tokio::{
     io::{Interest, ReadBuf},
     net::TcpStream,
     time::{Instant, Sleep, sleep},
 };
 
-/// The time from the end of a client's bytes to the probe, and between two checks for a reset. Most requests are answered
-/// sooner.
+/// The time between two checks for a reset. Most requests are answered sooner.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
+/// Has a timer once the client's bytes have ended.
 #[derive(Default)]
-pub(super) struct Departure {
-    /// Set once the client's bytes have ended.
-    timer: Option<Pin<Box<Sleep>>>,
-    is_probed: bool,
-}
+pub(super) struct Departure(Option<Pin<Box<Sleep>>>);
 
 impl Departure {
-    /// Fails if the client has left. Otherwise wakes the task when that may have changed. Call this only while
-    /// everything that was written is in the socket.
+    /// Fails if the client has reset the connection. Otherwise wakes the task when that may have changed.
     pub(super) fn check(&mut self, stream: &TcpStream, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.timer.is_none() && !has_ended(stream, cx)? {
+        if self.0.is_none() && !has_ended(stream, cx)? {
             return Ok(());
         }
-        let timer = (self.timer).get_or_insert_with(|| Box::pin(sleep(CHECK_EVERY)));
+        let timer = self.0.get_or_insert_with(|| Box::pin(sleep(CHECK_EVERY)));
         while timer.as_mut().poll(cx).is_ready() {
             stream.take_error()?.map_or(Ok(()), Err)?;
-            if !self.is_probed {
-                // Ignore an error: the socket is full, and the next check tries again.
-                self.is_probed = SockRef::from(stream).send_out_of_band(b"\n").is_ok();
-            }
             timer.as_mut().reset(Instant::now() + CHECK_EVERY);
         }
         Ok(())
@@ -51,7 +40,7 @@ impl Departure {
 }
 
 /// Returns whether the client has closed its sending side. Makes no system call while nothing has arrived.
-fn has_ended(stream: &TcpStream, cx: &mut Context<'_>) -> io::Result<bool> {
+pub(super) fn has_ended(stream: &TcpStream, cx: &mut Context<'_>) -> io::Result<bool> {
     let Poll::Ready(unread) = stream.poll_peek(cx, &mut ReadBuf::new(&mut [0]))? else {
         return Ok(false);
     };
@@ -67,35 +56,33 @@ mod tests {
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
+        time::timeout,
     };
 
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_has_left_is_told_from_one_that_has_only_stopped_sending() {
+    async fn a_write_tells_a_client_that_has_left_from_one_that_has_only_stopped_sending() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        for (has_left, unread) in [(true, ""), (true, "more"), (false, ""), (false, "more")] {
+        for has_left in [true, false] {
             let address = listener.local_addr().unwrap();
             let mut client = TcpStream::connect(address).await.unwrap();
             let (mut server, _) = listener.accept().await.unwrap();
-            client.write_all(unread.as_bytes()).await.unwrap();
             client.shutdown().await.unwrap();
             let (client, mut departure) =
                 (Some(client).filter(|_| !has_left), Departure::default());
-            let checked = poll_fn(|cx| match departure.check(&server, cx) {
-                Ok(()) if has_left || !departure.is_probed => {
-                    // Nothing wakes a task whose client leaves after bytes that nobody reads.
-                    cx.waker().wake_by_ref();
-                    Poll::Pending
-                }
-                checked => Poll::Ready(checked),
+            server.write_all(b"answer").await.unwrap();
+            let failed = poll_fn(|cx| match departure.check(&server, cx) {
+                Ok(()) => Poll::Pending,
+                Err(_) => Poll::Ready(()),
             });
-            assert_eq!(checked.await.is_err(), has_left);
+            let wait = if has_left { 240 } else { 3 } * CHECK_EVERY;
+            assert_eq!(timeout(wait, failed).await.is_ok(), has_left);
             if let Some(mut client) = client {
-                server.write_all(b"answer").await.unwrap();
-                let mut answer = [0; 6];
-                client.read_exact(&mut answer).await.unwrap();
-                assert_eq!(&answer, b"answer");
+                drop(server);
+                let mut answer = Vec::new();
+                client.read_to_end(&mut answer).await.unwrap();
+                assert_eq!(answer, b"answer");
             }
         }
     }

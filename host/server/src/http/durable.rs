@@ -97,7 +97,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
         .await?;
     create.messages = messages;
     create.owner = tenant::key().map(OwnerKey);
-    let name = call.param("name").to_owned();
+    let name = call.name().to_owned();
     let (streams, threads) = (
         Arc::clone(call.server.streams()?),
         Arc::clone(&call.server.calls),
@@ -125,7 +125,7 @@ fn stream_of(call: &Call) -> Outcome<Arc<Stream>> {
 
 /// Refuses a path that the protocol reserves, unless a stream already has that name.
 fn check_reserved(call: &Call) -> Outcome<()> {
-    let is_reserved = call.param("name").split('/').next() == Some(RESERVED);
+    let is_reserved = call.name().split('/').next() == Some(RESERVED);
     if is_reserved && matches!(call.stream(), Err(ServerError::NoSuchStream)) {
         let message = "paths below __ds are reserved for subscriptions, which this server does not have; \
                        follow streams with /v1/follow, or choose another name for a stream";
@@ -138,7 +138,7 @@ pub(super) async fn delete(call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
     // A missing stream comes before an invalid condition.
     let ends = expected_ends(&call.head.headers).or_else(|error| call.stream().and(Err(error)))?;
-    let name = call.param("name").to_owned();
+    let name = call.name().to_owned();
     let streams = Arc::clone(call.server.streams()?);
     streams.delete(name, ends, &call.server.calls).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
@@ -289,13 +289,16 @@ pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
 }
 
 /// Adds headers that sandbox the response. Messages are untrusted, so a browser that opens them as a page must not run
-/// scripts or read other data from this server.
-pub(super) fn add_security_headers(headers: &mut HeaderMap) {
+/// scripts or read other data from this server. The empty answer to an append gets only what the protocol demands.
+pub(super) fn add_security_headers(headers: &mut HeaderMap, is_empty: bool) {
+    headers.insert(NOSNIFF, const { HeaderValue::from_static("nosniff") });
+    if is_empty {
+        return;
+    }
     headers.insert(
         header::CONTENT_SECURITY_POLICY,
         const { HeaderValue::from_static("sandbox; default-src 'none'") },
     );
-    headers.insert(NOSNIFF, const { HeaderValue::from_static("nosniff") });
     headers.insert(
         RESOURCE_POLICY,
         const { HeaderValue::from_static("same-origin") },

@@ -45,7 +45,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
-    served::{Append, Read, Scope, Start},
+    served::{Posted, Read, Scope, Start},
     tenant,
 };
 
@@ -89,11 +89,11 @@ impl Client {
     ) -> Result<impl Future<Output = Result<ProduceResponse, Status>> + use<>, Status> {
         let value = request.record.unwrap_or_default().value;
         let memory = append_memory(value.len(), 1).await?;
-        let append = Append {
+        let append = Posted {
             records: vec![value.into()],
-            ..Append::default()
+            ..Posted::default()
         };
-        let appended = self.server.root.enqueue(append, memory, false);
+        let appended = self.server.root.enqueue(Box::new(append), memory, false);
         Ok(async {
             let offset = appended.await?.first.0;
             Ok(ProduceResponse { offset })

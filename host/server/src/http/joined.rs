@@ -10,21 +10,35 @@ use crate::{
     served::{Need, ServedLog},
 };
 
-/// The routes that read the log at `/`, apart from `/` itself.
-const READS_OF_ROOT: [&str; 5] = [
-    "/records",
-    "/producers/",
-    "/v1/records",
-    "/v1/info",
-    "/v1/readers/",
-];
+/// How fresh a route needs the log that its path names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fresh {
+    /// The route names no log, or its handler confirms that itself.
+    Any,
+    /// A stream must be confirmed, to know that it exists. The log at `/` always does.
+    Stream,
+    /// The end of the log.
+    Log,
+    /// The same, without counting as a use that extends a stream's time to live.
+    Peek,
+    /// The end, the summary and the revision.
+    Metadata,
+}
 
 /// Confirms the log that the request's path names, and then calls `handler`.
-pub(super) fn answer(call: Call, handler: fn(Call) -> Answer) -> Answer {
-    let Some(need) = need_of(&call) else {
+pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> Answer {
+    if !call.server.is_joined
+        || fresh == Fresh::Any
+        || fresh == Fresh::Stream && call.name().is_empty()
+    {
         return handler(call);
+    }
+    let need = Need {
+        is_use: fresh != Fresh::Peek,
+        with_metadata: fresh == Fresh::Metadata,
+        ..Need::end()
     };
-    let confirmed = confirm(&call.server, call.param("name"), need);
+    let confirmed = confirm(&call.server, call.name(), need);
     Box::pin(async move {
         match confirmed.await {
             // A damaged stream can be deleted.
@@ -34,25 +48,6 @@ pub(super) fn answer(call: Call, handler: fn(Call) -> Answer) -> Answer {
             confirmed => confirmed?,
         }
         handler(call).await
-    })
-}
-
-/// Returns `None` for a request that names no log, or whose handler confirms it.
-fn need_of(call: &Call) -> Option<Need> {
-    let (method, path) = (&call.head.method, call.head.uri.path());
-    let is_of_protocol = path.starts_with(super::call::STREAM_PATH);
-    let is_needed = match (call.param("name"), method) {
-        ("", &Method::POST) => path.starts_with("/log.v1.Log/Consume"),
-        // The page must load during an outage.
-        ("", _) if path == "/" => call.head.uri.query().is_some() || !call.accepts("text/html"),
-        ("", _) => READS_OF_ROOT.iter().any(|it| path.starts_with(it)),
-        (_, &Method::POST | &Method::PUT) => !is_of_protocol,
-        _ => true,
-    };
-    is_needed.then(|| Need {
-        is_use: !is_of_protocol || method == Method::GET,
-        with_metadata: path.starts_with("/v1/removals/") || path.starts_with("/v1/summary/"),
-        ..Need::end()
     })
 }
 

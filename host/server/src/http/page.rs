@@ -6,11 +6,9 @@ use std::{
 };
 
 use axum::{
-    Router,
     body::HttpBody,
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
-    routing::get,
 };
 
 use super::call::Call;
@@ -31,16 +29,15 @@ macro_rules! embed {
     };
 }
 
-/// Returns the routes of all files of the page except `/`.
-pub(super) fn router() -> Router {
-    FILES.iter().fold(Router::new(), |router, file| {
-        let handler = get(async |request| file.answer(&request));
-        // The files of `page/` are also at `/`.
-        match file.path.strip_prefix("/page") {
-            Some(path) => router.route(path, handler.clone()),
-            None => router,
-        }
-        .route(file.path, handler)
+/// Returns all files of the page except `/`, with their paths. Those of `page/` are also at `/`.
+pub(super) fn files() -> impl Iterator<Item = (&'static str, &'static File)> {
+    FILES.iter().flat_map(|file| {
+        let paths = file
+            .path
+            .strip_prefix("/page")
+            .into_iter()
+            .chain([file.path]);
+        paths.map(move |path| (path, file))
     })
 }
 
@@ -73,7 +70,7 @@ static FILES: LazyLock<Vec<File>> = LazyLock::new(|| {
 });
 
 /// An embedded file of the page.
-struct File {
+pub(super) struct File {
     path: &'static str,
     bytes: &'static [u8],
     /// Identifies the content, so that a browser that has it cached does not download it again.
@@ -89,7 +86,7 @@ impl File {
     }
 
     /// Returns the file, or "304 Not Modified" if the request shows that the browser has it.
-    fn answer(&self, request: &HeaderMap) -> Response {
+    pub(super) fn answer(&self, request: &HeaderMap) -> Response {
         let headers = [
             // Make browsers revalidate their cached copy each time: another version of the server may now run at this
             // address.

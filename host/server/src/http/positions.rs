@@ -5,14 +5,17 @@ use std::time::Instant;
 use axum::response::Response;
 
 use super::{call::Call, json};
-use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
+use crate::{
+    Home, Outcome, ServerError, home::until_won, positions, served::ServedLog, state::State,
+};
 
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;
     let owner = call.owner();
     let now_ms = call.server.streams()?.wall_ms();
     let body = call.records_body().await?;
-    let parse = |body: &[u8]| {
+    let parse = |body: Vec<u8>| {
+        let body = &*body;
         // Serde would also take the fields as an array.
         let parsed = match body.trim_ascii_start().starts_with(b"{") {
             true => serde_json::from_slice(body).map_err(|error| error.to_string()),
@@ -29,24 +32,22 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Excludes cuts and other exchanges. Appends continue.
         let _alone = log.pause_maintenance();
-        let version = log.readers.home().map_or(Ok(0), Home::version)?;
+        let version = log.home().map_or(Ok(0), Home::version)?;
         if log.is_joined() {
             // The end must not be older than the file.
             log.confirm(Instant::now(), false)?;
         }
-        let (response, changed) = log.inspect(|engine, _| {
-            let end = engine
-                .joined()
-                .map_or_else(|| engine.next_offset(), |it| Ok(it.published()))?;
+        let (response, changed) = log.inspect(|engine, bounds| {
+            let (end, state) = (bounds.next, log.with_state(State::clone)?);
             if engine.durable_offset()? < end {
                 log.flush()?;
             }
-            let home = log.readers.home();
             let stored_id = |id: &str| owner.producer_id(id.into()).ok();
             Ok(positions::update(
                 engine,
+                Some(&state),
                 end,
-                home,
+                log.home(),
                 request.clone(),
                 now_ms,
                 &stored_id,

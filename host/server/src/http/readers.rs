@@ -88,6 +88,10 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
             }
             readers => (readers?, None),
         };
+        let last = producer
+            .as_ref()
+            .map(|id| log.producer_last(id))
+            .transpose()?;
         log.inspect_anyway(|engine, bounds| {
             Ok(InfoJson {
                 lowest_offset: engine.lowest_offset()?,
@@ -109,10 +113,7 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
                 producer_id: (producer.as_ref())
                     .filter(|_| matches!(owner, Owner::User(_)))
                     .map(|id| BASE64_STANDARD.encode(id)),
-                producer: producer
-                    .map(|id| engine.producer_last(&id))
-                    .transpose()?
-                    .flatten(),
+                producer: last.flatten(),
                 location: locate
                     .map(|it| engine.locate(it))
                     .transpose()
@@ -128,8 +129,8 @@ pub(super) async fn info(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn position(call: Call) -> Outcome<Response> {
-    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
-    let shown = call.param("reader").to_owned();
+    let ((log, _), name) = (call.log()?, call.owner().reader(&call.params.other));
+    let shown = call.params.other.clone();
     let find = move |log: &ServedLog| {
         let position = log.readers.get(&name)?.ok_or(ServerError::NoSuchReader)?;
         log.inspect_anyway(|_, bounds| Ok(ReaderJson::new(shown, position, &bounds)))
@@ -153,7 +154,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
     impl Fields for PositionRequest {
         const EXPECTED: &'static str = "an object with `offset`";
     }
-    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
+    let ((log, _), name) = (call.log()?, call.owner().reader(&call.params.other));
     let Object::<PositionRequest>(request) =
         serde_json::from_slice(without_bom(&call.small_body().await?.0)).map_err(|_| {
             ServerError::invalid(
@@ -175,7 +176,7 @@ pub(super) async fn store(mut call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn forget(call: Call) -> Outcome<Response> {
-    let ((log, _), name) = (call.log()?, call.owner().reader(call.param("reader")));
+    let ((log, _), name) = (call.log()?, call.owner().reader(&call.params.other));
     log.call(move |log| log.readers.forget(name)).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

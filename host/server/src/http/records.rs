@@ -24,8 +24,9 @@ use crate::{
     budget::BUDGET,
     home::until_won,
     posted::PostedRecord,
-    served::{Append, Bounds, Change, Format, Read, Redacted, Scope, ServedLog, Start, Stored},
-    streams::{Effect, is_reserved, without_state},
+    served::{Bounds, Change, Format, Posted, Read, Redacted, Scope, ServedLog, Start, Stored},
+    state::{Effect, is_reserved},
+    streams::{adopt_effects, removed_effects, without_state},
     tenant,
 };
 
@@ -192,7 +193,7 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     };
     let (records, memory) = call
         .parse(body, true, move |body| {
-            let mut records = parse_lines(body, options.copied, is_json)?;
+            let mut records = parse_lines(&body, options.copied, is_json)?;
             records.iter_mut().try_for_each(|it| owner.mark(it))?;
             Ok(records)
         })
@@ -202,39 +203,10 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
         log.call_alone(move |log| until_won(|| log.mutate(Change::Skip, skip)))
             .await?;
     }
-    let offsets = if records.is_empty() {
-        // An empty append asks the server to make all earlier records durable.
-        let sync = |engine: &dyn Engine, _| {
-            Ok(engine
-                .next_offset()
-                .and_then(|next| engine.sync().map(|()| next..next))?)
-        };
-        let in_turn = move |log: &ServedLog| {
-            log.commit(0, |it| {
-                it.confirm(|engine, _| sync(engine, Bounds::default()))
-            })?
-        };
-        log.call(move |log| match log.is_joined() {
-            true => until_won(|| in_turn(log)),
-            false => log.inspect(sync),
-        })
-        .await?
-    } else {
-        let appended = log
-            .append(
-                Append {
-                    records,
-                    options,
-                    ..Append::default()
-                },
-                memory,
-            )
-            .await?;
-        appended.first..appended.next.offset
-    };
+    let appended = log.append(Posted { records, options }, memory).await?;
     json(&AppendedJson {
-        offset: offsets.start,
-        next_offset: offsets.end,
+        offset: appended.first,
+        next_offset: appended.next.offset,
     })
 }
 
@@ -375,13 +347,13 @@ impl Remnant {
 }
 
 pub(super) async fn effects(call: Call) -> Outcome<Response> {
-    let (stream, (log, _)) = (call.stream()?, call.log()?);
+    let (log, stream) = call.log()?;
     let bounds = log.bounds().await?;
     let redacted = bounds.redacted.below(bounds.lowest);
     let summary_bytes = bounds.summary.map_or(0, |it| it.bytes);
     let _memory = append_memory(summary_bytes.try_into().unwrap_or(usize::MAX), 0).await?;
-    log.call(move |_| {
-        let effects = stream.removed_effects()?.into_iter();
+    log.call(move |log| {
+        let effects = removed_effects(log, stream.as_deref())?.into_iter();
         let mut all: Vec<_> = effects
             .map(|effect| Remnant {
                 effect,
@@ -392,13 +364,9 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
             redacted_from: Some(first),
             ..Remnant::at(Offset(last))
         }));
-        if let Some((
-            Bounds {
-                summary: Some(summary),
-                ..
-            },
-            bytes,
-        )) = stream.read_summary()?
+        if let Some(stream) = stream
+            && let Some((bounds, bytes)) = stream.read_summary()?
+            && let Some(summary) = bounds.summary
         {
             all.push(Remnant {
                 summary: Some(BASE64_STANDARD.encode(bytes)),
@@ -411,8 +379,9 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
 }
 
 pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
-    let (body, stream) = (call.records_body().await?, call.stream()?);
-    let parse = |body: &[u8]| {
+    let (body, (log, stream)) = (call.records_body().await?, call.log()?);
+    let parse = |body: Vec<u8>| {
+        let body = &*body;
         let invalid = |error: &dyn Display| {
             ServerError::invalid(format!(
                 "{error}; send the array that GET /v1/effects returns"
@@ -436,12 +405,13 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
         ))
     };
     let ((effects, redacted, summary), _memory) = call.parse(body, true, parse).await?;
-    let (log, _) = call.log()?;
-    log.call_alone(move |_| {
-        stream.adopt_effects(&effects, &redacted)?;
-        summary.map_or(Ok(()), |(offset, bytes)| {
-            stream.adopt_summary(offset, &bytes)
-        })
+    log.call_alone(move |log| {
+        adopt_effects(log, stream.as_deref(), &effects, &redacted)?;
+        stream
+            .zip(summary)
+            .map_or(Ok(()), |(stream, (offset, bytes))| {
+                stream.adopt_summary(offset, &bytes)
+            })
     })
     .await?;
     Ok(StatusCode::NO_CONTENT.into_response())

@@ -1,21 +1,23 @@
-//! The table of all routes: each one's path, the rights that it needs, its handler and its description.
+//! The table of all routes: each one's path, the rights and the freshness that it needs, its handler and its description.
 
-use std::{collections::BTreeMap, convert::Infallible, pin::Pin, sync::Arc};
+use std::{collections::BTreeMap, pin::Pin};
 
 use axum::{
-    Router,
-    extract::{RawPathParams, Request, rejection::RawPathParamsRejection},
-    http::{HeaderMap, HeaderValue, Method, StatusCode, header},
+    body::HttpBody,
+    extract::Request,
+    http::{HeaderValue, Method, StatusCode, header},
     response::{IntoResponse, Response},
-    routing::{MethodFilter, MethodRouter},
 };
+use percent_encoding::percent_decode_str;
 
 #[cfg(feature = "grpc")]
 use super::grpc;
 use super::{
-    Server, access, admission, book,
+    access, admission, book,
     call::{Call, Params},
-    durable, health, joined, openapi, page, positions, readers, records, summaries, tokens,
+    durable, health,
+    joined::{self, Fresh},
+    openapi, page, positions, readers, records, summaries, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
@@ -26,9 +28,8 @@ pub(super) struct Route {
     /// The token must have one of these rights to the log. An empty list accepts any valid token. `None` makes the
     /// route public.
     rights: Option<&'static [Right]>,
+    fresh: Fresh,
     handler: fn(Call) -> Answer,
-    /// Takes the place of `handler` on a joined server.
-    joined: fn(Call) -> Answer,
     pub(super) description: &'static str,
 }
 
@@ -45,13 +46,13 @@ const SUMMARIZE: Option<&[Right]> = Some(&[Right::Summarize]);
 const ADMIN: Option<&[Right]> = Some(&[Right::Admin]);
 
 macro_rules! routes {
-    ($($method:ident $path:literal $rights:ident $handler:path, $description:literal;)*) => {
+    ($($method:ident $path:literal $rights:ident $fresh:ident $handler:path, $description:literal;)*) => {
         &[$(Route {
             method: Method::$method,
             path: $path,
             rights: $rights,
+            fresh: Fresh::$fresh,
             handler: |call| Box::pin($handler(call)),
-            joined: |call| joined::answer(call, |call| Box::pin($handler(call))),
             description: $description,
         }),*]
     };
@@ -59,87 +60,148 @@ macro_rules! routes {
 
 /// The routes below `/v1/` exist only on a server with streams.
 pub(super) const REST: &[Route] = routes! {
-    GET    "/"                               READ           book::read,        "Read a record";
-    POST   "/"                               APPEND         book::append,      "Append a record";
-    GET    "/records"                        READ           records::frames,   "Read records as they are stored";
-    GET    "/producers/{id}"                 APPEND_OR_READ book::producer,    "Find the last record of a producer";
-    POST   "/producers/{id}/records"         APPEND         book::ship,        "Append the records of another log";
-    GET    "/healthz"                        PUBLIC         health::health,    "Check whether the log takes appends";
-    GET    "/readyz"                         PUBLIC         health::readiness, "Check whether to send requests here";
-    GET    "/metrics"                        ANY_TOKEN      health::metrics,   "Get metrics for Prometheus";
-    GET    "/openapi.json"                   PUBLIC         openapi::document, "Get this document";
-    GET    "/v1/token"                       ANY_TOKEN      tokens::describe,  "Get the name and the rights of the request's token";
-    POST   "/v1/tokens"                      ANY_TOKEN      tokens::issue,     "Make a short-lived token";
-    GET    "/v1/streams"                     ANY_TOKEN      durable::list,     "List the streams that the token may read";
-    PUT    "/v1/stream/{*name}"              CREATE         durable::create,   "Create a stream";
-    POST   "/v1/stream/{*name}"              APPEND         durable::append,   "Append messages";
-    GET    "/v1/stream/{*name}"              READ           durable::read,     "Read messages";
-    HEAD   "/v1/stream/{*name}"              APPEND_OR_READ durable::head,     "Get the type and the end of a stream";
-    DELETE "/v1/stream/{*name}"              ADMIN          durable::delete,   "Delete a stream";
-    GET    "/v1/follow"                      ANY_TOKEN      durable::follow,   "Follow the streams in the query";
-    POST   "/v1/follow"                      ANY_TOKEN      durable::follow_listed, "Follow the streams in the body";
-    GET    "/v1/records[/{*name}]"           READ           records::read,     "Read records";
-    POST   "/v1/records[/{*name}]"           APPEND         records::append,   "Append records, all or none";
-    DELETE "/v1/records[/{*name}]"           ADMIN          records::remove,   "Remove the records before, after or at an offset";
-    POST   "/v1/compact[/{*name}]"           ADMIN          records::compact,  "Keep only the latest record of each key";
-    POST   "/v1/producers/{id}/{*name}"      APPEND         book::ship,        "Append the records of another log to a stream";
-    GET    "/v1/removals/{*name}"            READ           summaries::removals, "Get a stream's revision, gaps and summary";
-    GET    "/v1/summary/{*name}"             READ           summaries::read,   "Get a stream's summary";
-    PUT    "/v1/summary/{*name}"             SUMMARIZE      summaries::store,  "Replace a stream's first records by a summary";
-    DELETE "/v1/summary/{*name}"             SUMMARIZE      summaries::withdraw, "Withdraw a stream's summary";
-    GET    "/v1/effects/{*name}"             READ           records::effects,  "Get the producer state and summary of removed records";
-    POST   "/v1/effects/{*name}"             ADMIN          records::adopt,    "Import removed records' producer state and summary";
-    POST   "/v1/positions[/{*name}]"         APPEND         positions::exchange, "Store and get the positions of followed files";
-    GET    "/v1/info[/{*name}]"              APPEND_OR_READ readers::info,     "Get offsets, segments and readers";
-    GET    "/v1/readers/{reader}[/{*name}]"  READ           readers::position, "Get a reader's position";
-    PUT    "/v1/readers/{reader}[/{*name}]"  READ           readers::store,    "Store a reader's position";
-    DELETE "/v1/readers/{reader}[/{*name}]"  READ           readers::forget,   "Forget a reader";
+    GET    "/"                               READ           Log      book::read,        "Read a record";
+    POST   "/"                               APPEND         Any      book::append,      "Append a record";
+    GET    "/records"                        READ           Log      records::frames,   "Read records as they are stored";
+    GET    "/producers/{id}"                 APPEND_OR_READ Log      book::producer,    "Find the last record of a producer";
+    POST   "/producers/{id}/records"         APPEND         Any      book::ship,        "Append the records of another log";
+    GET    "/healthz"                        PUBLIC         Any      health::health,    "Check whether the log takes appends";
+    GET    "/readyz"                         PUBLIC         Any      health::readiness, "Check whether to send requests here";
+    GET    "/metrics"                        ANY_TOKEN      Any      health::metrics,   "Get metrics for Prometheus";
+    GET    "/openapi.json"                   PUBLIC         Any      openapi::document, "Get this document";
+    GET    "/v1/token"                       ANY_TOKEN      Any      tokens::describe,  "Get the name and the rights of the request's token";
+    POST   "/v1/tokens"                      ANY_TOKEN      Any      tokens::issue,     "Make a short-lived token";
+    GET    "/v1/streams"                     ANY_TOKEN      Any      durable::list,     "List the streams that the token may read";
+    PUT    "/v1/stream/{*name}"              CREATE         Any      durable::create,   "Create a stream";
+    POST   "/v1/stream/{*name}"              APPEND         Any      durable::append,   "Append messages";
+    GET    "/v1/stream/{*name}"              READ           Log      durable::read,     "Read messages";
+    HEAD   "/v1/stream/{*name}"              APPEND_OR_READ Peek     durable::head,     "Get the type and the end of a stream";
+    DELETE "/v1/stream/{*name}"              ADMIN          Peek     durable::delete,   "Delete a stream";
+    GET    "/v1/follow"                      ANY_TOKEN      Any      durable::follow,   "Follow the streams in the query";
+    POST   "/v1/follow"                      ANY_TOKEN      Any      durable::follow_listed, "Follow the streams in the body";
+    GET    "/v1/records[/{*name}]"           READ           Log      records::read,     "Read records";
+    POST   "/v1/records[/{*name}]"           APPEND         Stream   records::append,   "Append records, all or none";
+    DELETE "/v1/records[/{*name}]"           ADMIN          Log      records::remove,   "Remove the records before, after or at an offset";
+    POST   "/v1/compact[/{*name}]"           ADMIN          Stream   records::compact,  "Keep only the latest record of each key";
+    POST   "/v1/producers/{id}/{*name}"      APPEND         Stream   book::ship,        "Append the records of another log to a stream";
+    GET    "/v1/removals/{*name}"            READ           Metadata summaries::removals, "Get a stream's revision, gaps and summary";
+    GET    "/v1/summary/{*name}"             READ           Metadata summaries::read,   "Get a stream's summary";
+    PUT    "/v1/summary/{*name}"             SUMMARIZE      Metadata summaries::store,  "Replace a stream's first records by a summary";
+    DELETE "/v1/summary/{*name}"             SUMMARIZE      Metadata summaries::withdraw, "Withdraw a stream's summary";
+    GET    "/v1/effects[/{*name}]"           READ           Log      records::effects,  "Get the producer state and summary of removed records";
+    POST   "/v1/effects[/{*name}]"           ADMIN          Log      records::adopt,    "Import removed records' producer state and summary";
+    POST   "/v1/positions[/{*name}]"         APPEND         Stream   positions::exchange, "Store and get the positions of followed files";
+    GET    "/v1/info[/{*name}]"              APPEND_OR_READ Log      readers::info,     "Get offsets, segments and readers";
+    GET    "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::position, "Get a reader's position";
+    PUT    "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::store,    "Store a reader's position";
+    DELETE "/v1/readers/{reader}[/{*name}]"  READ           Log      readers::forget,   "Forget a reader";
 };
 
 #[cfg(feature = "grpc")]
 const GRPC: &[Route] = routes! {
-    POST "/log.v1.Log/Produce"       APPEND    grpc::produce,        "Append a record";
-    POST "/log.v1.Log/ProduceStream" APPEND    grpc::produce_stream, "Append a stream of records";
-    POST "/log.v1.Log/Consume"       READ      grpc::consume,        "Read a record";
-    POST "/log.v1.Log/ConsumeStream" READ      grpc::consume_stream, "Follow the log";
-    POST "/log.v1.Log/GetServers"    ANY_TOKEN grpc::get_servers,    "List the servers";
-    POST "/grpc.health.v1.Health/{method}"                    PUBLIC    grpc::health,     "Check whether the log takes appends";
-    POST "/grpc.reflection.v1.ServerReflection/{method}"      ANY_TOKEN grpc::reflection, "Describe the services";
-    POST "/grpc.reflection.v1alpha.ServerReflection/{method}" ANY_TOKEN grpc::reflection, "Describe the services";
+    POST "/log.v1.Log/Produce"       APPEND    Any      grpc::produce,        "Append a record";
+    POST "/log.v1.Log/ProduceStream" APPEND    Any      grpc::produce_stream, "Append a stream of records";
+    POST "/log.v1.Log/Consume"       READ      Log      grpc::consume,        "Read a record";
+    POST "/log.v1.Log/ConsumeStream" READ      Log      grpc::consume_stream, "Follow the log";
+    POST "/log.v1.Log/GetServers"    ANY_TOKEN Any      grpc::get_servers,    "List the servers";
+    POST "/grpc.health.v1.Health/{method}"                    PUBLIC    Any      grpc::health,     "Check whether the log takes appends";
+    POST "/grpc.reflection.v1.ServerReflection/{method}"      ANY_TOKEN Any      grpc::reflection, "Describe the services";
+    POST "/grpc.reflection.v1alpha.ServerReflection/{method}" ANY_TOKEN Any      grpc::reflection, "Describe the services";
 };
 #[cfg(not(feature = "grpc"))]
 const GRPC: &[Route] = &[];
 
-pub(super) fn router(server: &Arc<Server>) -> Router {
-    let mut paths = BTreeMap::<String, MethodRouter>::new();
-    for route in REST
-        .iter()
-        .chain(GRPC)
-        .filter(|it| server.streams.is_some() || !it.path.starts_with("/v1/"))
-    {
-        let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
-            continue;
-        };
-        for path in route.paths() {
-            let (server, methods) = (Arc::clone(server), paths.remove(&path).unwrap_or_default());
-            paths.insert(
-                path,
-                methods.on(
-                    method,
-                    move |params: Result<RawPathParams, RawPathParamsRejection>, request| {
-                        let invalid =
-                            |error: RawPathParamsRejection| ServerError::invalid(error.body_text());
-                        route.answer(server, params.map(Params::Routed).map_err(invalid), request)
-                    },
-                ),
-            );
+/// Finds the route of a request.
+pub(super) struct Routes {
+    places: matchit::Router<Place>,
+    pub(super) paths: Vec<String>,
+}
+
+/// The routes of one path, or the page's file there.
+enum Place {
+    Routes(Vec<&'static Route>),
+    File(&'static page::File),
+}
+
+pub(super) enum Target {
+    Route(&'static Route, Params),
+    Answered(Response),
+}
+
+impl Routes {
+    pub(super) fn new(has_streams: bool) -> Self {
+        let mut routes = BTreeMap::<String, Vec<_>>::new();
+        for route in
+            (REST.iter().chain(GRPC)).filter(|it| has_streams || !it.path.starts_with("/v1/"))
+        {
+            route
+                .paths()
+                .for_each(|path| routes.entry(path).or_default().push(route));
         }
+        let routes = routes
+            .into_iter()
+            .map(|(path, it)| (path, Place::Routes(it)));
+        let files = page::files().map(|(path, it)| (path.to_owned(), Place::File(it)));
+        let (mut places, mut paths) = (matchit::Router::new(), Vec::new());
+        for (path, place) in routes.chain(files) {
+            assert!(
+                places.insert(&path, place).is_ok(),
+                "two routes have {path}"
+            );
+            paths.push(path);
+        }
+        Self { places, paths }
     }
-    paths
-        .into_iter()
-        .fold(Router::new(), |router, (path, methods)| {
-            router.route(&path, methods)
-        })
+
+    pub(super) fn find(&self, request: &Request) -> Target {
+        let refuse = |error: ServerError| Target::Answered(error.into_response());
+        let Ok(found) = self.places.at(request.uri().path()) else {
+            let message = "there is nothing at this path; append and read records at /";
+            return refuse(ServerError::protocol(404, "not_found", message));
+        };
+        let (method, is_head) = (request.method(), request.method() == Method::HEAD);
+        let routes = match found.value {
+            Place::File(file) if method == Method::GET || is_head => {
+                return Target::Answered(file.answer(request.headers()));
+            }
+            Place::File(_) => return not_allowed(method, vec!["GET"]),
+            Place::Routes(routes) => routes,
+        };
+        let with = |method: &Method| routes.iter().find(|it| it.method == method);
+        let Some(route) = with(method).or_else(|| with(&Method::GET).filter(|_| is_head)) else {
+            return not_allowed(method, routes.iter().map(|it| it.method.as_str()).collect());
+        };
+        let mut params = Params::default();
+        for (name, value) in found.params.iter() {
+            let Ok(value) = percent_decode_str(value).decode_utf8() else {
+                return refuse(ServerError::invalid(format!(
+                    "the {name} in the path is not valid UTF-8"
+                )));
+            };
+            *if name == "name" {
+                &mut params.name
+            } else {
+                &mut params.other
+            } = value.into_owned();
+        }
+        Target::Route(route, params)
+    }
+}
+
+fn not_allowed(method: &Method, mut allowed: Vec<&str>) -> Target {
+    if let Some(at) = allowed.iter().position(|it| *it == "GET") {
+        allowed.retain(|it| *it != "HEAD");
+        allowed.insert(at + 1, "HEAD");
+    }
+    let advice = match *method {
+        Method::OPTIONS => {
+            "to answer a browser's preflight, allow its page with `proglog serve --allow-origin`"
+        }
+        _ => "use a method from the Allow header",
+    };
+    let message = format!("{method} is not supported at this path; {advice}");
+    let error = ServerError::protocol(405, "method_not_allowed", message);
+    Target::Answered(([(header::ALLOW, allowed.join(","))], error).into_response())
 }
 
 impl Route {
@@ -159,33 +221,14 @@ impl Route {
     }
 
     /// Checks the request's rights, and returns the future of its answer.
-    pub(super) fn answer(
-        &'static self,
-        server: Arc<Server>,
-        params: Outcome<Params>,
-        request: Request,
-    ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        let is_guarded = server.tokens.is_some();
-        let streams = server
-            .streams
-            .clone()
-            .filter(|_| self.path.starts_with("/v1/"));
-        let is_bearer = is_guarded && access::is_bearer(&request);
+    pub(super) fn answer(&'static self, call: Call) -> impl Future<Output = Response> + use<> {
+        let is_guarded = call.server.tokens.is_some();
+        let streams = (call.server.streams.clone()).filter(|_| self.path.starts_with("/v1/"));
+        let is_bearer = is_guarded && access::is_bearer(&call.head);
         // Move the request into the handler's future at once. Each future that holds it costs a copy.
-        let answer = params.and_then(|params| {
-            let mut call = Call::new(server, params, request);
-            if is_guarded && self.path == "/" && page::is_wanted(&call) {
-                return Ok(Box::pin(async { Ok(page::index()) }) as Answer);
-            }
-            if self.rights.is_none() || access::identify(&mut call)? {
-                return self.begin(call);
-            }
-            Ok(Box::pin(async move {
-                access::verify(&mut call).await?;
-                self.begin(call)?.await
-            }))
-        });
-        let answer = answer.unwrap_or_else(|error| Box::pin(async { Err(error) }));
+        let answer = self
+            .identify(call)
+            .unwrap_or_else(|error| Box::pin(async { Err(error) }));
         async move {
             let mut response = match (answer.await, streams) {
                 (Err(error), Some(streams)) => {
@@ -194,31 +237,44 @@ impl Route {
                 }
                 (answer, _) => answer.into_response(),
             };
-            self.add_headers(response.headers_mut(), is_guarded);
+            self.add_headers(&mut response, is_guarded);
             if is_bearer && response.status() == StatusCode::UNAUTHORIZED {
                 access::ask_for_bearer(response.headers_mut());
             }
-            Ok(response)
+            response
         }
+    }
+
+    fn identify(&'static self, mut call: Call) -> Outcome<Answer> {
+        // The page must load without a token, and during an outage.
+        if self.path == "/" && page::is_wanted(&call) {
+            return Ok(Box::pin(async { Ok(page::index()) }));
+        }
+        if self.rights.is_none() || access::identify(&mut call)? {
+            return self.begin(call);
+        }
+        Ok(Box::pin(async move {
+            access::verify(&mut call).await?;
+            self.begin(call)?.await
+        }))
     }
 
     /// Calls the handler if the request's caller has the right.
     fn begin(&self, mut call: Call) -> Outcome<Answer> {
         access::authorize(&mut call, self.rights.unwrap_or_default())?;
-        let handler = if call.server.is_joined {
-            self.joined
-        } else {
-            self.handler
-        };
-        Ok(admission::admit(call, handler))
+        Ok(admission::admit(call, |call| {
+            joined::answer(call, self.fresh, self.handler)
+        }))
     }
 
-    fn add_headers(&self, headers: &mut HeaderMap, is_guarded: bool) {
+    fn add_headers(&self, response: &mut Response, is_guarded: bool) {
+        let is_empty = self.method == Method::POST && response.body().is_end_stream();
+        let headers = response.headers_mut();
         if self.path.starts_with("/v1/stream")
             || self.path.starts_with("/v1/summary")
             || self.path == "/v1/follow"
         {
-            durable::add_security_headers(headers);
+            durable::add_security_headers(headers, is_empty);
         }
         // Shared caches must not store answers that needed a token.
         if is_guarded

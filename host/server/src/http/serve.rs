@@ -98,7 +98,7 @@ impl App {
         stop: impl Future<Output = ()>,
         grace: Duration,
     ) -> bool {
-        self.router = self.router.layer(axum::Extension(Encrypted));
+        self.is_encrypted = true;
         serve_within(
             Limits::new(),
             listener,

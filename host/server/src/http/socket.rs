@@ -1,6 +1,7 @@
 //! A connection's socket. hyper reads and writes it, and can lend it to another task while a response is idle.
 
 use std::{
+    future::poll_fn,
     io::{self, IoSlice},
     pin::Pin,
     sync::{Arc, Mutex, Weak},
@@ -12,7 +13,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::departure::Departure;
+use super::departure::{Departure, has_ended};
 use crate::lock;
 
 pub(super) struct Socket(Arc<Mutex<Wire>>);
@@ -28,8 +29,8 @@ struct Wire {
     departure: Departure,
 }
 
-/// A request extension that lets the response's body lend the socket. Present only if the body's chunks reach the socket
-/// unchanged: on HTTP/1.1 without TLS, and without layers of an embedding program.
+/// Lets a response's body lend the socket. A request has one only if the body's chunks reach the socket unchanged: on
+/// HTTP/1 without TLS, and without layers of an embedding program.
 #[derive(Clone)]
 pub(super) struct Lender(Weak<Mutex<Wire>>);
 
@@ -87,6 +88,20 @@ impl Lender {
     pub(super) fn lend(&self) -> (Loan, Lent) {
         let (wire, number) = (self.0.clone(), self.end_loan());
         (Loan { wire, number }, Lent(self.clone()))
+    }
+
+    /// Waits until the client has closed its sending side. Only a write can then show whether it has left.
+    pub(super) fn sending_ends(&self) -> impl Future<Output = ()> {
+        poll_fn(|cx| {
+            match self
+                .0
+                .upgrade()
+                .map(|wire| has_ended(&lock(&wire).stream, cx))
+            {
+                Some(Ok(false)) => Poll::Pending,
+                _ => Poll::Ready(()),
+            }
+        })
     }
 
     /// Returns the number for the next loan.

@@ -36,11 +36,11 @@ impl Drop for Body {
     }
 }
 
-/// Moves a body into a buffer that has room for a whole chunk.
+/// Moves a body into a buffer that has room for a whole chunk of about this size.
 #[cold]
-pub(super) fn enlarge(body: &mut Vec<u8>) {
-    let spare = lock(&SPARE).pop();
-    let mut large = spare.unwrap_or_else(|| Vec::with_capacity(LARGE_BYTES));
+pub(super) fn enlarge(body: &mut Vec<u8>, bytes: usize) {
+    let spare = (bytes <= LARGE_BYTES).then(|| lock(&SPARE).pop()).flatten();
+    let mut large = spare.unwrap_or_else(|| Vec::with_capacity(bytes.max(LARGE_BYTES)));
     large.extend_from_slice(body);
     *body = large;
 }
@@ -61,7 +61,7 @@ pub(super) fn charge(mut bytes: Vec<u8>, reserved: Option<Share>) -> Result<Byte
 }
 
 /// Returns how many large buffers may be kept: at most a sixteenth of the budget for large responses.
-pub(super) fn spare_max() -> usize {
+fn spare_max() -> usize {
     SPARE_MAX.min(BUDGET.responses(LARGE_BYTES).size / 16 / LARGE_BYTES)
 }
 

@@ -5,7 +5,6 @@
 //! nothing confirms the end with the leader instead, as every read does before it begins.
 
 use std::{
-    mem,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering::SeqCst},
@@ -15,7 +14,7 @@ use std::{
 
 use proglog_engine::{
     home::Watching,
-    joined::{JoinedLog, Mark, Tip, lost_race},
+    joined::{JoinedLog, Mark, Tip},
 };
 use tokio::{
     runtime::Handle,
@@ -24,14 +23,11 @@ use tokio::{
 };
 
 use super::{
-    Appended, Cursor, ServedLog,
-    writer::{Job, Writer, reopened},
+    Cursor, ServedLog,
+    writer::{Writer, reopened},
 };
 use crate::{
-    Error, ErrorKind, Outcome, Result, ServerError, blocking,
-    home::{Racing, until_won},
-    lock,
-    tenant::Work,
+    Error, ErrorKind, Outcome, Result, ServerError, blocking, home::Racing, lock, tenant::Work,
 };
 
 /// How often the end is confirmed for waiting readers, because a notice may be lost. Likewise for the metadata.
@@ -47,7 +43,7 @@ pub(super) struct Joined {
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
     confirmed: Arc<AsyncMutex<Option<Confirmation>>>,
-    /// See [`Policy::use_step`](super::Policy::use_step).
+    /// For a log with a time to live: how often joined servers share that they use it.
     use_step: Option<Duration>,
     /// The [`Tip::reloads`] that readers have seen the effects of.
     reloads: AtomicU16,
@@ -159,7 +155,10 @@ impl ServedLog {
                     let writer = &mut *lock(&self.writer);
                     let open = self.ready(writer)?;
                     if with_metadata {
-                        writer.policy.follow_metadata(open.engine())?;
+                        // The log at `/` has no such files.
+                        if let Ok(files) = writer.policy.files() {
+                            files.follow_metadata(open.engine())?;
+                        }
                         // The end must not be older than the summary.
                         since = Instant::now();
                     }
@@ -219,13 +218,18 @@ impl ServedLog {
         Ok(self.publish(writer)?)
     }
 
-    /// Runs a commit in this server's turn. Fails as a lost race if its answers may rest on an outdated end. The appends
-    /// below the log's published offset are stored even then.
+    /// Runs a commit in this server's turn, which a single server always has. Fails as a lost race if its answers may rest
+    /// on an outdated end. The appends below the log's published offset are stored even then.
     pub(super) fn in_turn<T>(
         &self,
         writer: &mut Writer,
         commit: impl FnOnce(&mut Writer) -> Outcome<T>,
     ) -> Outcome<T> {
+        if writer.is_deleted {
+            return Err(self.gone());
+        } else if !self.is_joined() {
+            return commit(writer);
+        }
         let open = self.ready(writer).map_err(|it| self.unless_erased(it))?;
         let engine = open.engine();
         let log = engine.joined().ok_or(ServerError::Bug)?;
@@ -242,47 +246,6 @@ impl ServedLog {
         writer.policy.forget_from(log.published());
         log.end_turn();
         done.map_err(|error| self.unless_erased(error))
-    }
-
-    /// Commits the jobs, and repeats those that a lost race has left undecided. Returns whether maintenance is due.
-    pub(super) fn race(&self, mut jobs: Vec<Job>) -> bool {
-        let mut needs_maintenance = false;
-        let raced: Outcome<()> = until_won(|| {
-            let (mut answers, mut writer) = (Vec::with_capacity(jobs.len()), lock(&self.writer));
-            let committed = self.commit_with(&mut writer, jobs.len(), |commit| {
-                answers.extend(jobs.iter().map(|job| commit.append(&job.request)));
-            });
-            let log = writer.open.as_ref().and_then(|it| it.engine().joined());
-            let published = log.map(JoinedLog::published).unwrap_or_default();
-            needs_maintenance = committed.is_ok() && writer.policy.needs_maintenance();
-            drop(writer);
-            let is_stored = |it: &Appended| !it.is_retry && it.first < published;
-            let is_definite =
-                |it: &ServerError| it.is_lost_race() || matches!(it, ServerError::NoSuchStream);
-            let (mut answers, now) = (answers.into_iter(), Instant::now());
-            for job in mem::take(&mut jobs) {
-                let answer = match (&committed, answers.next()) {
-                    (Ok(()), Some(answer)) => answer,
-                    (Err(error), Some(Ok(it))) if is_definite(error) && is_stored(&it) => Ok(it),
-                    (_, Some(Err(ServerError::Log(error))))
-                        if error.kind().leaves_outcome_unknown() =>
-                    {
-                        Err(error.into())
-                    }
-                    (Err(error), _) => Err(error.clone()),
-                    (Ok(()), None) => Err(ServerError::Bug),
-                };
-                match answer {
-                    Err(error) if error.is_lost_race() => jobs.push(job),
-                    answer => job.finish(answer.map_err(|it| self.unless_erased(it)), now),
-                }
-            }
-            jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
-        });
-        if let Err(error) = raced {
-            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
-        }
-        needs_maintenance
     }
 
     /// Stores a mark in the log. With a `version`, fails as a lost race unless that is still the log's.
@@ -308,11 +271,7 @@ impl ServedLog {
         ends: Option<&[Cursor]>,
         change: impl FnOnce(&dyn JoinedLog) -> Result<()>,
     ) -> Outcome<()> {
-        let writer = &mut *lock(&self.writer);
-        if writer.is_deleted {
-            return Err(self.gone());
-        }
-        self.in_turn(writer, |writer| {
+        self.in_turn(&mut lock(&self.writer), |writer| {
             self.check_end(writer, ends)?;
             let open = self.ready(writer)?;
             Ok(change(open.engine().joined().ok_or(ServerError::Bug)?)?)
@@ -351,7 +310,7 @@ impl ServedLog {
             (news.unread).fetch_or(if is_metadata { METADATA } else { RECORDS }, SeqCst);
             news.arrived.notify_one();
         };
-        self.readers.home()?.backend.watch(false, Box::new(wake))
+        self.home()?.backend.watch(false, Box::new(wake))
     }
 
     /// Returns how long ago this server last used the log, if other servers may believe that it was much earlier.

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 pub(super) use self::entry::Entries;
 use self::{checkpoint::Progress, crowd::Crowd};
 pub(crate) use self::{entry::Replayed, observer::Observer, replay::Unreadable};
-use super::{ServedLog, Tail, queue::Queue, writer::Job};
+use super::{ServedLog, Tail, commit::Job, queue::Queue};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result, blocking,
     budget::BUDGET,

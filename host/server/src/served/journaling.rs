@@ -8,22 +8,21 @@ mod loading;
 mod overlay;
 mod storing;
 
-use std::{path::Path, sync::Arc};
+use std::{ops::Range, path::Path, sync::Arc};
 
 use proglog::{Extension, LogEnd, Offset};
 
-use super::{
-    Append, Appended, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::Writer,
-};
-use crate::{Error, Home, Outcome, Result, blocking, lock, metrics::METRICS, posted::PostedRecord};
+use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::Writer};
+use crate::{Error, Home, Outcome, Result, ServerError, blocking, lock};
 
 /// The end of a log whose policy's state includes the tail. All records before the tail are durable.
 pub(super) struct Journaling {
-    next: Offset,
+    pub(super) lowest: Offset,
+    pub(super) next: Offset,
     latest_ms: u64,
     files: Files,
     /// The journal's opening in which `files` was found.
-    opening: u64,
+    pub(super) opening: u64,
     /// Whether the journal has the tail's description.
     is_described: bool,
     /// Set between the two steps of a checkpoint: the store is written, and the index is not.
@@ -56,7 +55,7 @@ impl Writer {
 impl ServedLog {
     /// Returns the log's membership, home and directory, if it can use the journal.
     pub(super) fn journaled(&self) -> Option<(&Member, &Home, &Path)> {
-        let home = self.readers.home()?;
+        let home = self.home()?;
         Some((self.member.as_ref()?, home, home.backend.path()?))
     }
 
@@ -73,104 +72,63 @@ impl ServedLog {
     /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
     pub(super) fn describe_new(&self, description: Arc<[u8]>) {
         let writer = &mut *lock(&self.writer);
-        writer.policy.load_empty();
-        let mut journaling = Journaling::new(Offset(0), 0, Files::Missing, 0);
+        let mut journaling = Journaling::new(Offset(0)..Offset(0), 0, Files::Missing, 0);
         journaling.is_described = false;
         writer.journaling = Some(journaling);
         self.change_tail(|tail| tail.description = Some(description));
     }
 
-    /// Checks a request, and adds its frames to the tail and to `entries`. Readers do not see them yet. Returns `None`
-    /// if the request needs the engine.
+    /// Stores an append in the journal: adds its frames to the tail and to `entries`. Readers do not see them yet.
     pub(super) fn stage(
         &self,
         writer: &mut Writer,
-        request: &Append,
+        append: &Append<'_>,
         entries: &mut Entries,
-    ) -> Option<Outcome<Appended>> {
-        let (member, journaling) = (self.member.as_ref()?, writer.journaling.as_mut()?);
-        if !writer.policy.has_room_for(request) {
-            return None;
+    ) -> Outcome<Range<Offset>> {
+        let both = self.member.as_ref().zip(writer.journaling.as_mut());
+        let (member, journaling) = both.ok_or(ServerError::Busy)?;
+        let (sequencer, next) = (&member.journal.sequencer, journaling.next);
+        let encoded = sequencer.encode(append.records, append.options, next, journaling.latest_ms);
+        let (offsets, frames) = encoded.map_err(Error::from)?;
+        let is_creation = !journaling.is_described && journaling.files == Files::Missing;
+        if !std::mem::replace(&mut journaling.is_described, true) {
+            (self.view.borrow().tail.description.iter())
+                .for_each(|it| entries.description(member, it));
         }
-        let mut stage = || {
-            if let Some(answer) = writer.policy.check(None, request)? {
-                return Ok(answer);
-            }
-            let records: Vec<_> = request
-                .records
-                .iter()
-                .map(PostedRecord::as_new_record)
-                .collect();
-            let sequencer = &member.journal.sequencer;
-            let encoded = sequencer.encode(
-                &records,
-                request.options,
-                journaling.next,
-                journaling.latest_ms,
-            );
-            let (offsets, frames) = encoded.map_err(Error::from)?;
-            let is_creation = !journaling.is_described && journaling.files == Files::Missing;
-            if !std::mem::replace(&mut journaling.is_described, true) {
-                (self.view.borrow().tail.description.iter())
-                    .for_each(|it| entries.description(member, it));
-            }
-            if !frames.is_empty() {
-                entries.frames(
-                    member,
-                    frames.as_bytes(),
-                    is_creation && offsets.start == Offset(0),
-                );
-                let piece = Piece {
-                    offsets: offsets.clone(),
-                    frames: frames.as_bytes().into(),
-                };
-                self.change_tail(|tail| tail.insert(piece));
-                let times = frames.flatten().filter_map(|it| it.latest_ms());
-                (journaling.next, journaling.latest_ms) =
-                    (offsets.end, times.last().unwrap_or(journaling.latest_ms));
-            }
-            METRICS.appended(&request.records);
-            Ok(writer.policy.apply(request, offsets))
-        };
-        Some(stage())
+        if !frames.is_empty() {
+            entries.frames(member, frames.as_bytes(), is_creation && next == Offset(0));
+            let piece = Piece {
+                offsets: offsets.clone(),
+                frames: frames.as_bytes().into(),
+            };
+            self.change_tail(|tail| tail.insert(piece));
+            let times = frames.flatten().filter_map(|it| it.latest_ms());
+            (journaling.next, journaling.latest_ms) =
+                (offsets.end, times.last().unwrap_or(journaling.latest_ms));
+        }
+        Ok(offsets)
     }
 
     /// Shows the staged records to readers if the journal has them. Otherwise they stay hidden until the next request
     /// stores them in the log's own files: the journal may have them after all, so their offsets must not be reused.
     /// Returns whether the log has a tail.
     pub(super) fn finish_staging(&self, writer: &mut Writer, appended: &Result<()>) -> bool {
-        match appended {
-            Ok(()) => self.publish_tail(writer),
-            Err(error) => writer.fail(error),
-        }
-        if appended.is_ok()
-            && writer.policy.needs_maintenance()
+        if let Err(error) = appended.clone().and_then(|()| self.publish(writer)) {
+            writer.fail(&error);
+        } else if writer.policy.needs_maintenance()
             && let Some(log) = self.this.upgrade()
         {
             blocking::spawn(move || log.maintain(false));
         }
         !self.view.borrow().tail.is_empty()
     }
-
-    fn publish_tail(&self, writer: &Writer) {
-        let Some(journaling) = &writer.journaling else {
-            return;
-        };
-        self.view.send_if_modified(|view| {
-            let has_changed = journaling.next != view.bounds.next || !view.is_current;
-            let revision = view.bounds.revision;
-            (view.bounds.next, view.is_current, view.opening) =
-                (journaling.next, true, journaling.opening);
-            writer.policy.describe(&mut view.bounds);
-            (has_changed || revision != view.bounds.revision) && self.is_watched()
-        });
-    }
 }
 
 impl Journaling {
-    fn new(next: Offset, latest_ms: u64, files: Files, opening: u64) -> Self {
+    fn new(offsets: Range<Offset>, latest_ms: u64, files: Files, opening: u64) -> Self {
         Self {
-            next,
+            lowest: offsets.start,
+            next: offsets.end,
             latest_ms,
             files,
             opening,

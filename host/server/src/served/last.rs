@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use proglog::{Frames, Offset, Record};
 
-use super::{Bounds, Read, Scope, ServedLog, read::walk};
-use crate::{Engine, Result};
+use super::{Bounds, Read, Scope, ServedLog};
+use crate::{Engine, Result, sound::walk};
 
 /// The most offsets that are examined in one step.
 const STEP_MAX: u64 = 1 << 16;

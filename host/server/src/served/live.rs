@@ -24,7 +24,7 @@ use tokio::{
     time::sleep,
 };
 
-use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View, body};
+use super::{Bounds, Chunk, Cursor, Format, Read, Scope, ServedLog, Start, View};
 use crate::{
     Outcome, blocking,
     budget::BUDGET,
@@ -42,8 +42,8 @@ const LINGER: Duration = Duration::from_secs(1);
 /// How long an early body waits for its readers. It counts for no tenant until they fetch it.
 const EARLY_WAIT: Duration = Duration::from_millis(100);
 
-/// The tasks of the lingering rounds, oldest first.
-static LINGERING: Mutex<VecDeque<AbortHandle>> = Mutex::new(VecDeque::new());
+/// The tasks of the lingering rounds, oldest first, and the sizes of their bodies.
+static LINGERING: Mutex<VecDeque<(AbortHandle, usize)>> = Mutex::new(VecDeque::new());
 
 /// The rounds of one log. Allocated for the first of them.
 #[derive(Default)]
@@ -109,14 +109,17 @@ impl Drop for Round {
 }
 
 impl Round {
-    /// Keeps the round until newer ones displace it, or [`LINGER`] has passed.
-    async fn linger(self: Arc<Self>, mut stopping: watch::Receiver<bool>) {
+    /// Keeps the round until [`LINGER`] has passed, or newer ones displace it from a sixth of the budget for responses.
+    async fn linger(self: Arc<Self>, bytes: usize, mut stopping: watch::Receiver<bool>) {
         let displaced = {
-            let mut tasks = lock(&LINGERING);
-            tasks.extend(self.task.get().cloned());
-            (tasks.len() > body::spare_max()).then(|| tasks.pop_front())
+            let (mut tasks, mut room) = (lock(&LINGERING), BUDGET.responses(bytes).size / 6);
+            tasks.extend(self.task.get().map(|it| (it.clone(), bytes)));
+            let fits =
+                |(_, bytes): &&(_, usize)| room.checked_sub(*bytes).map(|it| room = it).is_some();
+            let count = tasks.len() - tasks.iter().rev().take_while(fits).count();
+            Vec::from_iter(tasks.drain(..count))
         };
-        displaced.flatten().inspect(|task| task.abort());
+        displaced.iter().for_each(|(task, _)| task.abort());
         select! {
             () = sleep(LINGER) => {}
             Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
@@ -244,11 +247,14 @@ impl ServedLog {
                     };
                     drop(turn);
                     let result = result.ok().flatten();
-                    let is_full = result.as_ref().is_some_and(|(chunk, body)| {
-                        key.is_final(chunk) && body.len() >= Read::BYTES_MAX / 4
-                    });
+                    // A whole stream is the same for later readers too, until the next append.
+                    let is_whole = !key.is_live && key.bytes_max > Read::BYTES_MAX;
+                    let is_final =
+                        is_whole || result.as_ref().is_some_and(|it| key.is_final(&it.0));
+                    let bytes = result.as_ref().map_or(0, |it| it.1.len());
+                    let is_full = is_final && bytes >= Read::BYTES_MAX / 4;
                     if let Some(round) = ending.end(result).filter(|_| is_full) {
-                        round.linger(stopping).await;
+                        round.linger(bytes.max(Read::BYTES_MAX), stopping).await;
                     } else if format.is_early() {
                         sleep(EARLY_WAIT).await;
                         ending.discard();

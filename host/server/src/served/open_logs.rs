@@ -85,7 +85,8 @@ impl ServedLog {
         let Ok(mut writer) = self.writer.try_lock() else {
             return;
         };
-        if writer.journaling.is_some() && (writer.open.is_some() || writer.policy.is_slow_to_load())
+        if writer.journaling.is_some()
+            && (writer.open.is_some() || writer.policy.files().is_ok_and(|it| it.is_slow_to_load()))
         {
             // Closing the engine stores the policy's state, which must not be ahead of the files.
             let stored = self.ready(&mut writer).map(drop);
@@ -171,7 +172,7 @@ impl ServedLog {
         let is_recovered = writer.generation.take() == Some(open.engine.generation());
         if is_recovered && !writer.is_deleted {
             // Ignore errors: without a checkpoint, the next opening only takes longer.
-            let _ = writer.policy.close(open.engine());
+            let _ = writer.policy.files().and_then(|it| it.close(open.engine()));
         }
         let closed = open.engine.close_anyway();
         self.view.send_if_modified(|view| {

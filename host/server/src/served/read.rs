@@ -9,8 +9,7 @@ use std::{
 };
 
 use axum::body::Bytes;
-use proglog::{Frame, Frames, Offset, Record};
-use proglog_engine::scan::damaged;
+use proglog::Offset;
 use tokio::{
     sync::watch,
     time::{Sleep, sleep},
@@ -18,7 +17,8 @@ use tokio::{
 
 use super::{Bounds, Chunk, Cursor, Format, ServedLog, body::charge, chunk::Rendering};
 use crate::{
-    Engine, Error, ErrorKind, Outcome, Result, ServerError, budget::BUDGET, metrics::METRICS,
+    Engine, Error, ErrorKind, Outcome, ServerError, budget::BUDGET, metrics::METRICS,
+    sound::past_gaps,
 };
 
 /// A chunk of up to this size is rendered from memory without a blocking thread.
@@ -38,7 +38,7 @@ pub(crate) struct Read {
 }
 
 impl Read {
-    /// The largest `bytes_max`.
+    /// The usual `bytes_max`. A read of more waits for its memory before it begins.
     pub(crate) const BYTES_MAX: usize = 1 << 20;
 
     /// Returns whether the read can do without an engine that has all records.
@@ -160,6 +160,12 @@ impl ServedLog {
         format: impl Format,
     ) -> Outcome<(Chunk, Bytes)> {
         let mut reserved = None;
+        if read.bytes_max > Read::BYTES_MAX
+            && let bytes = Box::pin(self.bounds()).await?.chunk_bytes(read.bytes_max)
+            && bytes > Read::BYTES_MAX
+        {
+            reserved = Some(BUDGET.responses(bytes).take(bytes).await?);
+        }
         loop {
             let share = reserved.take();
             let charged = |(chunk, body)| (chunk, charge(body, share));
@@ -375,88 +381,4 @@ impl ServedLog {
             _ => error.into(),
         }
     }
-}
-
-/// Returns the first offset at or after `offset` that is not in a gap.
-fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
-    while let Some(gap) = engine.locate(offset).ok().and_then(|it| it.gap) {
-        offset = gap.next().max(offset.next());
-    }
-    offset
-}
-
-/// Calls `visit` for each undamaged record in a range of offsets. Returns the error of the first damaged record, if
-/// any.
-pub fn sound_records(
-    engine: &dyn Engine,
-    offsets: Range<Offset>,
-    visit: impl FnMut(&Record),
-) -> Result<Option<Error>> {
-    sound_records_while(engine, offsets, Read::BYTES_MAX, || true, visit)
-}
-
-/// Like [`sound_records`], but asks `is_wanted` before each read, and stops if it returns `false`.
-pub(crate) fn sound_records_while(
-    engine: &dyn Engine,
-    offsets: Range<Offset>,
-    batch_bytes: usize,
-    is_wanted: impl Fn() -> bool,
-    mut visit: impl FnMut(&Record),
-) -> Result<Option<Error>> {
-    let offsets =
-        offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
-    let mut damage = None;
-    walk(
-        engine,
-        offsets,
-        batch_bytes,
-        is_wanted,
-        |_, record| match record {
-            Ok(record) => visit(record),
-            Err(error) => drop(damage.get_or_insert(error)),
-        },
-    )?;
-    Ok(damage)
-}
-
-/// Calls `visit` with the offset of each record within `offsets`, and with the record or its damage. The last damage
-/// may lie beyond them, after a gap.
-pub(super) fn walk(
-    engine: &dyn Engine,
-    offsets: Range<Offset>,
-    batch_bytes: usize,
-    is_wanted: impl Fn() -> bool,
-    mut visit: impl FnMut(Offset, Result<&Record>),
-) -> Result<()> {
-    let (mut next, end) = (offsets.start, offsets.end);
-    let mut frames = Frames::default();
-    while next < end {
-        let error = match frames.next_frame() {
-            Some(Ok(frame)) => {
-                match &frame {
-                    Frame::Record(record) if record.offset() < end => {
-                        visit(record.offset(), Ok(record))
-                    }
-                    _ => {}
-                }
-                next = frame.offsets().end;
-                continue;
-            }
-            Some(Err(reason)) => damaged(next, reason),
-            None if !is_wanted() => break,
-            None => match engine.read_batch(next, batch_bytes) {
-                Ok(batch) if batch.is_empty() => break,
-                Ok(batch) => {
-                    frames = batch;
-                    continue;
-                }
-                Err(error) if error.kind() == ErrorKind::Corrupt => error,
-                Err(error) => return Err(error),
-            },
-        };
-        let offset = past_gaps(engine, next);
-        visit(offset, Err(error));
-        (next, frames) = (offset.next(), Frames::default());
-    }
-    Ok(())
 }

@@ -27,7 +27,7 @@ pub(crate) const NAME_CHARS_MAX: usize = 200;
 /// reader skip records.
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
-    home: Option<Home>,
+    pub(super) home: Option<Home>,
     /// The stored positions. `None` until the file was read.
     positions: Mutex<Option<Arc<Positions>>>,
     /// The pending edits, in order. The next write stores them all at once.
@@ -104,11 +104,6 @@ impl Readers {
             edits: Mutex::default(),
             file: Mutex::new(FileState::Current),
         }
-    }
-
-    /// Returns the home of the log.
-    pub(crate) fn home(&self) -> Option<&Home> {
-        self.home.as_ref()
     }
 
     /// Returns whether the file is known to have the positions that are in memory.

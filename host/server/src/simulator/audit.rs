@@ -1,11 +1,12 @@
 //! Finds out which of the possible states the server is in, by requests that change nothing.
 
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use serde_json::Value;
 
 use super::{
     client::{Answer, Call},
     clock::{SECOND_MS, START_MS},
-    log::{Condition, Log, Marks, PRODUCERS, READERS},
+    log::{Condition, Log, Marks, PRODUCERS, READERS, RECORD_PRODUCERS},
     model::{Model, NAMES, NEXT},
     reading::{LINES, records},
     removals::{check_removals, removals},
@@ -182,6 +183,9 @@ impl Audit<'_> {
             }
             if depth == Depth::Records && name != ROOT && self.simulation.plan.ships {
                 self.source(name, &mut log)?;
+            }
+            if depth == Depth::Records && self.simulation.plan.numbers_records {
+                self.record_producers(name, &mut log)?;
             }
             if depth >= Depth::Bounds {
                 self.bounds(name, &mut log, depth == Depth::Sizes)?;
@@ -376,6 +380,36 @@ impl Audit<'_> {
             require(is_forgotten, || "a source's last record is wrong")?;
         }
         Ok(())
+    }
+
+    /// Compares the last record of each producer, and the position of the followed file.
+    fn record_producers(&mut self, name: Name, log: &mut Log) -> Result<(), String> {
+        let may_forget = log.slots.iter().any(|it| it.is_forgettable);
+        for (id, text) in RECORD_PRODUCERS.iter().enumerate() {
+            let query = format!("?producer={}", BASE64_URL_SAFE_NO_PAD.encode(text));
+            let last = self
+                .ask(Call::new("GET", path("info", name) + &query))
+                .json()["producer"]
+                .take();
+            let last = last["sequence"].as_u64().zip(last["offset"].as_u64());
+            while log.numbered(id).map(|it| (it.0, it.1 as u64)) != last {
+                require(
+                    log.forget_numbered(id),
+                    || "a producer's last record is wrong",
+                )?;
+            }
+        }
+        let call = Call::new("POST", path("positions", name));
+        let files = self.ask(call.body(r#"{"origins":[""]}"#.to_owned())).json();
+        let (found, sequence) = (
+            files["files"][0]["sequence"].as_u64().unwrap_or(0),
+            log.numbered(0).map_or(0, |it| it.0),
+        );
+        // `positions.json` may still know what damage has taken from the state.
+        require(
+            found == sequence || may_forget && found > sequence,
+            || "a followed file's sequence is wrong",
+        )
     }
 
     /// Compares the producers and `Stream-Seq`, through appends that are refused.

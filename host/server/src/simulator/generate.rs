@@ -7,8 +7,8 @@ use super::{
     client::Call,
     clock::{DAY_MS, START_MS},
     log::{
-        Bookmark, Condition, Log, Marks, PRODUCERS, Producer, READERS, Settings, Slot,
-        UNIQUE_BYTES, VALUE_BYTES,
+        Bookmark, Condition, Log, Marks, PRODUCERS, Producer, READERS, RECORD_PRODUCERS, Settings,
+        Slot, UNIQUE_BYTES, VALUE_BYTES,
     },
     plan::{Action, one_in, pick},
     reading::{LINES, Progress, Reader, Route},
@@ -40,7 +40,7 @@ impl Simulation {
     }
 
     pub(super) fn name(&self, random: &mut Rng) -> Name {
-        if one_in(random, 8) {
+        if one_in(random, if self.plan.numbers_records { 3 } else { 8 }) {
             ROOT
         } else {
             self.stream(random, true)
@@ -211,7 +211,8 @@ impl Simulation {
 
     fn append(&mut self, random: &mut Rng, name: Name, closes: bool) -> Append {
         let log = self.log(name);
-        let as_records = name == ROOT || !closes && one_in(random, 5);
+        let as_records = name == ROOT
+            || !closes && one_in(random, if self.plan.numbers_records { 2 } else { 5 });
         let durability = match random.u8(..100) < self.plan.unsynced_percent {
             true => pick(random, &[Durability::Written, Durability::Buffered]),
             false => Durability::Synced,
@@ -234,6 +235,17 @@ impl Simulation {
             slot.key = random.bool().then(|| random.u8(..2));
             if is_copied {
                 slot.born_ms = START_MS - 1000 * DAY_MS;
+            }
+        }
+        if as_records && self.plan.numbers_records && !is_copied && !one_in(random, 4) {
+            let id = random.usize(..RECORD_PRODUCERS.len());
+            let next = log.numbered(id).map_or(1, |it| it.0 + 1);
+            // A retry, an overlap, the next batch, or one that skips sequences.
+            let count = slots.len() as u64;
+            let first =
+                (next + 4).saturating_sub(pick(random, &[4 + count, 4 + count, 5, 4, 4, 4, 0]));
+            for (slot, sequence) in slots.iter_mut().zip(first.max(1)..) {
+                slot.marks.numbered = Some((id, sequence));
             }
         }
         let if_match = one_in(random, 8).then(|| self.bookmark(random, name));

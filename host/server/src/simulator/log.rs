@@ -7,6 +7,8 @@ use proglog::Durability;
 use super::clock::{SECOND_MS, Time};
 
 pub(super) const PRODUCERS: u8 = 2;
+/// The producers of records. The first is a followed file's.
+pub(super) const RECORD_PRODUCERS: [&str; 2] = ["f#0123456789ab", "till"];
 pub(super) const READERS: usize = 2;
 /// The length of a message's value, and of its shortest part that no other message has.
 pub(super) const VALUE_BYTES: usize = 8;
@@ -23,7 +25,7 @@ pub(super) struct Slot {
     pub(super) value_bytes: usize,
     pub(super) key: Option<u8>,
     pub(super) condition: Condition,
-    /// Only the last record of a request has any, unless the request was shipped.
+    /// Only the last record of a request has any, unless the request was shipped or its records have a producer.
     pub(super) marks: Marks,
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
@@ -49,6 +51,8 @@ pub(super) struct Marks {
     pub(super) producer: Option<Producer>,
     /// The record's sequence, if it was shipped from the one source of a run. Each record of such a request has one.
     pub(super) shipped: Option<u64>,
+    /// The index in [`RECORD_PRODUCERS`] and the sequence, if the record has a producer.
+    pub(super) numbered: Option<(usize, u64)>,
     pub(super) stream_seq: Option<u32>,
     pub(super) closes: bool,
 }
@@ -134,6 +138,12 @@ impl Slot {
     }
 }
 
+impl Marks {
+    fn is_of_each_record(self) -> bool {
+        self.shipped.is_some() || self.numbered.is_some()
+    }
+}
+
 impl Bookmark {
     /// Returns an offset without a life, which matches any.
     pub(super) fn plain(offset: usize) -> Self {
@@ -190,6 +200,22 @@ impl Log {
         slots.find_map(|(offset, slot)| Some((slot.marks.shipped?, offset)))
     }
 
+    /// Returns the sequence and the offset of a producer's last record.
+    pub(super) fn numbered(&self, id: usize) -> Option<(u64, usize)> {
+        let mut slots = self.slots.iter().enumerate().rev();
+        slots.find_map(|(offset, slot)| {
+            Some((slot.marks.numbered.filter(|it| it.0 == id)?.1, offset))
+        })
+    }
+
+    /// Erases the marks of a producer's last record, if the server may have forgotten it. Returns whether it does.
+    pub(super) fn forget_numbered(&mut self, id: usize) -> bool {
+        self.forget(
+            |it| it.numbered.is_some_and(|it| it.0 == id),
+            |it| it.numbered = None,
+        )
+    }
+
     pub(super) fn stream_seq(&self) -> Option<u32> {
         self.slots.iter().rev().find_map(|it| it.marks.stream_seq)
     }
@@ -216,9 +242,20 @@ impl Log {
         is_of_kind: impl Fn(&Marks) -> bool,
         erase: fn(&mut Marks),
     ) -> bool {
-        let last = self.slots.iter_mut().rfind(|slot| is_of_kind(&slot.marks));
-        let last = last.filter(|slot| slot.is_forgettable);
-        last.map(|slot| erase(&mut slot.marks)).is_some()
+        let last = self.slots.iter().rposition(|slot| is_of_kind(&slot.marks));
+        let last = last.filter(|&it| self.slots[it].is_forgettable && !self.is_announced(it));
+        last.map(|it| erase(&mut self.slots[it].marks)).is_some()
+    }
+
+    /// Returns whether a record is damaged, but the first one of its request has its marks too.
+    fn is_announced(&self, offset: usize) -> bool {
+        let slot = self.slots[offset];
+        let first = self.slots.iter().position(|it| it.request == slot.request);
+        let is_kept =
+            |it: usize| self.slots[it].is_sound() && it >= self.lowest && !self.may_lack(it);
+        slot.condition == Condition::Damaged
+            && !slot.marks.is_of_each_record()
+            && first.is_some_and(is_kept)
     }
 
     /// Returns how many slots are synced once readers get them all.
@@ -266,15 +303,16 @@ impl Log {
                 slot.condition = Condition::Obsolete;
                 slot.may_be_compacted = true;
             }
+            let sender = |it: &Slot| (it.marks.shipped.is_some(), it.marks.numbered.map(|it| it.0));
             slot.is_overridden |=
-                slot.may_be_compacted && later.iter().any(|it| it.marks.shipped.is_some());
+                slot.may_be_compacted && later.iter().any(|it| sender(it) == sender(slot));
         }
     }
 
     /// Notes that the server replays the log, in which compacted records have left no marks.
     pub(super) fn replay(&mut self) {
         (self.slots.iter_mut())
-            .for_each(|it| it.is_forgettable |= it.is_overridden && it.marks.shipped.is_some());
+            .for_each(|it| it.is_forgettable |= it.is_overridden && it.marks.is_of_each_record());
     }
 
     /// Notes that an answer has confirmed the whole log.

@@ -233,6 +233,7 @@ impl Model {
         let cut_to = |kept| {
             self.changed(ROOT, |log| {
                 log.cut(kept);
+                log.replay();
                 // A cut syncs first. When the log is opened again, a gap may take the place of the rest.
                 (log.written, log.synced) = (kept.min(end), kept.min(end));
             })
@@ -293,11 +294,21 @@ impl Model {
                 .chain(conflict)
                 .collect();
         }
+        let mut outcomes = Vec::new();
+        if let Some((id, first)) = append.slots[0].marks.numbered
+            && log.numbered(id).is_some_and(|last| first <= last.0)
+        {
+            outcomes.extend(repeated(log, append).into_iter().map(refused));
+            let mut forgetful = self.clone();
+            if forgetful.log(name).forget_numbered(id) {
+                outcomes.extend(forgetful.append(name, forgetful.live(name).unwrap(), append));
+            }
+            return outcomes;
+        }
         if let Some(expected) = verdict(log, append) {
             return vec![refused(expected)];
         }
         let (may, must) = is_at_end(log, append);
-        let mut outcomes = Vec::new();
         if may {
             let mut model = self.changed(name, |log| log.slots.extend(&append.slots));
             let tells_producer = append.has_messages() && append.marks().producer.is_some();
@@ -373,7 +384,17 @@ impl Model {
                 born_ms: create.at_ms,
                 ..slot
             }));
-            (log.slots.iter_mut()).for_each(|slot| slot.marks = Marks::default());
+            // A fork knows only the producers of the records that it inherits.
+            for (at, slot) in log.slots.iter_mut().enumerate() {
+                let is_there = matches!(slot.condition, Condition::Sound | Condition::Obsolete);
+                let numbered = (slot.marks.numbered)
+                    .filter(|_| is_there && (source.lowest..offset).contains(&at));
+                slot.marks = Marks {
+                    numbered,
+                    ..Marks::default()
+                };
+                slot.is_forgettable |= !slot.is_sound() || source.may_lack(at);
+            }
             (log.source, log.vouches_from) = (Some(source.id), source.vouches_from);
             log.summary = source.summary.clone().filter(|it| it.offset <= offset);
             may_lack_summary = log.summary.is_some() && !source.has_sure_summary();
@@ -445,6 +466,32 @@ fn is_at_end(log: &Log, append: &Append) -> (bool, bool) {
         Some(at) => log.accepts(at),
         None => (true, true),
     }
+}
+
+/// Returns the possible answers to records whose producer has passed them. A retry of its last batch must get the first
+/// attempt's offsets as long as the log has that batch.
+fn repeated(log: &Log, append: &Append) -> Vec<Expected> {
+    let numbers = |slots: &[Slot]| Vec::from_iter(slots.iter().map(|it| it.marks.numbered));
+    let (wanted, count) = (numbers(&append.slots), append.slots.len());
+    let start = log
+        .slots
+        .windows(count)
+        .rposition(|it| numbers(it) == wanted);
+    let is_sure = |start: &usize| {
+        let (batch, last) = (
+            &log.slots[*start..start + count],
+            log.numbered(wanted[0].unwrap().0),
+        );
+        let of_request = log.slots.iter().filter(|it| it.request == batch[0].request);
+        of_request.eq(batch)
+            && batch.iter().all(Slot::is_sound)
+            && last.is_some_and(|it| it.1 + 1 == start + count)
+            && *start >= log.lowest
+            && !log.may_lack(*start)
+    };
+    let conflict = (start.filter(is_sure).is_none()).then(|| error(&[409], "sequence_conflict"));
+    let retry = start.map(|it| status(&[200]).with("offset", it).with(NEXT, it + count));
+    retry.into_iter().chain(conflict).collect()
 }
 
 /// Returns the answer to an append that is refused or repeats an earlier one, by the protocol Durable Streams.

@@ -130,6 +130,8 @@ pub(super) struct Plan {
     pub(super) has_retention: bool,
     /// Whether half of the appends to streams are shipped from another log.
     pub(super) ships: bool,
+    /// Whether many appends are records with a producer, and many go to the log at `/`.
+    pub(super) numbers_records: bool,
     /// Whether streams have summaries, compact themselves, and get conditional pushes.
     pub(super) has_replicas: bool,
     /// `None` if the journal is never used.
@@ -154,6 +156,7 @@ impl Plan {
             has_expiry: random.u8(..3) == 0,
             has_retention: random.u8(..3) == 0,
             ships: random.clone().fork().u8(..4) == 0,
+            numbers_records: false,
             has_replicas: false,
             journal: None,
             has_shared_sync: false,

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{
     client::Call,
     clock::{SECOND_MS, wall_ms},
-    log::{Bookmark, Marks, Settings, Slot},
+    log::{Bookmark, Marks, RECORD_PRODUCERS, Settings, Slot},
 };
 
 /// The number of a log. A stream's name is a letter.
@@ -187,7 +187,7 @@ impl Request {
             Change::Withdraw => to("DELETE", "summary", ""),
             Change::Follow(number) => {
                 let file =
-                    json!({"id": "f#0123456789ab", "origin": "", "path": number.to_string()});
+                    json!({"id": RECORD_PRODUCERS[0], "origin": "", "path": number.to_string()});
                 to("POST", "positions", "").body(json!({ "files": [file] }).to_string())
             }
             Change::Position { reader, at } => {
@@ -274,6 +274,10 @@ impl Append {
             let mut record = json!({ "value": BASE64_STANDARD.encode(format.value(slot)) });
             if let Some(key) = slot.key {
                 record["key"] = BASE64_STANDARD.encode([key]).into();
+            }
+            if let Some((id, sequence)) = slot.marks.numbered {
+                let id = BASE64_STANDARD.encode(RECORD_PRODUCERS[id]);
+                record["producer"] = json!({ "id": id, "sequence": sequence });
             }
             if self.is_copied {
                 record["timestamp_ms"] = slot.born_ms.into();

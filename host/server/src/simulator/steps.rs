@@ -14,7 +14,7 @@ use super::{
     plan::{Action, one_in, pick},
     reading::{LINES, Route},
     removals::content_of,
-    request::{Change, Name, ROOT, Request, path},
+    request::{Change, Name, Request, path},
     simulation::{Checked, Simulation, violation},
 };
 
@@ -304,19 +304,17 @@ impl Simulation {
                 }
             }
         }
-        if from != ROOT {
-            let mut effects = self.succeed(Call::new("GET", path("effects", from)))?.body;
-            if let Some(Summary { offset, content }) = source.summary {
-                let renumbered = format!("{}:{}", copy.id, content_of(&copy.slots[..offset]));
-                let [old, new] = [&content, &renumbered].map(|it| BASE64_STANDARD.encode(it));
-                effects = effects.replace(&old, &new);
-                copy.summary = Some(Summary {
-                    offset,
-                    content: renumbered,
-                });
-            }
-            self.succeed(Call::new("POST", path("effects", to)).body(effects))?;
+        let mut effects = self.succeed(Call::new("GET", path("effects", from)))?.body;
+        if let Some(Summary { offset, content }) = source.summary {
+            let renumbered = format!("{}:{}", copy.id, content_of(&copy.slots[..offset]));
+            let [old, new] = [&content, &renumbered].map(|it| BASE64_STANDARD.encode(it));
+            effects = effects.replace(&old, &new);
+            copy.summary = Some(Summary {
+                offset,
+                content: renumbered,
+            });
         }
+        self.succeed(Call::new("POST", path("effects", to)).body(effects))?;
         copy.confirm(Durability::Synced);
         self.models[0].logs[to] = Some(copy);
         self.look_at(from, Depth::Records)?;

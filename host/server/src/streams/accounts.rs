@@ -448,8 +448,8 @@ impl Streams {
             if with_logs {
                 self.measure(stream);
                 let bytes = usage.bytes.load(SeqCst);
-                let effects = stream.removed_effects().unwrap_or_default();
-                let removed: u64 = effects.iter().map(|it| it.bytes()).sum();
+                let checkpoint = super::checkpoint::Checkpoint::read(&stream.file.home);
+                let removed = checkpoint.unwrap_or_default().removed_bytes();
                 let summary = summary::describe(&stream.file.home).ok().flatten();
                 let removed = removed + summary.map_or(0, |it| it.bytes);
                 // Appends count an estimate of their frames.

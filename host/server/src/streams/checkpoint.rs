@@ -1,34 +1,35 @@
-//! `state.json`: a checkpoint of a stream's state, plus the effects (state changes) of removed records.
+//! A log's state, as of its last record, and `state.json`: a checkpoint of that state, plus the effects of removed records.
 //!
 //! The state results from replaying all effects in offset order, including the effects of removed records. With a
 //! checkpoint, only the records after it need to be read.
+//!
+//! `own` is the first offset whose reserved headers count. A fork has inherited the records below it from its source.
 
 mod joined;
 
-use std::{ops::Range, time::Instant};
+use std::ops::Range;
 
-use proglog::Offset;
-use proglog_engine::joined::{Mark, lost_race};
+use proglog::{Offset, Record};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Stream,
-    accounts::store_bytes,
-    gaps::find_redacted,
-    revision::Revision,
-    state::{Effect, State, drop_overridden},
-    summary::is_redacted,
-};
+use super::{gaps::find_redacted, revision::Revision, summary::is_redacted};
 use crate::{
-    Engine, ErrorKind, Home, Outcome, Result, ServerError,
-    home::until_won,
+    Engine, ErrorKind, Home, Result,
     metrics::METRICS,
-    served::{Change, OffsetRange, Redacted, flush, sound_records},
-    sha256,
+    served::{Append, Change, Redacted, flush},
+    sound::fingerprint_before,
+    state::{Effect, NO_HEADERS, Replay, Replayed, State, Undo, drop_overridden, replay},
 };
 
 pub(crate) const FILE: &str = "state.json";
 const VERSION: u32 = 1;
+/// A checkpoint is due after this many appended bytes, so that opening a log after a crash is fast.
+const DUE_BYTES: u64 = 64 << 20;
+/// The approximate size of a sender in the file.
+const SENDER_BYTES: u64 = 200;
+/// How far back to search for producers in records that no checkpoint has covered. A plain log searches as far.
+const SEARCHED_BYTES: u64 = 256 << 20;
+const SEARCHED_RECORDS: u64 = 1_000_000;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
@@ -59,11 +60,20 @@ pub(crate) struct Checkpoint {
     /// The offsets that the checkpoint covered but that were missing from the log at load time.
     #[serde(skip)]
     pub(super) missing: Option<Range<Offset>>,
+    /// The offset after the last record that `state` includes.
+    #[serde(skip)]
+    pub(super) next: Offset,
+    /// The approximate size of the records from `end` to `next` that were not there at load time.
+    #[serde(skip)]
+    pub(super) unstored_bytes: u64,
+    /// On a joined server: reverts the effects of the running commit, oldest first.
+    #[serde(skip)]
+    undo: Option<Vec<Undo>>,
 }
 
 impl Checkpoint {
     /// Reads the file, without replaying any records.
-    fn read(home: &Home) -> Result<Self> {
+    pub(super) fn read(home: &Home) -> Result<Self> {
         let mut this = match home.read_json::<Self>(FILE) {
             Ok(found) => found.filter(|it| it.version == VERSION).unwrap_or_default(),
             // `read_json` has reported the damage. A replay restores everything except removed records' effects.
@@ -78,9 +88,22 @@ impl Checkpoint {
         Ok(this)
     }
 
-    /// Reads the file, and replays the records after the checkpoint. Skips the records below `own`, which a fork
-    /// inherited from its source. `adopted` lists additional effects of removed records.
+    /// Reads the file, and replays the records after the checkpoint. `adopted` lists additional effects of removed records.
     pub(super) fn load(
+        engine: &dyn Engine,
+        home: &Home,
+        own: Offset,
+        adopted: Vec<Effect>,
+    ) -> Result<Self> {
+        match engine.joined() {
+            Some(log) => Self::load_joined(engine, log, || {
+                Self::load_once(engine, home, own, adopted.clone())
+            }),
+            None => Self::load_once(engine, home, own, adopted),
+        }
+    }
+
+    fn load_once(
         engine: &dyn Engine,
         home: &Home,
         own: Offset,
@@ -99,13 +122,19 @@ impl Checkpoint {
             next
         };
         this.redacted = this.redacted.below(same_below);
-        // NATS rewrites nothing, and has no segments to compare.
-        let is_rewritten =
-            home.backend.path().is_some() && !this.revision.matches(engine, this.end.max(own))?;
-        let (mut earlier, is_revised) = (
-            Vec::new(),
-            this.is_stale || was_cut || was_replaced || is_rewritten,
-        );
+        // NATS rewrites nothing, and has no segments to compare. The log at `/` has no stored revision.
+        let has_revision = home.backend.path().is_some() && own != NO_HEADERS;
+        let is_rewritten = has_revision && !this.revision.matches(engine, this.end.max(own))?;
+        let is_revised = this.is_stale || was_cut || was_replaced || is_rewritten;
+        let (lowest, mut seen_below, mut earlier) = (engine.lowest_offset()?, this.end, Vec::new());
+        if this.state.unseen_below == State::all_unseen() {
+            (this.state.unseen_below, seen_below) = (Offset(0), Offset(0));
+        }
+        let mut first = match seen_below {
+            Offset(0) => search_start(engine, this.end.max(own).min(next))?,
+            end => end.max(lowest),
+        };
+        let mut unseen_below = Some(first).filter(|&it| it > seen_below);
         if was_cut || was_replaced || !adopted.is_empty() {
             // If records were replaced, replay the log. Keep only the effects of removed records, which it lacks.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
@@ -114,32 +143,119 @@ impl Checkpoint {
             removed.append(&mut adopted);
             removed.sort_by_key(|it| it.offset);
             earlier.clone_from(removed);
-            (this.end, this.is_stale) = (Offset(0), true);
+            (this.end, this.is_stale, first) = (Offset(0), true, lowest);
         }
+        let (start, state) = (this.end.max(own).max(lowest).min(next), &mut this.state);
+        let inherited = replay(engine, first..start, NO_HEADERS, |it| state.remember(it))?;
         let mut earlier = earlier.into_iter().peekable();
-        let start = this.end.max(own).max(engine.lowest_offset()?);
-        let mut absent = next.0.saturating_sub(start.0);
-        let damage = sound_records(engine, start..next, |record| {
-            absent = absent.saturating_sub(1);
-            while let Some(effect) = earlier.next_if(|it| it.offset < record.offset()) {
-                this.state.apply(effect);
+        let found = replay(engine, start..next, own, |effect| {
+            while let Some(removed) = earlier.next_if(|it| it.offset < effect.offset) {
+                state.apply(removed);
             }
-            this.state.apply(Effect::of(record));
+            state.apply(effect);
         })?;
-        earlier.for_each(|effect| this.state.apply(effect));
-        damage.inspect(|error| METRICS.report_damage(&home.to_string(), error));
+        earlier.for_each(|effect| state.apply(effect));
+        let absent_below = found.absent_below.or(inherited.absent_below);
+        unseen_below = unseen_below.max(absent_below.filter(|&it| it > seen_below));
+        state.unseen_below = unseen_below
+            .unwrap_or_default()
+            .max(state.unseen_below)
+            .min(next);
         // Joined servers must agree on the revision, so they take it from the file.
-        if (is_revised || absent > 0) && !home.is_joined() {
+        if (is_revised || found.absent_below.is_some()) && !home.is_joined() {
             this.revise();
         }
+        // The file of an earlier version must get the producers that were found below its end.
+        this.is_stale |= seen_below < this.end && !home.is_joined();
+        this.advance(next, found, home);
+        // The log at `/` is never closed, which is when a stream stores what it has replayed.
+        this.unstored_bytes = if own == NO_HEADERS {
+            inherited.bytes
+        } else {
+            0
+        };
         Ok(this)
     }
 
-    /// Gives a new fork the redacted offsets that it inherits.
-    pub(super) fn bequeath(redacted: Redacted, fork: &Home) -> Result<()> {
-        if !redacted.is_empty() {
+    /// Applies the records that others have appended. Returns their size, or `None` if some were removed first.
+    pub(super) fn follow(
+        &mut self,
+        engine: &dyn Engine,
+        home: &Home,
+        own: Offset,
+    ) -> Result<Option<u64>> {
+        let (from, next) = (self.next, engine.next_offset()?);
+        let found = replay(engine, from..next, own, |it| self.state.apply(it));
+        let is_overtaken = from < next && engine.lowest_offset()? > from;
+        let found = match found {
+            Err(_) if is_overtaken && home.is_joined() => return Ok(None),
+            found => found?,
+        };
+        (self.state.unseen_below) = self
+            .state
+            .unseen_below
+            .max(found.absent_below.unwrap_or_default());
+        Ok(Some(self.advance(next, found, home)).filter(|_| !is_overtaken))
+    }
+
+    /// Applies the records that follow those of `engine`, and returns their size.
+    pub(super) fn extend(
+        &mut self,
+        engine: &dyn Engine,
+        home: &Home,
+        records: impl Iterator<Item = Record>,
+    ) -> u64 {
+        let mut replay = Replay::new(engine, self.next, Offset(0), |it| self.state.apply(it));
+        records.for_each(|it| replay.push(&it));
+        let (next, found) = (replay.next, replay.found);
+        self.advance(next, found, home)
+    }
+
+    fn advance(&mut self, next: Offset, found: Replayed, home: &Home) -> u64 {
+        (found.damage.iter()).for_each(|error| METRICS.report_damage(&home.to_string(), error));
+        (self.next, self.unstored_bytes) = (next, self.unstored_bytes + found.bytes);
+        found.bytes
+    }
+
+    /// Applies an append that has got these offsets. Only in a copy may other records than the last have effects.
+    pub(super) fn apply(&mut self, append: &Append<'_>, own: Offset, offsets: Range<Offset>) {
+        let batch =
+            (append.records.first()).and_then(|it| Some((it.producer?.sequence, offsets.start)));
+        let skipped = match append.options.copied && batch.is_none() {
+            true => 0,
+            false => append.records.len().saturating_sub(1),
+        };
+        for (record, offset) in append.records.iter().zip(offsets.start.0..).skip(skipped) {
+            let effect = Effect {
+                batch,
+                ..Effect::of_new(record, Offset(offset), own)
+            };
+            (self.undo.iter_mut()).for_each(|undo| undo.push(self.state.before(&effect)));
+            self.state.apply(effect);
+        }
+        (self.next, self.unstored_bytes) = (offsets.end, self.unstored_bytes + append.bytes());
+    }
+
+    pub(super) fn is_due(&self) -> bool {
+        self.unstored_bytes >= DUE_BYTES
+    }
+
+    /// Estimates the size that the file would have now.
+    pub(super) fn state_bytes(&self) -> u64 {
+        (self.state.senders() as u64 * SENDER_BYTES).max(self.file_bytes)
+    }
+
+    /// Gives a new fork the redacted offsets that it inherits. With `has_no_producers_below`, its first load need not read
+    /// the records below that offset.
+    pub(super) fn bequeath(
+        redacted: Redacted,
+        has_no_producers_below: Option<Offset>,
+        fork: &Home,
+    ) -> Result<()> {
+        if !redacted.is_empty() || has_no_producers_below.is_some() {
             let first = Self {
                 version: VERSION,
+                end: has_no_producers_below.unwrap_or_default(),
                 redacted,
                 ..Self::default()
             };
@@ -168,7 +284,7 @@ impl Checkpoint {
             0 => offsets.end.min(own),
             _ => offsets.end.min(engine.next_offset()?),
         };
-        if offsets.start >= end {
+        if offsets.start >= end || own == NO_HEADERS {
             return Ok(false);
         }
         let found = find_redacted(engine, offsets.start..end)?;
@@ -207,17 +323,13 @@ impl Checkpoint {
                 let mut is_noted = self.note_gaps(engine, lowest..kept, own)?;
                 // A crash may interrupt the removal, so note each segment's effects separately.
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
-                    is_noted |= self.note_removal(
-                        engine,
-                        segment.base.max(own)..segment.next.min(kept),
-                        true,
-                    )?;
+                    is_noted |=
+                        self.note_removal(engine, segment.base..segment.next.min(kept), own)?;
                 }
-                Ok(is_noted)
+                // A load must be able to tell that no producer was removed unseen.
+                Ok(is_noted || kept > self.end && !self.state.is_empty())
             }
-            Change::Redact(offset) => {
-                self.note_removal(engine, offset.max(own)..offset.next(), false)
-            }
+            Change::Redact(offset) => self.note_removal(engine, offset..offset.next(), own),
             Change::Compact => self.note_compaction(engine),
             Change::CutAfter(_)
             | Change::Skip
@@ -227,35 +339,33 @@ impl Checkpoint {
         }
     }
 
-    /// Saves the last effect of each source, in place of its earlier ones: only shipped records have both a key and an
-    /// effect. After a cut, a source may therefore send compacted records again, but no redacted one.
+    /// Saves the last effect of each sender whose records may have keys, in place of its earlier ones. After a cut, it may
+    /// therefore send compacted records again, but no redacted one.
     fn note_compaction(&mut self, engine: &dyn Engine) -> Result<bool> {
         let (lowest, mut last) = (engine.lowest_offset()?, self.state.effects(self.end));
-        last.retain(Effect::is_shipped);
+        last.retain(Effect::may_be_compacted);
         let removed = self.removed.get_or_insert_default();
-        removed
-            .retain(|it| !it.is_shipped() || it.offset < lowest || is_redacted(engine, it.offset));
+        removed.retain(|it| {
+            !it.may_be_compacted() || it.offset < lowest || is_redacted(engine, it.offset)
+        });
         removed.append(&mut last);
         Ok(!self.state.is_empty())
     }
 
-    /// Saves the effects of the records in `offsets`, before their removal. Set `whole` if the records are
-    /// removed atomically; only each producer's last effect is then saved. Returns whether the file must be written.
+    /// Saves each sender's last effect among records that are about to be removed at once. Returns whether there is any.
     fn note_removal(
         &mut self,
         engine: &dyn Engine,
         offsets: Range<Offset>,
-        whole: bool,
+        own: Offset,
     ) -> Result<bool> {
         let mut effects = Vec::new();
         if !self.state.is_empty() {
-            sound_records(engine, offsets, |record| {
-                effects.extend(Some(Effect::of(record)).filter(|it| !it.is_none()));
+            replay(engine, offsets, own, |it| {
+                effects.extend(Some(it).filter(|it| !it.is_none()))
             })?;
         }
-        if whole {
-            drop_overridden(&mut effects);
-        }
+        drop_overridden(&mut effects);
         let has_effects = !effects.is_empty();
         self.removed.get_or_insert_default().append(&mut effects);
         Ok(has_effects)
@@ -266,7 +376,7 @@ impl Checkpoint {
         if home.is_joined() {
             return self.store_joined(engine, home);
         }
-        let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
+        let (lowest, end) = (engine.lowest_offset()?, self.next);
         if engine.durable_offset()? < end {
             flush(engine)?;
         }
@@ -274,13 +384,17 @@ impl Checkpoint {
         (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
         self.revision.measure(engine)?;
         self.file_bytes = home.write_json(FILE, self)?;
-        self.is_stale = false;
+        (self.is_stale, self.unstored_bytes) = (false, 0);
         Ok(())
     }
 
-    /// Drops the producers and removed effects that are no longer needed.
+    pub(super) fn into_removed(self) -> Vec<Effect> {
+        self.removed.unwrap_or_default()
+    }
+
+    /// Drops the senders and removed effects that are no longer needed.
     fn tidy(&mut self, lowest: Offset) {
-        self.state.limit_producers();
+        self.state.limit_senders();
         let removed = self.removed.get_or_insert_default();
         removed.sort_by_key(|it| it.offset);
         removed.dedup();
@@ -293,103 +407,27 @@ impl Checkpoint {
                 || it
                     .producer
                     .as_ref()
-                    .is_some_and(|it| self.state.last_seq(&it.id).is_some())
+                    .is_some_and(|it| self.state.last(&it.id).is_some())
         });
         removed.append(&mut above);
     }
 }
 
-impl Stream {
-    /// Returns the effects of the records that were removed. An export needs them besides the records.
-    pub(crate) fn removed_effects(&self) -> Result<Vec<Effect>> {
-        Ok(Checkpoint::read(&self.file.home)?
-            .removed
-            .unwrap_or_default())
+/// Returns where the search for the producers of the records below `end` begins.
+fn search_start(engine: &dyn Engine, end: Offset) -> Result<Offset> {
+    let (mut start, mut bytes) = (engine.lowest_offset()?, 0);
+    if start < end {
+        let segments = engine.segments()?;
+        let first = segments.iter().rev().filter(|it| it.base < end).find(|it| {
+            bytes += it.store_bytes;
+            bytes >= SEARCHED_BYTES
+        });
+        start = first.map_or(start, |it| it.base.max(start));
     }
-
-    /// Stores the effects of the source's removed records, and its redacted offsets, in this copy of the stream. Ignores
-    /// those at offsets where the copy has a record.
-    pub(crate) fn adopt_effects(&self, effects: &[Effect], redacted: &Redacted) -> Outcome<()> {
-        let (log, home, own) = (self.log(), &self.file.home, self.file.get().own_start());
-        let adopt = |engine: &dyn Engine| {
-            let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
-            let is_wanted = |it: &&Effect| {
-                (own..next).contains(&it.offset) && !it.is_none() && is_absent(engine, it.offset)
-            };
-            let effects = Vec::from_iter(effects.iter().filter(is_wanted).cloned());
-            if let Err(error) = self.check_room_for_effects(engine, &effects) {
-                return Ok(Err(error));
-            }
-            let mut redacted = Vec::from(redacted.clone());
-            redacted.retain(|&it| has_no_record(engine, lowest, it));
-            let loaded = Checkpoint::load(engine, home, own, effects);
-            // Another server has removed records that the replay needs.
-            if engine.lowest_offset()? != lowest {
-                return Err(lost_race());
-            }
-            let mut checkpoint = loaded?;
-            checkpoint.redacted.add(&redacted);
-            checkpoint.store(engine, home).map(Ok)
-        };
-        until_won(|| {
-            let tip = log
-                .is_joined()
-                .then(|| log.confirm(Instant::now(), false))
-                .transpose()?;
-            log.mutate(Change::ReplaceState, adopt)?.transpose()?;
-            // A server that has appended meanwhile may write a later checkpoint without the effects.
-            tip.map_or(Ok(()), |tip| log.mark(Mark::Reload, Some(tip.version)))
-        })
-    }
-
-    /// Fails unless the stream and its owner have room for more effects.
-    fn check_room_for_effects(&self, engine: &dyn Engine, effects: &[Effect]) -> Outcome<()> {
-        let more: u64 = effects.iter().map(Effect::bytes).sum();
-        let stored = store_bytes(engine)? + Checkpoint::read(&self.file.home)?.removed_bytes();
-        match self.settings.limits.bytes_max {
-            Some(bytes_max) if more > 0 && stored + more > bytes_max => {
-                Err(ServerError::StreamFull { bytes_max })
-            }
-            _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
-        }
-    }
+    Ok(start.max(Offset(end.0.saturating_sub(SEARCHED_RECORDS))))
 }
 
-fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
+pub(super) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
     let read = engine.read(offset);
     read.is_err_and(|it| matches!(it.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange))
-}
-
-/// Returns whether all offsets of a range are below `lowest` or in gaps.
-fn has_no_record(engine: &dyn Engine, lowest: Offset, (first, last): OffsetRange) -> bool {
-    let mut offset = Offset(first).max(lowest);
-    while offset.0 <= last {
-        match engine.locate(offset).ok().and_then(|it| it.gap) {
-            Some(gap) => offset = gap.next().max(offset.next()),
-            None => return false,
-        }
-    }
-    true
-}
-
-/// Returns the hash of a record, or `None` if it is missing, removed or damaged.
-pub(super) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<String>> {
-    match engine.read(offset) {
-        Ok(record) => Ok(Some(sha256(record.frame()))),
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::Gap | ErrorKind::OffsetOutOfRange | ErrorKind::Corrupt
-            ) =>
-        {
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
-}
-
-fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Option<String>> {
-    end.0
-        .checked_sub(1)
-        .map_or(Ok(None), |last| fingerprint(engine, Offset(last)))
 }

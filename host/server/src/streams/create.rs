@@ -14,7 +14,7 @@ use proglog_engine::joined::lost_race;
 use tokio::sync::Semaphore;
 
 use super::{
-    Config, Effect, Expiry, OwnerKey, Stream, StreamRetention, Streams,
+    Config, Expiry, OwnerKey, Stream, StreamRetention, Streams,
     accounts::Usage,
     checkpoint::Checkpoint,
     config::{Fork, home_of, media_type},
@@ -28,14 +28,16 @@ use crate::{
     copy::copy_portion,
     home::until_won,
     metrics::METRICS,
-    posted::PostedRecord,
-    served::{Append, Bounds, Cursor, Need, Read, Scope, Start, Stored},
+    served::{Bounds, Cursor, Messages, Need, Read, Scope, Start, Stored},
+    state::Effect,
     tenant::{self, Work},
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
 /// A creation with more bytes is not even copied to try the journal.
-const COPIED_BYTES_MAX: usize = 64 << 10;
+const COPIED_BYTES_MAX: u64 = 64 << 10;
+/// A fork with up to this many inherited records reads them when it is first used, to find their producers.
+const SEARCHED_RECORDS_MAX: u64 = 1000;
 
 /// A request to create a stream.
 #[derive(Clone)]
@@ -45,7 +47,7 @@ pub(crate) struct Create {
     pub(crate) expiry: Expiry,
     pub(crate) retention: StreamRetention,
     pub(crate) fork: Option<ForkFrom>,
-    pub(crate) messages: Vec<Vec<u8>>,
+    pub(crate) messages: Messages,
     pub(crate) is_closed: bool,
     pub(crate) owner: Option<OwnerKey>,
 }
@@ -74,8 +76,7 @@ impl Streams {
         // Take turns first, so that a creation holds no name while it waits for its tenant's other ones.
         let turn = blocking::turn(Work::Creation).await?;
         if let Some(owner) = &mut create.owner {
-            let bytes = create.messages.iter().map(|it| it.len() as u64).sum();
-            let wanted = (bytes, create.fork.is_some());
+            let wanted = (create.messages.bytes(), create.fork.is_some());
             self.review_for_creation(owner, wanted, &threads).await?;
         }
         // A task continues if the client leaves. A stream that is in the journal must also be registered.
@@ -109,9 +110,8 @@ impl Streams {
 
     /// Creates a plain stream without touching its files, while many streams are busy. Otherwise returns `None`.
     async fn create_in_journal(&self, name: &str, create: &Create) -> Outcome<Option<Created>> {
-        let is_small = create.messages.iter().map(Vec::len).sum::<usize>() <= COPIED_BYTES_MAX;
         if create.fork.is_some()
-            || !is_small
+            || create.messages.bytes() > COPIED_BYTES_MAX
             || self.settings.journal.is_none()
             || self.named().contains_key(name)
             // The directory of a damaged stream may be in the middle of its removal.
@@ -157,7 +157,7 @@ impl Streams {
                 return Err(error.into());
             }
             created => created?,
-        }
+        };
         log.touch();
         let bounds = log.known_bounds().ok_or(ServerError::Bug)?;
         self.named().insert(name.to_owned(), Arc::clone(&stream));
@@ -215,7 +215,10 @@ impl Streams {
                 _ => as_race(error),
             })?;
             let (config, mut bounds) = (&stream.config, Bounds::default());
-            bounds.next = config.sub_offsets().end.plus(create.messages.len() as u64);
+            bounds.next = config
+                .sub_offsets()
+                .end
+                .plus(create.messages.count() as u64);
             bounds.closed_at = create.is_closed.then_some(bounds.next);
             bounds.lives = Arc::new(config.lives.clone());
             (config.expiry.ttl_seconds).inspect(|&ttl| stream.lasts_for(Duration::from_secs(ttl)));
@@ -276,7 +279,7 @@ impl Streams {
         let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
         config.owner = create.owner;
         config.binding = binding(&home, config.id);
-        let mut inherited_part = Vec::new();
+        let mut inherited_part = Messages::default();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
             if create
                 .content_type
@@ -294,7 +297,7 @@ impl Streams {
         }
         config.lives.begin(life, config.own_start());
         let requests = [
-            first_request(inherited_part, false),
+            inherited_part,
             first_request(create.messages, create.is_closed),
         ];
         self.make_room_to_create()?;
@@ -309,7 +312,7 @@ impl Streams {
         let inherited = source
             .as_ref()
             .map_or(Ok(0), |it| bytes_below(it, config.own_start()))?;
-        let bytes = inherited + requests.iter().map(Append::bytes).sum::<u64>();
+        let bytes = inherited + requests.iter().map(Messages::bytes).sum::<u64>();
         let usage = self.settings.accounts.reserve(&mut config, bytes)?;
         // The journal may have an earlier attempt that failed.
         self.void_entries(&[name])?;
@@ -348,21 +351,24 @@ impl Streams {
         home: &Home,
         config: &Config,
         source: Option<&Stream>,
-        requests: &[Append],
+        requests: &[Messages],
     ) -> Outcome<()> {
         if let Some(source) = source {
             add_fork(self.home(), config)?;
-            source.log().inspect(|engine, bounds| {
+            let (log, own) = (source.log(), config.own_start());
+            let is_plain = own.0 > SEARCHED_RECORDS_MAX
+                && log.with_state(|it| it.record_producers().next().is_none())?;
+            log.inspect(|engine, bounds| {
                 self.copy(source, engine, home, config)?;
-                Checkpoint::bequeath(bounds.redacted.below(config.own_start()), home)?;
-                source.bequeath_summary(&bounds, config.own_start(), home)
+                Checkpoint::bequeath(bounds.redacted.below(own), is_plain.then_some(own), home)?;
+                source.bequeath_summary(&bounds, own, home)
             })?;
         }
         let engine = self.settings.open(home, config, Offset(0))?;
-        for Append { records, .. } in requests.iter().filter(|it| !it.records.is_empty()) {
-            let new: Vec<_> = records.iter().map(PostedRecord::as_new_record).collect();
-            engine.append_batch_with(&new, Durability::Synced.into())?;
-            METRICS.appended(records);
+        for request in requests.iter().filter(|it| it.count() > 0) {
+            let records = Vec::from_iter(request.records());
+            engine.append_batch_with(&records, Durability::Synced.into())?;
+            METRICS.appended(&records);
         }
         engine.close()?;
         Ok(config.write(home)?)
@@ -423,15 +429,11 @@ fn bytes_below(stream: &Stream, end: Offset) -> Outcome<u64> {
 }
 
 /// Returns the request that appends a new stream's messages.
-fn first_request(messages: Vec<Vec<u8>>, closes: bool) -> Append {
-    let effect = Effect {
+fn first_request(messages: Messages, closes: bool) -> Messages {
+    messages.with_effect(Effect {
         closes,
         ..Effect::default()
-    };
-    Append {
-        records: effect.into_records(messages),
-        ..Append::default()
-    }
+    })
 }
 
 /// Returns the bounds of an existing stream. Fails unless it is the stream that `create` asks for.
@@ -466,7 +468,7 @@ fn is_like(config: &Config, create: &Create) -> bool {
 
 /// Turns `config` into the configuration of a fork of `source`. Returns the messages that the sub-offset selects: a
 /// prefix of the message at the fork offset or, for a JSON stream, the first values of the request at that offset.
-fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<Vec<u8>>> {
+fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Messages> {
     let bounds = source.log().inspect(|_, bounds| Ok(bounds))?;
     let ForkFrom {
         name,
@@ -501,9 +503,9 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
         )
     };
     let wanted = usize::try_from(sub_offset).map_err(|_| too_high())?;
-    let mut messages = Vec::new();
-    while messages.len() < wanted {
-        let offset = cursor.offset.plus(messages.len() as u64);
+    let mut messages = Messages::default();
+    while messages.count() < wanted {
+        let offset = cursor.offset.plus(messages.count() as u64);
         if offset >= offsets.end {
             return Err(too_high());
         }
@@ -520,11 +522,10 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
             .find(|it| it.offset() == offset)
             .ok_or_else(too_high)?;
         if !source.is_json {
-            return Ok(vec![
-                record.value().get(..wanted).ok_or_else(too_high)?.to_vec(),
-            ]);
+            messages.push(record.value().get(..wanted).ok_or_else(too_high)?);
+            break;
         }
-        if wanted - messages.len() - 1 > record.batch_remaining() as usize {
+        if wanted - messages.count() - 1 > record.batch_remaining() as usize {
             return Err(too_high());
         }
         if record.value().is_empty() {
@@ -532,7 +533,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
                 "Stream-Fork-Sub-Offset includes record {offset}, which is no message; fork at an offset alone"
             )));
         }
-        messages.push(record.value().to_vec());
+        messages.push(record.value());
     }
     Ok(messages)
 }
@@ -540,7 +541,7 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Vec<
 /// Returns an inherited record with its state headers removed, or `None` if it has no state headers. Those headers
 /// describe the fork's source, so a copy of the fork must not include them.
 pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
-    if Effect::of(record).is_none() {
+    if !record.headers().any(|it| Streams::is_state_header(it.0)) {
         return Ok(None);
     }
     let headers: Vec<_> = record

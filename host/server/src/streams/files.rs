@@ -55,7 +55,7 @@ pub(crate) const METADATA_FILES: [MetadataFile; 7] = [
     MetadataFile {
         name: positions::FILE,
         is_of_server: false,
-        check: parses::<positions::Checkpoint>,
+        check: parses::<positions::Positions>,
         loses: "the positions of followed files whose records were removed; those files are appended again",
     },
     MetadataFile {

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::Stream;
 use crate::{
     Engine, ErrorKind, Outcome, Result, lock,
-    served::{Bounds, OffsetRange, sound_records},
+    served::{Bounds, OffsetRange},
+    sound::sound_records,
 };
 
 pub(crate) const FILE: &str = "gaps.json";

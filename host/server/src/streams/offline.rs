@@ -4,10 +4,17 @@ use std::path::Path;
 
 use proglog::{Clock, Offset};
 
-use super::{Config, checkpoint::Checkpoint, clock::ServerClock, redact::check_segment, summary};
+use super::{
+    Config,
+    checkpoint::{self, Checkpoint},
+    clock::ServerClock,
+    redact::check_segment,
+    summary,
+};
 use crate::{
-    Engine, EngineKind, Home, Result,
+    Engine, EngineKind, Home, Result, positions,
     served::{Change, Readers},
+    state::NO_HEADERS,
 };
 
 /// The records that [`remove_records`] removes.
@@ -25,7 +32,7 @@ pub enum Removal {
 }
 
 /// Calls `remove` to remove records from `log`, which is the open log in `directory`. If the directory belongs to a
-/// stream, the result is the same as if the server had removed the records: the stream keeps its producers and its
+/// server or a stream, the result is the same as if the server had removed the records: the log keeps its producers and its
 /// closed state, its readers detect a truncation, and a summary that may contain the records is withdrawn.
 ///
 /// # Errors
@@ -45,7 +52,9 @@ pub fn remove_records<T>(
         log.next_offset()?,
     );
     let config = Config::read(&home)?;
-    if let Some(own) = config.as_ref().map(Config::own_start) {
+    let is_root = directory.join(checkpoint::FILE).exists();
+    let own = (config.as_ref().map(Config::own_start)).or(is_root.then_some(NO_HEADERS));
+    if let Some(own) = own {
         let change = match removal {
             Removal::Before(offset) => Change::RemoveBefore(offset),
             Removal::After(offset) => Change::CutAfter(offset),
@@ -65,7 +74,12 @@ pub fn remove_records<T>(
             checkpoint.revise();
         }
         if checkpoint.note_change(log, own, change)? || is_revised {
-            checkpoint.store(log, &home)?;
+            // On a full disk, use the space that the server has set aside beside the log at `/`.
+            (checkpoint.store(log, &home)).or_else(|_| {
+                home.backend
+                    .set_aside(0)
+                    .and_then(|()| checkpoint.store(log, &home))
+            })?;
         }
         if let Removal::At(offset) = removal {
             if summary.is_some() {
@@ -74,6 +88,11 @@ pub fn remove_records<T>(
             }
             summary::remove_leftover(&home)?;
         }
+    }
+    if !matches!(removal, Removal::After(_)) && directory.join(positions::FILE).exists() {
+        // A follower may have been killed since it stored its positions. Ignore errors: a removal must work on a full disk.
+        let now_ms = Clock::default().now_ms().unwrap_or_default();
+        let _ = positions::exchange(log, Some(&home), positions::Request::default(), now_ms);
     }
     let removed = remove()?;
     let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
@@ -84,8 +103,10 @@ pub fn remove_records<T>(
     }
     if next < end {
         Readers::new(Some(home.clone())).move_back_to(next)?;
+        if let Some(own) = own {
+            Checkpoint::load(log, &home, own, Vec::new())?.store(log, &home)?;
+        }
         if let Some(mut config) = config {
-            Checkpoint::load(log, &home, config.own_start(), Vec::new())?.store(log, &home)?;
             config.begin_life(&ServerClock::load(&home, Clock::default()), next);
             config.write(&home)?;
         }

@@ -1,4 +1,4 @@
-//! The [`Policy`] of a stream: tracks its producers and closed state, and enforces its limits and retention.
+//! The [`Policy`] of a stream: tracks its state, and enforces its limits and retention.
 
 mod joined;
 
@@ -6,35 +6,33 @@ use std::{
     io,
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
 };
 
-use proglog::{Durability, GapCause, Offset, Options, ProducerLast, Retention};
+use proglog::{GapCause, Offset, Options, Retention};
 
 use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
 use super::{
     Settings,
-    checkpoint::{Checkpoint, fingerprint},
+    checkpoint::Checkpoint,
     compact::{begin_segment, step_bytes},
     config::{Config, ConfigFile, Intent},
-    state::Effect,
     summary,
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
     reserve::{INODES_PER_STREAM, Space},
-    served::{Append, Appended, Bounds, Change, Cursor, Lives, Policy, Summary, Tail, flush},
+    served::{
+        Append, Appended, Bounds, Change, Cursor, Lives, Policy, StreamFiles, Summary, Tail, flush,
+    },
+    sound::fingerprint,
+    state::{Effect, State},
 };
 
-/// A checkpoint is written after this many appended bytes, so that opening a stream after a crash is fast.
-const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
-/// An idle stream also writes one after this many bytes or records, even if it must open its log for that.
+/// An idle stream writes a checkpoint after this many bytes or records, even if it must open its log for that.
 const IDLE_CHECKPOINT_BYTES: u64 = 256 << 10;
 const IDLE_CHECKPOINT_RECORDS: u64 = 1000;
-/// The approximate size of a producer in `state.json`.
-const PRODUCER_BYTES: u64 = 200;
 
 pub(super) struct StreamPolicy {
     settings: Arc<Settings>,
@@ -43,8 +41,6 @@ pub(super) struct StreamPolicy {
     config: Arc<Config>,
     lives: Arc<Lives>,
     checkpoint: Checkpoint,
-    /// The offset after the last record that the state includes.
-    next: Offset,
     /// The summary in the stream's home. It is void if a cut or retention has separated it from the records.
     summary: Option<Arc<Summary>>,
     /// The approximate size of the stores and the summary.
@@ -54,7 +50,6 @@ pub(super) struct StreamPolicy {
     compaction_step_bytes: u64,
     /// [`Checkpoint::removed_bytes`] as of the last removal.
     removed_bytes: u64,
-    bytes_since_checkpoint: u64,
     bytes_since_retention: u64,
     /// Whether the disk was full when the current commit began.
     is_disk_full: bool,
@@ -66,16 +61,14 @@ impl StreamPolicy {
     pub(super) fn new(settings: Arc<Settings>, file: Arc<ConfigFile>) -> Self {
         Self {
             config: file.get(),
+            lives: Arc::new(file.get().lives.clone()),
             file,
-            lives: Arc::default(),
             checkpoint: Checkpoint::default(),
-            next: Offset(0),
             summary: None,
             store_bytes: 0,
             compacted_bytes: 0,
             compaction_step_bytes: step_bytes(0, 0, &settings.options),
             removed_bytes: 0,
-            bytes_since_checkpoint: 0,
             bytes_since_retention: 0,
             is_disk_full: false,
             settings,
@@ -84,21 +77,24 @@ impl StreamPolicy {
     }
 
     fn end(&self) -> Cursor {
-        self.lives
-            .cursor(self.checkpoint.state.closed_at().unwrap_or(self.next))
+        self.lives.cursor(
+            self.checkpoint
+                .state
+                .closed_at()
+                .unwrap_or(self.checkpoint.next),
+        )
     }
 
+    /// Returns the answer to a request with this effect, whose messages are at `offsets`.
     fn answer(&self, offsets: Range<Offset>, effect: &Effect) -> Appended {
         let state = &self.checkpoint.state;
         Appended {
             first: offsets.start,
             next: self.lives.cursor(offsets.end),
-            is_retry: false,
+            records: 0,
             is_closed: state.closed_at().is_some(),
-            producer_seq: effect
-                .producer
-                .as_ref()
-                .and_then(|it| state.last_seq(&it.id)),
+            producer_seq: (effect.producer.as_ref())
+                .and_then(|it| Some(state.last(&it.id)?.sequence)),
         }
     }
 
@@ -145,7 +141,9 @@ impl StreamPolicy {
     }
 
     fn remove_all(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        let end = engine.joined().map_or(self.next, |it| it.published());
+        let end = engine
+            .joined()
+            .map_or(self.checkpoint.next, |it| it.published());
         self.prepare(engine, Change::RemoveBefore(end))?;
         engine.truncate_before(end)?;
         self.changed(engine)
@@ -174,17 +172,8 @@ impl StreamPolicy {
 
     fn retain(&mut self, engine: &dyn Engine, retention: &Retention) -> Outcome<()> {
         self.bytes_since_retention = 0;
-        if let Some(log) = engine.joined().filter(|_| *retention != Retention::new()) {
-            self.retain_joined(engine, log, retention)?;
-        } else if *retention != Retention::new() {
-            let (retention, now_ms) = self.settings.clock.guard(retention);
-            self.prepare(
-                engine,
-                Change::RemoveBefore(engine.retained_from(&retention, Some(now_ms))?),
-            )?;
-            // This also starts a new segment if the active one is old, so that a busy stream's messages can expire.
-            engine.enforce_retention_with(&retention, Some(now_ms))?;
-        }
+        let (retention, now_ms) = self.settings.clock.guard(retention);
+        retain(self, engine, &retention, now_ms)?;
         self.changed(engine)
     }
 
@@ -199,8 +188,8 @@ impl StreamPolicy {
                 let _ = self.file.home.backend.remove(summary::FILE);
             }
         }
-        self.next = engine.next_offset()?;
-        if self.config.cutting.is_some() && self.summary_offset() > Some(self.next) {
+        self.checkpoint.next = engine.next_offset()?;
+        if self.config.cutting.is_some() && self.summary_offset() > Some(self.checkpoint.next) {
             // After an error, `begin_life` tries again before the offsets are reused.
             self.summary
                 .take_if(|_| self.file.home.backend.remove(summary::FILE).is_ok());
@@ -233,25 +222,18 @@ impl StreamPolicy {
         self.lives = Arc::new(self.config.lives.clone());
     }
 
-    /// Counts appended records, which end at `next`.
-    fn count(&mut self, next: Offset, bytes: u64) {
-        self.next = next;
+    /// Counts the size of appended records.
+    fn count(&mut self, bytes: u64) {
         self.set_store_bytes(self.store_bytes + bytes);
-        self.bytes_since_checkpoint += bytes;
         self.bytes_since_retention += bytes;
     }
 
     fn note_state_size(&self) {
-        let bytes = self.checkpoint.state.producers() as u64 * PRODUCER_BYTES;
-        self.settings
-            .state_bytes_max
-            .fetch_max(bytes.max(self.checkpoint.file_bytes), Relaxed);
+        (self.settings.state_bytes_max).fetch_max(self.checkpoint.state_bytes(), Relaxed);
     }
 
     fn store_checkpoint(&mut self, engine: &dyn Engine) -> Result<()> {
-        self.checkpoint.store(engine, &self.file.home)?;
-        self.bytes_since_checkpoint = 0;
-        Ok(())
+        self.checkpoint.store(engine, &self.file.home)
     }
 
     /// Durably marks a cut (a truncation of the log's end) as pending, so that recovery can finish it after a crash.
@@ -281,21 +263,6 @@ impl StreamPolicy {
 }
 
 impl Policy for StreamPolicy {
-    fn open(&mut self) -> Outcome<Box<dyn Engine>> {
-        if self.settings.is_closed.load(Relaxed) {
-            return Err(ServerError::NoSuchStream);
-        }
-        self.file.check_in_place()?;
-        self.file.catch_up()?;
-        let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
-        self.file.bind(&*engine, &self.settings.clock)?;
-        Ok(engine)
-    }
-
-    fn durability(&self, _: &dyn Engine) -> Durability {
-        Durability::Synced
-    }
-
     fn recover(&mut self, engine: &dyn Engine) -> Outcome<()> {
         self.refresh_config();
         match self.unfinished_cut(engine)? {
@@ -306,12 +273,14 @@ impl Policy for StreamPolicy {
             Some(end) => engine.truncate_after(Offset(end.0.saturating_sub(1)))?,
             None => {}
         }
-        if let Some(log) = engine.joined() {
-            self.load_joined(engine, log)?;
-        } else {
-            self.checkpoint =
-                Checkpoint::load(engine, &self.file.home, self.config.own_start(), Vec::new())?;
-        }
+        let (home, lowest) = (&self.file.home, engine.lowest_offset()?);
+        self.checkpoint = Checkpoint::load(engine, home, self.config.own_start(), Vec::new())?;
+        self.following = home.is_joined().then(|| {
+            Box::new(Following {
+                lowest,
+                ..Following::default()
+            })
+        });
         if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
         {
             let message = format!(
@@ -333,19 +302,6 @@ impl Policy for StreamPolicy {
         Ok(())
     }
 
-    fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>> {
-        let config = self.file.get();
-        let Some(cut) = (config.cutting.as_ref()).filter(|_| engine.joined().is_none()) else {
-            return Ok(None);
-        };
-        let next = engine.next_offset()?;
-        // Another program may have finished the cut, and appended since.
-        let is_unfinished = next < cut.offset
-            || next > cut.offset
-                && fingerprint(engine, cut.offset)?.is_none_or(|now| Some(now) == cut.record);
-        Ok(is_unfinished.then_some(cut.offset))
-    }
-
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
         if self.summary_offset() > Some(end) {
             if self.config.cutting.is_none() {
@@ -364,73 +320,12 @@ impl Policy for StreamPolicy {
         Ok(())
     }
 
-    fn is_slow_to_load(&self) -> bool {
-        self.bytes_since_checkpoint > IDLE_CHECKPOINT_BYTES
-            || self.next > self.checkpoint.end.plus(IDLE_CHECKPOINT_RECORDS)
-    }
-
-    fn check_in_place(&self) -> Outcome<()> {
-        Ok(self.file.check_in_place()?)
-    }
-
-    fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool> {
-        if self.file.get().cutting.is_some() {
-            return Ok(false);
-        }
-        self.recover(engine)?;
-        if self.summary_offset() > Some(self.next) {
-            return Ok(false);
-        }
-        for record in tail.records() {
-            self.checkpoint.state.apply(Effect::of(&record));
-            self.count(record.offset().next(), record.frame().len() as u64);
-        }
-        Ok(!self.checkpoint.is_stale)
-    }
-
-    fn load_empty(&mut self) {
-        self.refresh_config();
-    }
-
-    fn options(&self) -> Options {
-        self.settings.options_of(&self.config)
-    }
-
-    fn has_room_for(&self, request: &Append) -> bool {
-        let bytes_max = self.settings.limits.bytes_max.unwrap_or(u64::MAX);
-        let bytes = request.bytes();
-        self.store_bytes.saturating_add(bytes) <= bytes_max && !self.must_retain_for_owner(bytes)
-    }
-
-    fn begin_life_in_memory(&mut self, end: Offset) -> Outcome<Arc<[u8]>> {
-        let begin = |config: &mut Config| config.begin_life(&self.settings.clock, end);
-        let description = self.file.update_in_memory(begin)?;
-        self.refresh_config();
-        Ok(description)
-    }
-
-    fn replace_description(&self, replace: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
-        self.file.replace(replace)
-    }
-
-    fn description_stored(&mut self) {
-        self.file.mark_stored();
-    }
-
     fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
         self.follow_records(engine)
     }
 
-    fn follow_metadata(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        self.follow_files(engine)
-    }
-
     fn forget_from(&mut self, offset: Offset) {
-        self.undo_from(offset);
-    }
-
-    fn use_step(&self) -> Option<Duration> {
-        self.config.expiry.ttl_seconds.map(use_step)
+        self.checkpoint.forget_from(offset);
     }
 
     fn begin_commit(&mut self) {
@@ -440,88 +335,68 @@ impl Policy for StreamPolicy {
     fn check(
         &mut self,
         engine: Option<&dyn Engine>,
-        request: &Append,
+        append: &Append<'_>,
     ) -> Outcome<Option<Appended>> {
+        let (state, next) = (&self.checkpoint.state, self.checkpoint.next);
         // Do not check copied records: their effects are accepted as they are.
-        let last = request.records.last().filter(|_| !request.options.copied);
-        let effect = last
-            .map(|it| Effect::of_posted(self.next, it))
-            .unwrap_or_default();
-        if let Some((expected, source)) = request
-            .expected_sequence
-            .as_ref()
-            .zip(effect.producer.as_ref())
-            && let last = self.checkpoint.state.last_seq(&source.id)
-            && !expected.contains(&last)
-        {
-            let (expected, received) = (last.map_or(0, |it| it.saturating_add(1)), source.seq);
-            return Err(ServerError::ProducerGap { expected, received });
+        let records = if append.options.copied {
+            &[]
+        } else {
+            append.records
+        };
+        let effect = records.last().map(|it| Effect::of_new(it, next, Offset(0)));
+        let effect = effect.unwrap_or_default();
+        if let Some(offsets) = state.check_records(records)? {
+            return Ok(Some(self.answer(offsets, &effect)));
         }
-        if self
-            .checkpoint
-            .state
-            .check(&effect, || ServerError::Closed { next: self.end() })?
-        {
+        if state.check(&effect, || ServerError::Closed { next: self.end() })? {
             let end = self.end().offset;
-            return Ok(Some(Appended {
-                is_retry: true,
-                ..self.answer(end..end, &effect)
-            }));
+            return Ok(Some(self.answer(end..end, &effect)));
         }
-        let is_end = |it: &Cursor| it.offset == self.next && self.lives.has(*it);
-        if (request.expected_ends.as_ref()).is_some_and(|it| !it.iter().any(is_end)) {
+        let is_end = |it: &Cursor| it.offset == next && self.lives.has(*it);
+        if (append.expected_ends).is_some_and(|it| !it.iter().any(is_end)) {
             return Err(ServerError::NotAtEnd { next: self.end() });
         }
         // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the
         // engine will refuse the append, so that no messages are removed in vain.
-        if !effect.is_marker
-            && request
-                .options
-                .expected_next_offset
-                .is_none_or(|it| it == self.next)
-        {
-            let bytes = request.bytes();
-            engine.map_or(Ok(()), |engine| self.make_space(engine, bytes))?;
+        if !effect.is_marker && (append.options.expected_next_offset).is_none_or(|it| it == next) {
+            let (bytes, bytes_max) = (append.bytes(), self.settings.limits.bytes_max);
+            let is_full = bytes_max.is_some_and(|max| self.store_bytes.saturating_add(bytes) > max);
+            match engine {
+                Some(engine) => self.make_space(engine, bytes)?,
+                None if is_full || self.must_retain_for_owner(bytes) => {
+                    return Err(ServerError::Busy);
+                }
+                None => {}
+            }
             self.check_owner(bytes)?;
         }
         Ok(None)
     }
 
-    fn apply(&mut self, request: &Append, offsets: Range<Offset>) -> Appended {
-        let mut last = Effect::default();
-        // Skip a retry that the engine itself has deduplicated: it returns the offsets of the first attempt.
-        if offsets.end > self.next {
-            let without_effect = if request.options.copied {
-                0
-            } else {
-                request.records.len().saturating_sub(1)
-            };
-            for (record, offset) in request
-                .records
-                .iter()
-                .zip(offsets.start.0..offsets.end.0)
-                .skip(without_effect)
-            {
-                last = Effect::of_posted(Offset(offset), record);
-                if let Some(following) = &mut self.following {
-                    following.undo.push(self.checkpoint.state.before(&last));
-                }
-                self.checkpoint.state.apply(last.clone());
-            }
-            if last.producer.is_some() {
-                self.note_state_size();
-            }
-            self.count(offsets.end, request.bytes());
+    fn apply(&mut self, append: &Append<'_>, mut offsets: Range<Offset>) -> Appended {
+        let last = Offset(offsets.end.0.saturating_sub(1));
+        let effect = append
+            .records
+            .last()
+            .map(|it| Effect::of_new(it, last, Offset(0)));
+        let effect = effect.unwrap_or_default();
+        // Skip a retry that only the engine has recognized: it returns the offsets of the first attempt.
+        if offsets.end > self.checkpoint.next {
+            self.checkpoint.apply(append, Offset(0), offsets.clone());
+            self.count(append.bytes());
         }
-        let is_marker = last.is_marker && !request.options.copied;
-        self.answer(
-            offsets.start..if is_marker { last.offset } else { offsets.end },
-            &last,
-        )
+        if effect.producer.is_some() {
+            self.note_state_size();
+        }
+        if effect.is_marker && !append.options.copied {
+            offsets.end = last;
+        }
+        self.answer(offsets, &effect)
     }
 
-    fn source_last(&self, name: &str) -> Option<ProducerLast> {
-        self.checkpoint.state.source_last(name)
+    fn state(&mut self, _: Option<&dyn Engine>) -> Outcome<&State> {
+        Ok(&self.checkpoint.state)
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
@@ -584,6 +459,123 @@ impl Policy for StreamPolicy {
         Ok(())
     }
 
+    fn needs_maintenance(&self) -> bool {
+        let segment_bytes = self.settings.options.segment_bytes_max;
+        let step_bytes = segment_bytes.min(self.config.retention.retain_bytes.unwrap_or(u64::MAX));
+        // Retention may rewrite the checkpoint, so wait until at least the checkpoint's size has been appended.
+        self.bytes_since_retention >= step_bytes.max(self.checkpoint.file_bytes)
+            || self.checkpoint.is_due()
+    }
+
+    fn maintain(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        // A full segment keeps its files open until it is synced.
+        if engine.durable_offset()? < self.checkpoint.next {
+            flush(engine)?;
+        }
+        self.retain(engine, &self.config.retention.of_log())?;
+        if self.checkpoint.is_due() {
+            self.store_checkpoint(engine)?;
+        }
+        Ok(())
+    }
+
+    fn describe(&self, bounds: &mut Bounds) {
+        // Report the closure only once its record is visible: the record may still be waiting for its sync.
+        bounds.closed_at = self
+            .checkpoint
+            .state
+            .closed_at()
+            .filter(|_| bounds.next >= self.checkpoint.next);
+        bounds.bytes = self.record_bytes();
+        bounds.inherited_below = self.config.own_start();
+        bounds.summary =
+            (self.summary.clone()).filter(|it| it.offset <= Some(self.checkpoint.next));
+        let (number, summary) = (self.checkpoint.revision.number, bounds.summary.as_ref());
+        bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
+        bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
+        bounds.redacted.clone_from(&self.checkpoint.redacted);
+        if !Arc::ptr_eq(&bounds.lives, &self.lives) {
+            bounds.lives = Arc::clone(&self.lives);
+        }
+    }
+
+    fn files(&mut self) -> Outcome<&mut dyn StreamFiles> {
+        Ok(self)
+    }
+}
+
+impl StreamFiles for StreamPolicy {
+    fn open(&mut self) -> Outcome<Box<dyn Engine>> {
+        if self.settings.is_closed.load(Relaxed) {
+            return Err(ServerError::NoSuchStream);
+        }
+        self.file.check_in_place()?;
+        self.file.catch_up()?;
+        let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
+        self.file.bind(&*engine, &self.settings.clock)?;
+        Ok(engine)
+    }
+
+    fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>> {
+        let config = self.file.get();
+        let Some(cut) = (config.cutting.as_ref()).filter(|_| engine.joined().is_none()) else {
+            return Ok(None);
+        };
+        let next = engine.next_offset()?;
+        // Another program may have finished the cut, and appended since.
+        let is_unfinished = next < cut.offset
+            || next > cut.offset
+                && fingerprint(engine, cut.offset)?.is_none_or(|now| Some(now) == cut.record);
+        Ok(is_unfinished.then_some(cut.offset))
+    }
+
+    fn is_slow_to_load(&self) -> bool {
+        self.checkpoint.unstored_bytes > IDLE_CHECKPOINT_BYTES
+            || self.checkpoint.next > self.checkpoint.end.plus(IDLE_CHECKPOINT_RECORDS)
+    }
+
+    fn check_in_place(&self) -> Outcome<()> {
+        Ok(self.file.check_in_place()?)
+    }
+
+    fn load(&mut self, engine: &dyn Engine, tail: &Tail) -> Outcome<bool> {
+        if self.file.get().cutting.is_some() {
+            return Ok(false);
+        }
+        self.recover(engine)?;
+        if self.summary_offset() > Some(self.checkpoint.next) {
+            return Ok(false);
+        }
+        let bytes = self
+            .checkpoint
+            .extend(engine, &self.file.home, tail.records());
+        self.count(bytes);
+        Ok(!self.checkpoint.is_stale)
+    }
+
+    fn options(&self) -> Options {
+        self.settings.options_of(&self.config)
+    }
+
+    fn begin_life_in_memory(&mut self, end: Offset) -> Outcome<Arc<[u8]>> {
+        let begin = |config: &mut Config| config.begin_life(&self.settings.clock, end);
+        let description = self.file.update_in_memory(begin)?;
+        self.refresh_config();
+        Ok(description)
+    }
+
+    fn replace_description(&self, replace: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        self.file.replace(replace)
+    }
+
+    fn description_stored(&mut self) {
+        self.file.mark_stored();
+    }
+
+    fn follow_metadata(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.follow_files(engine)
+    }
+
     fn needs_compaction(&self) -> bool {
         let (grown, step) = (
             self.store_bytes.saturating_sub(self.compacted_bytes),
@@ -598,46 +590,8 @@ impl Policy for StreamPolicy {
         self.compacts_itself() && (grown >= step || grown >= step / 16 && is_short())
     }
 
-    fn needs_maintenance(&self) -> bool {
-        let segment_bytes = self.settings.options.segment_bytes_max;
-        let step_bytes = segment_bytes.min(self.config.retention.retain_bytes.unwrap_or(u64::MAX));
-        // Retention may rewrite the checkpoint, so wait until at least the checkpoint's size has been appended.
-        self.bytes_since_retention >= step_bytes.max(self.checkpoint.file_bytes)
-            || self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES
-    }
-
-    fn maintain(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        // A full segment keeps its files open until it is synced.
-        if engine.durable_offset()? < self.next {
-            flush(engine)?;
-        }
-        self.retain(engine, &self.config.retention.of_log())?;
-        if self.bytes_since_checkpoint >= CHECKPOINT_EVERY_BYTES {
-            self.store_checkpoint(engine)?;
-        }
-        Ok(())
-    }
-
-    fn describe(&self, bounds: &mut Bounds) {
-        // Report the closure only once its record is visible: the record may still be waiting for its sync.
-        bounds.closed_at = self
-            .checkpoint
-            .state
-            .closed_at()
-            .filter(|_| bounds.next >= self.next);
-        bounds.inherited_below = self.config.own_start();
-        bounds.summary = (self.summary.clone()).filter(|it| it.offset <= Some(self.next));
-        let (number, summary) = (self.checkpoint.revision.number, bounds.summary.as_ref());
-        bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
-        bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
-        bounds.redacted.clone_from(&self.checkpoint.redacted);
-        if !Arc::ptr_eq(&bounds.lives, &self.lives) {
-            bounds.lives = Arc::clone(&self.lives);
-        }
-    }
-
     fn close(&mut self, engine: &dyn Engine) -> Outcome<()> {
-        let is_due = self.checkpoint.end != self.next || self.checkpoint.is_stale;
+        let is_due = self.checkpoint.end != self.checkpoint.next || self.checkpoint.is_stale;
         let stored = if is_due {
             self.store_checkpoint(engine)
         } else {
@@ -646,4 +600,26 @@ impl Policy for StreamPolicy {
         self.checkpoint = Checkpoint::default();
         Ok(stored?)
     }
+}
+
+/// Enforces a retention, after `policy` has stored the state of the records that it removes.
+pub(super) fn retain(
+    policy: &mut dyn Policy,
+    engine: &dyn Engine,
+    retention: &Retention,
+    now_ms: u64,
+) -> Outcome<()> {
+    if *retention == Retention::new() {
+        return Ok(());
+    }
+    let from = engine.retained_from(retention, Some(now_ms));
+    let Some(log) = engine.joined() else {
+        policy.prepare(engine, Change::RemoveBefore(from?))?;
+        // This also starts a new segment if the active one is old, so that a busy log's records can expire.
+        return Ok(engine.enforce_retention_with(retention, Some(now_ms))?);
+    };
+    // A joined server removes only records whose effects it knows.
+    let from = from.map_err(|it| as_race(it.into()))?.min(log.published());
+    policy.prepare(engine, Change::RemoveBefore(from))?;
+    Ok(engine.truncate_before(from)?)
 }

@@ -5,13 +5,14 @@ use std::{collections::HashSet, fs, iter, path::PathBuf, sync::Arc};
 use proglog::{Offset, Record};
 use tokio::time::Instant;
 
-use super::{Stream, Streams, checkpoint::fingerprint, claims::Claim, config::Intent, summary};
+use super::{Stream, Streams, claims::Claim, config::Intent, summary};
 use crate::{
     Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
     blocking::WAIT_MAX,
     lock,
-    served::{Bounds, Change, sound_records},
+    served::{Bounds, Change},
     sha256,
+    sound::{fingerprint, sound_records},
 };
 
 impl Streams {

@@ -115,7 +115,7 @@ impl Streams {
         let Some(log) = log.upgrade() else {
             return ServerError::NoSuchStream;
         };
-        if let Some(home) = log.readers.home() {
+        if let Some(home) = log.home() {
             self.claims.wait_for(home).await;
         }
         match log.is_deleted() {

@@ -13,7 +13,7 @@ use super::{
     accounts::Usage,
     config::{Config, ConfigFile, directory_name},
     gaps::Gaps,
-    policy::StreamPolicy,
+    policy::{StreamPolicy, use_step},
     settings::ENTRY_BYTES,
 };
 use crate::{
@@ -123,6 +123,7 @@ impl Stream {
                     home,
                     member,
                     resting.clone(),
+                    self.config.expiry.ttl_seconds.map(use_step),
                 )
             }
         };

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{Stream, Streams};
-use crate::{Result, ServerError, blocking, lock};
+use crate::{Result, ServerError, blocking, lock, served::ServedLog};
 
 /// A stream's log is closed and dropped after this time without use.
 const IDLE: Duration = Duration::from_secs(30);
@@ -27,6 +27,7 @@ impl Streams {
     /// and [`Streams::watch`]. Call this every few seconds.
     pub fn tidy(&self) {
         self.watch();
+        self.retain_root();
         self.settings.journal.iter().for_each(|it| it.tidy());
         let streams = self.all();
         self.finish_operations(&streams);
@@ -51,10 +52,7 @@ impl Streams {
                 && stream.config.retention.retain_seconds.is_some()
                 && !stream.is_leaving()
             {
-                let _ = self.with_space(|| {
-                    stream.log().maintain(true);
-                    Ok(())
-                });
+                self.maintain(&stream.log());
             }
             if let Err(ServerError::Log(error)) = stream.compact_if_due() {
                 tracing::warn!("stream {:?}: {error}", stream.config.name);
@@ -62,9 +60,18 @@ impl Streams {
             stream.rest_after(IDLE);
         }
         // Keep `clock.json` current even without streams, or the next start would suspect a clock jump.
-        if !streams.is_empty() || self.settings.clock.is_stored() {
+        let has_state = self.settings.state_bytes_max.load(SeqCst) > 0;
+        if !streams.is_empty() || has_state || self.settings.clock.is_stored() {
             self.store_precautions();
         }
+    }
+
+    /// Enforces a log's retention, also on a full disk.
+    pub(super) fn maintain(&self, log: &ServedLog) {
+        let _ = self.with_space(|| {
+            log.maintain(true);
+            Ok(())
+        });
     }
 
     /// Removes expired streams. Deletes the files of removed streams when their [time](Streams::with_removed_kept) is

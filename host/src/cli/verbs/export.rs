@@ -120,10 +120,13 @@ impl Export {
                  removed records; use JSON for an exact copy",
             );
         }
-        if self.dir.join("stream.json").exists() {
+        if ["stream.json", "state.json"]
+            .iter()
+            .any(|it| self.dir.join(it).exists())
+        {
             note(
-                "an export from a stream's directory lacks its summary, and may not match its producer state and closed \
-                 state; give the stream's URL instead",
+                "an export from a stream's or a server's directory lacks the summary, and may not match the producer state and \
+                 closed state; give the URL instead",
             );
         }
         let out = Output::open(self.file.as_deref(), self.format)?;

@@ -70,10 +70,11 @@ impl Redact {
         let closed = log.close();
         let copies = redacted?;
         closed?;
-        if last.is_some_and(|last| last.offset == self.offset) {
+        // A server's logs remember their producers in this file.
+        let is_plain = self.dir.is_dir() && !self.dir.join("state.json").exists();
+        if is_plain && last.is_some_and(|last| last.offset == self.offset) {
             note(
-                "this was the producer's last record, so the producer may append it again; also remove it at the \
-                 source, such as the file that `append --follow` reads",
+                "this was the producer's last record, so the producer may append it again; also remove it at the source",
             );
         }
         if copies.is_history_gone {

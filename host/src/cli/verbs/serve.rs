@@ -16,7 +16,7 @@ use std::{
 
 use axum::http::{HeaderValue, Uri, uri::Authority};
 use clap::{Args, builder::BoolishValueParser};
-use proglog::{JournalOwner, Retention};
+use proglog::JournalOwner;
 #[cfg(feature = "tls")]
 use proglog_host::http::{Tls, TlsFiles};
 use proglog_host::{
@@ -35,7 +35,7 @@ use tokio::{
 use self::{
     log_format::{LogFormat, LogLevel, log_without_waiting},
     quotas::QuotaArgs,
-    retention::{RetentionArgs, retain},
+    retention::RetentionArgs,
     tokens::TokenArgs,
 };
 use crate::cli::{
@@ -125,6 +125,11 @@ pub(crate) struct Serve {
         allow_negative_numbers = true
     )]
     cache_seconds: u32,
+    /// Return up to this many bytes of records for a plain read of a stream from its beginning
+    ///
+    /// Some clients make only that one request. Other reads return up to 1M, which is also the least.
+    #[arg(long, value_name = "BYTES", default_value = "16M", value_parser = parse_bytes)]
+    catch_up_bytes_max: u64,
     /// Answer only requests for this host name; may be repeated
     ///
     /// This prevents DNS rebinding attacks, in which another site's web page accesses the server.
@@ -218,11 +223,8 @@ impl Serve {
             hosts: self.hosts.clone(),
         };
         let tls = self.tls()?;
-        let retention = self.retention.retention();
-        // With this option, the native engine also removes expired segments whenever a segment is full.
-        let options = self.storage.options().retention(retention.clone());
         let engine = self.engine.with_cache(self.memory_max / 16);
-        let (log, home) = open_to_serve(&engine, &self.dir, options, self.join)?;
+        let (log, home) = open_to_serve(&engine, &self.dir, self.storage.options(), self.join)?;
         let log = Arc::new(log);
         let limits = StreamLimits {
             bytes_max: Some(self.stream_bytes_max),
@@ -233,6 +235,7 @@ impl Serve {
         let streams = Streams::open_in(home, self.storage.options(), limits)?;
         streams.unreadable().iter().for_each(|error| note(error));
         let streams = streams.with_removed_kept(self.keep_removed);
+        let streams = streams.with_root_retention(self.retention.retention());
         let streams = Arc::new(streams.with_quotas(self.quotas.quotas()));
         let mut signals = early_signals.map_or_else(Signals::take, Ok)?;
         let (stop, stopped) = oneshot::channel::<()>();
@@ -254,14 +257,16 @@ impl Serve {
                 .into_iter()
                 .for_each(note);
         }
-        if retention != Retention::new() {
-            tokio::spawn(retain(Arc::downgrade(&log)));
-        }
         let reloaded = Reloaded {
             tokens: guards.tokens.clone(),
             #[cfg(feature = "tls")]
             tls: tls.clone(),
         };
+        let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
+        let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
+        let app = app.with_cache_seconds(self.cache_seconds);
+        let app =
+            app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
         // Each has a task of its own, so that a blocked stream delays no token revocation, expiry or warning.
         tokio::spawn(repeat(TIDY_EVERY, move || reloaded.read()));
         let chores: [(_, fn(&Streams)); 3] = [
@@ -273,9 +278,6 @@ impl Serve {
             let streams = Arc::clone(&streams);
             tokio::spawn(repeat(pause, move || chore(&streams)));
         }
-        let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
-        let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
-        let app = app.with_cache_seconds(self.cache_seconds);
         let mut signalled = Instant::now();
         let stopped = async {
             // Wait for a signal. The signal task drops the sender, so the error is expected.

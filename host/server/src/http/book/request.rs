@@ -17,7 +17,7 @@ use crate::{
     Outcome, ServerError,
     http::query::Query,
     posted::{Fields, Object, PostedRecord, WholeNumber},
-    served::Append,
+    served::Posted,
 };
 
 /// The body of an append.
@@ -36,7 +36,7 @@ impl AppendRequest {
     }
 }
 
-impl From<AppendRequest> for Append {
+impl From<AppendRequest> for Posted {
     fn from(request: AppendRequest) -> Self {
         let mut append = Self {
             records: vec![request.record],

@@ -7,14 +7,14 @@ mod batches;
 mod source;
 mod uploads;
 
-use std::{str::FromStr, sync::Arc};
+use std::str::FromStr;
 
 use axum::{
     body::Bytes,
     http::{StatusCode, header},
     response::Response,
 };
-use proglog::{Clock, Durability, Header, Offset, ProducerLast, Record};
+use proglog::{Clock, Durability, Header, NewRecord, Offset, ProducerLast, Record};
 use serde::Serialize;
 
 pub(in crate::http) use self::uploads::Uploads;
@@ -25,16 +25,15 @@ use self::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::{Charged, Share},
-    home::until_won,
+    budget::Charged,
     http::{
         call::{Call, append_memory},
         durable::expected_ends,
         json,
         records::check_record,
     },
-    posted::PostedRecord,
-    served::{Append, Appended, Cursor, ServedLog},
+    served::{Append, Appended, Commit, Cursor, Request},
+    state::source_headers,
 };
 
 /// The size of the smallest frames.
@@ -43,8 +42,8 @@ const FRAME_BYTES_MIN: usize = 16;
 /// fastest with at least 64 KiB of values.
 const GROUP_BYTES_MAX: usize = 192 << 10;
 const GROUP_RECORDS_MAX: usize = 4096;
-/// A request of up to this size is parsed at once, and joins the stream's other appends.
-const QUEUED_BYTES_MAX: usize = 32 << 10;
+/// The approximate size of the headers that a stream adds to each record.
+const SOURCE_HEADERS_BYTES: usize = 60;
 /// The record header that holds the original timestamp, in decimal milliseconds since 1970. Clients of the log at `/` read
 /// it, because older servers gave a late record the preceding record's timestamp.
 const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
@@ -53,8 +52,8 @@ const SOURCE_TIMESTAMP_HEADER: &str = "source-timestamp-ms";
 const ARRIVES_WITHIN_MS: u64 = 1000;
 
 /// The result of a request that sends records.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub(super) struct Shipped {
+#[derive(Serialize)]
+struct Shipped {
     /// The last record that this log has received from the sending log.
     #[serde(flatten)]
     last: Option<ProducerLast>,
@@ -80,7 +79,7 @@ struct Received {
 pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
-    let source = Source::new(&call, call.param("id"))?;
+    let source = Source::new(&call, &call.params.other)?;
     let after = parameter(&call, "after").map(|it| Receipt::parse(&call, it));
     let part = parameter(&call, "part").map(Part::parse);
     let (after, part, (log, stream)) = (after.transpose()?, part.transpose()?, call.log()?);
@@ -100,32 +99,36 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     if let Some(stream) = stream.as_ref().filter(|_| bytes > 0) {
         call.review(stream, bytes).await?;
     }
-    let mut memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
+    let memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
     let expected_ends = stream.as_ref().map(|_| expected_ends(&call.head.headers));
-    let push = Push {
+    let (name, is_json) = (
+        source.name().map(str::to_owned),
+        stream.as_ref().map(|it| it.is_json),
+    );
+    let mut push = Push {
         source,
         after,
         expected_ends: expected_ends.transpose()?.flatten(),
-        is_json: stream.as_ref().map(|it| it.is_json),
         group_records_max: stream.map_or(0, |it| it.batch_records_max().min(GROUP_RECORDS_MAX)),
+        frames: Bytes::new(),
+        records: 0,
     };
-    let (in_use, mut parts) = (log.in_use(), parts);
-    if bytes <= QUEUED_BYTES_MAX && push.is_json.is_some() {
-        let frames = join(parts);
-        if let Some(shipped) = push.try_in_queue(&log, &frames, memory).await? {
-            return json(&shipped);
-        }
-        parts = vec![Charged(frames.into(), None)];
-        memory = append_memory(bytes, bytes / FRAME_BYTES_MIN).await?;
-    }
-    let shipped = log.call(move |log| {
-        let (_held, frames) = ((memory, in_use), join(parts));
-        push.check(&frames)?;
-        let shipped = until_won(|| push.append_new(log, frames.clone()));
-        log.maintain(false);
-        shipped
-    });
-    json(&shipped.await?)
+    let check = move || {
+        push.frames = join(parts);
+        push.records = check(&push.frames, is_json)?;
+        Ok((push, memory))
+    };
+    let (push, memory) = call.compute(bytes, check).await?;
+    let (records, appended) = (push.records as u64, log.append(push, memory).await?);
+    let last_offset = Offset(appended.next.offset.0.saturating_sub(1));
+    json(&Shipped {
+        last: appended
+            .producer_seq
+            .map(|it| ProducerLast::new(it, last_offset)),
+        appended: appended.records,
+        known: records - appended.records,
+        source: name,
+    })
 }
 
 fn join(parts: Vec<Charged>) -> Bytes {
@@ -138,150 +141,127 @@ fn join(parts: Vec<Charged>) -> Bytes {
     }
 }
 
-/// A request that sends records, apart from its frames.
+/// Checks all frames, so that an invalid request changes nothing. Returns the number of records in whole batches.
+/// `is_json` is `None` for the log at `/`.
+fn check(frames: &Bytes, is_json: Option<bool>) -> Outcome<usize> {
+    let (mut batches, mut records) = (Batches::of(frames.clone()), 0);
+    while let Some(batch) = batches.next()? {
+        records += if batch.is_whole {
+            batch.records.len()
+        } else {
+            0
+        };
+        if let Some(is_json) = is_json {
+            (batch.records.iter()).try_for_each(|it| {
+                check_record(it.headers().map(|it| it.0), it.value(), is_json)
+            })?;
+        }
+    }
+    match records > 0 || frames.is_empty() {
+        true => Ok(records),
+        false => Err(ServerError::invalid(
+            "the body contains no complete batch; send at least one batch with all its records",
+        )),
+    }
+}
+
+/// A request that sends records.
 struct Push {
     source: Source,
     after: Option<Receipt>,
     /// Where the stream may end, if the request has new records.
     expected_ends: Option<Vec<Cursor>>,
-    /// `None` for the log at `/`.
-    is_json: Option<bool>,
     /// How many records of consecutive batches may be appended as one batch.
     group_records_max: usize,
+    frames: Bytes,
+    records: usize,
+}
+
+impl Request for Push {
+    /// The journal takes only requests with one append.
+    fn journal_bytes(&self) -> Option<u64> {
+        let bytes = self.frames.len() + self.records * SOURCE_HEADERS_BYTES;
+        (self.records <= self.group_records_max && bytes <= GROUP_BYTES_MAX).then_some(bytes as u64)
+    }
+
+    /// Appends the records that this log does not have yet, unless it has lost the record of `after`. The answer has the
+    /// source's last record, which is durable.
+    ///
+    /// Batches stay together: if the frames lack the end of a batch, none of that batch is appended.
+    fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended> {
+        // Sync even if nothing is appended: records from an earlier request may not be durable yet.
+        commit.confirm()?;
+        let last = self.source.last_after(self.after.as_ref(), commit)?;
+        let mut answer = Appended {
+            next: last.map_or(Offset(0), |it| it.offset.next()).into(),
+            producer_seq: last.map(|it| it.sequence),
+            ..Appended::default()
+        };
+        let (mut batches, mut group, mut group_bytes) =
+            (Batches::of(self.frames.clone()), Vec::new(), 0);
+        loop {
+            let batch = batches.next()?.filter(|batch| batch.is_whole);
+            let mut records = batch.map(|it| it.records).unwrap_or_default();
+            let is_last = records.is_empty();
+            // A cut may have left the first records of a batch here.
+            let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
+            records.drain(..records.partition_point(is_known));
+            let bytes: usize = records.iter().map(|it| it.frame().len()).sum();
+            let is_full = group.len() + records.len() > self.group_records_max
+                || group_bytes + bytes > GROUP_BYTES_MAX;
+            if let Some(newest) = group
+                .last()
+                .map(Record::offset)
+                .filter(|_| is_full || is_last)
+            {
+                let appended = self.append(&group, answer.records == 0, commit)?;
+                answer = Appended {
+                    records: answer.records + appended.records,
+                    producer_seq: Some(newest.0),
+                    ..appended
+                };
+                group.clear();
+                group_bytes = 0;
+            }
+            if is_last {
+                return Ok(answer);
+            }
+            group.append(&mut records);
+            group_bytes += bytes;
+        }
+    }
 }
 
 impl Push {
-    /// Checks all frames, so that an invalid request changes nothing.
-    fn check(&self, frames: &Bytes) -> Outcome<()> {
-        let (mut batches, mut has_whole) = (Batches::of(frames.clone()), false);
-        while let Some(batch) = batches.next()? {
-            has_whole |= batch.is_whole;
-            self.check_records(&batch.records)?;
-        }
-        match has_whole || frames.is_empty() {
-            true => Ok(()),
-            false => Err(ServerError::invalid(
-                "the body contains no complete batch; send at least one batch with all its records",
-            )),
-        }
-    }
-
-    fn check_records(&self, records: &[Record]) -> Outcome<()> {
-        let Some(is_json) = self.is_json else {
-            return Ok(());
-        };
-        (records.iter())
-            .try_for_each(|it| check_record(it.headers().map(|it| it.0), it.value(), is_json))
-    }
-
-    /// Appends a few records like any other append, so that they share its syncs. Returns `None`, and appends nothing,
-    /// unless all are new and the stream has the record of `after`.
-    async fn try_in_queue(
+    fn append(
         &self,
-        log: &Arc<ServedLog>,
-        frames: &Bytes,
-        memory: Share,
-    ) -> Outcome<Option<Shipped>> {
-        let (mut batches, mut records) = (Batches::of(frames.clone()), Vec::new());
-        while let Some(mut batch) = batches.next()? {
-            if !batch.is_whole || records.len() + batch.records.len() > self.group_records_max {
-                return Ok(None);
+        group: &[Record],
+        is_first: bool,
+        commit: &mut Commit<'_>,
+    ) -> Outcome<Appended> {
+        let now_ms = Clock::default().now_ms().unwrap_or_default();
+        let headers = Vec::from_iter(group.iter().map(|record| {
+            let mut headers = Vec::from_iter(record.headers().map(Header::from));
+            match &self.source {
+                Source::Producer(_) => headers.extend(late_header(record, now_ms)),
+                Source::Named(name) => headers.extend(source_headers(name, record.offset().0)),
             }
-            records.append(&mut batch.records);
-        }
-        let after = self.after.as_ref().map(|it| it.sequence_of(&self.source));
-        let Some(first) = records.first().filter(|_| after != Some(None)) else {
-            return Ok(None);
-        };
-        self.check_records(&records)?;
-        let mut request = self.request(&records, self.expected_ends.clone());
-        request.expected_sequence = Some(after.flatten()..Some(first.offset().0));
-        let mut shipped = self.shipped(None);
-        match log.append(request, memory).await {
-            Err(ServerError::ProducerGap { .. }) => return Ok(None),
-            appended => shipped.count(&records, &appended?),
-        }
-        Ok(Some(shipped))
-    }
-
-    /// Appends the records of `frames` that this log does not have yet, unless it has lost the record of `after`. All
-    /// records counted in the result are durable.
-    ///
-    /// Batches stay together: if `frames` lacks the end of a batch, none of that batch is appended.
-    fn append_new(&self, log: &ServedLog, frames: Bytes) -> Outcome<Shipped> {
-        let (mut batches, mut expected_ends) = (Batches::of(frames), self.expected_ends.clone());
-        log.commit(0, |commit| {
-            // Sync even if nothing is appended: records from an earlier request may not be durable yet.
-            let after = self.after.as_ref();
-            let last =
-                commit.confirm(|engine, policy| self.source.last_after(after, engine, policy))?;
-            let (mut shipped, mut group, mut group_bytes) = (self.shipped(last), Vec::new(), 0);
-            loop {
-                let batch = batches.next()?.filter(|batch| batch.is_whole);
-                let mut records = batch.map(|it| it.records).unwrap_or_default();
-                let is_last = records.is_empty();
-                // A cut may have left the first records of a batch here.
-                let is_known =
-                    |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
-                shipped.known += records.drain(..records.partition_point(is_known)).len() as u64;
-                let bytes: usize = records.iter().map(|it| it.frame().len()).sum();
-                let is_full = group.len() + records.len() > self.group_records_max
-                    || group_bytes + bytes > GROUP_BYTES_MAX;
-                if !group.is_empty() && (is_full || is_last) {
-                    let appended = commit.append(&self.request(&group, expected_ends.take()))?;
-                    shipped.count(&group, &appended);
-                    group.clear();
-                    group_bytes = 0;
-                }
-                if is_last {
-                    return Ok(shipped);
-                }
-                group.append(&mut records);
-                group_bytes += bytes;
+            headers
+        }));
+        let records = group.iter().zip(&headers).map(|(record, headers)| {
+            let new = NewRecord::new(record.value()).key(record.key().unwrap_or_default());
+            let new =
+                (new.headers(headers)).timestamp_ms(record.timestamp_ms().unwrap_or_default());
+            match &self.source {
+                Source::Producer(id) => new.producer(id, record.offset().0),
+                Source::Named(_) => new,
             }
-        })?
-    }
-
-    fn request(&self, records: &[Record], expected_ends: Option<Vec<Cursor>>) -> Append {
-        let now_ms =
-            (self.is_json.is_none()).then(|| Clock::default().now_ms().unwrap_or_default());
-        let posted = |record: &Record| {
-            let mut posted = PostedRecord {
-                value: record.value().to_vec(),
-                key: record.key().unwrap_or_default().to_vec(),
-                headers: record.headers().map(Header::from).collect(),
-                timestamp_ms: Some(record.timestamp_ms().unwrap_or_default()),
-                ..PostedRecord::default()
-            };
-            (posted.headers).extend(now_ms.and_then(|now_ms| late_header(record, now_ms)));
-            self.source.sign(&mut posted, record.offset().0);
-            posted
-        };
-        Append {
-            records: records.iter().map(posted).collect(),
+        });
+        commit.append(&Append {
+            records: &Vec::from_iter(records),
             options: Durability::Synced.into(),
-            expected_ends,
-            expected_sequence: None,
-        }
-    }
-
-    fn shipped(&self, last: Option<ProducerLast>) -> Shipped {
-        Shipped {
-            last,
-            source: self.source.name().map(str::to_owned),
-            ..Shipped::default()
-        }
-    }
-}
-
-impl Shipped {
-    fn count(&mut self, records: &[Record], appended: &Appended) {
-        let sequence = records.last().map_or(0, |it| it.offset().0);
-        self.last = Some(ProducerLast::new(
-            sequence,
-            Offset(appended.next.offset.0 - 1),
-        ));
-        self.appended += records.len() as u64;
+            expected_ends: self.expected_ends.as_deref().filter(|_| is_first),
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Appends messages to a stream, or closes it.
 
-use std::fmt;
+use std::{fmt, iter, ops::Range};
 
 use axum::{
     http::{StatusCode, header},
@@ -23,8 +23,9 @@ use crate::{
     Outcome, ServerError,
     budget::{BUDGET, Charged},
     http::{LINES, call::Call, joined, query::Query},
-    served::{Append, Need},
-    streams::{Effect, ProducerSeq, media_type},
+    served::{Messages, Need},
+    state::{Effect, ProducerSeq},
+    streams::media_type,
 };
 
 /// The length limit for a producer id. It bounds memory, because a stream remembers many producers.
@@ -55,7 +56,7 @@ async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
             answer => return answer,
         }
     }
-    joined::confirm(&call.server, call.param("name"), need).await?;
+    joined::confirm(&call.server, call.name(), need).await?;
     append_body(&mut call, body).await
 }
 
@@ -63,11 +64,11 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
     let (stream, headers, has_messages) =
         (stream_of(call)?, &call.head.headers, !body.0.is_empty());
     call.check_stored_headers()?;
-    let mut request = Append::default();
-    if let Some(query) = call.head.uri.query() {
-        request.options.durability = Query::parse_only(query, &["durability"])?.durability()?;
-    }
-    request.expected_ends = expected_ends(headers)?;
+    let durability = match call.head.uri.query() {
+        Some(query) => Query::parse_only(query, &["durability"])?.durability()?,
+        None => None,
+    };
+    let expected_ends = expected_ends(headers)?;
     let effect = Effect {
         producer: producer(call)?,
         stream_seq: text(headers, &SEQ)?
@@ -104,7 +105,7 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
                 .unwrap_or_else(|| ServerError::ContentType(stream.config.content_type.clone())));
         }
     }
-    let parse = move |body: &[u8]| {
+    let parse = move |body| {
         if are_lines {
             lines(body)
         } else {
@@ -113,16 +114,17 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
     };
     call.review(&stream, body.0.len()).await?;
     let (messages, memory) = call.parse(body, is_json, parse).await?;
-    if has_messages && messages.is_empty() {
+    if has_messages && messages.count() == 0 {
         return Err(ServerError::invalid(
             "the array is empty; send at least one value",
         ));
     }
     let epoch = effect.producer.as_ref().map(|producer| producer.epoch);
-    request.records = effect.into_records(messages);
+    let mut request = messages.with_effect(effect);
+    (request.options.durability, request.expected_ends) = (durability, expected_ends);
     let appended = stream.log().append(request, memory).await?;
     // For a producer, the status shows whether its messages were new.
-    let is_new = epoch.is_some() && has_messages && !appended.is_retry;
+    let is_new = epoch.is_some() && has_messages && appended.records > 0;
     let mut response = if is_new {
         StatusCode::OK
     } else {
@@ -143,76 +145,79 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
 }
 
 /// Returns the messages in a body.
-pub(super) fn messages(body: &[u8], is_json: bool) -> Outcome<Vec<Vec<u8>>> {
-    match body {
-        [] => Ok(Vec::new()),
-        body if is_json => values(body),
-        body => Ok(vec![body.to_vec()]),
-    }
+pub(super) fn messages(body: Vec<u8>, is_json: bool) -> Outcome<Messages> {
+    let parts = match body.len() {
+        0 => Vec::new(),
+        _ if is_json => values(&body)?,
+        bytes => Vec::from_iter(iter::once(0..bytes)),
+    };
+    Ok(Messages::new(body, parts))
 }
 
 /// Splits a JSON array into one message per element. Any other JSON value is a single message. Each message keeps its
 /// original bytes.
-fn values(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
-    let invalid = |error: serde_json::Error| {
+fn values(body: &[u8]) -> Outcome<Vec<Range<usize>>> {
+    let invalid = |error: &dyn fmt::Display| {
         ServerError::invalid(format!("the body is not valid JSON: {error}"))
     };
-    let value: &RawValue = serde_json::from_slice(without_bom(body)).map_err(invalid)?;
-    if !value.get().starts_with('[') {
-        return Ok(vec![value.get().as_bytes().to_vec()]);
-    }
-    let values: Values = serde_json::from_str(value.get())
-        .map_err(|error| ServerError::invalid(error.to_string()))?;
-    Ok(values.0)
+    let text = str::from_utf8(without_bom(body)).map_err(|it| invalid(&it))?;
+    let mut json = serde_json::Deserializer::from_str(text);
+    let parts = match text.trim_ascii_start().starts_with('[') {
+        true => json.deserialize_seq(Elements(body)),
+        false => <&RawValue>::deserialize(&mut json).map(|it| vec![part_of(body, it)]),
+    };
+    (parts.and_then(|parts| json.end().map(|()| parts))).map_err(|error| match error.is_data() {
+        true => ServerError::invalid(error.to_string()),
+        false => invalid(&error),
+    })
 }
 
 /// Parses the body as one JSON value per line.
-fn lines(body: &[u8]) -> Outcome<Vec<Vec<u8>>> {
-    let lines = serde_json::Deserializer::from_slice(without_bom(body)).into_iter::<&RawValue>();
-    let mut values = Vec::new();
-    for value in lines {
+fn lines(body: Vec<u8>) -> Outcome<Messages> {
+    let mut parts = Vec::new();
+    for value in serde_json::Deserializer::from_slice(without_bom(&body)).into_iter() {
         let value = value.map_err(|error| {
             ServerError::invalid(format!("a line of the body is not valid JSON: {error}"))
         })?;
-        if values.len() == BUDGET.records_max {
+        if parts.len() == BUDGET.records_max {
             return Err(ServerError::invalid(format!(
                 "the body has more than {} lines; send them in several requests",
-                values.len()
+                parts.len()
             )));
         }
-        values.push(value.get().as_bytes().to_vec());
+        parts.push(part_of(&body, value));
     }
-    Ok(values)
+    Ok(Messages::new(body, parts))
 }
 
-/// The values of a JSON array, up to the most that one request may have.
-struct Values(Vec<Vec<u8>>);
+/// Returns where a value lies in the body that it is borrowed from.
+fn part_of(body: &[u8], value: &RawValue) -> Range<usize> {
+    let start = value.get().as_ptr().addr() - body.as_ptr().addr();
+    start..start + value.get().len()
+}
 
-impl<'de> Deserialize<'de> for Values {
-    fn deserialize<D: Deserializer<'de>>(array: D) -> Result<Self, D::Error> {
-        struct OfArray;
-        impl<'de> Visitor<'de> for OfArray {
-            type Value = Values;
+/// Finds the elements of the array in this body, up to the most that one request may have.
+struct Elements<'a>(&'a [u8]);
 
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an array")
+impl<'de> Visitor<'de> for Elements<'de> {
+    type Value = Vec<Range<usize>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
+        let mut parts = Vec::new();
+        while let Some(value) = array.next_element()? {
+            if parts.len() == BUDGET.records_max {
+                return Err(A::Error::custom(format_args!(
+                    "the array has more than {} values; send them in several requests",
+                    parts.len()
+                )));
             }
-
-            fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Values, A::Error> {
-                let mut values = Vec::new();
-                while let Some(value) = array.next_element::<&RawValue>()? {
-                    if values.len() == BUDGET.records_max {
-                        return Err(A::Error::custom(format_args!(
-                            "the array has more than {} values; send them in several requests",
-                            values.len()
-                        )));
-                    }
-                    values.push(value.get().as_bytes().to_vec());
-                }
-                Ok(Values(values))
-            }
+            parts.push(part_of(self.0, value));
         }
-        array.deserialize_seq(OfArray)
+        Ok(parts)
     }
 }
 
@@ -260,13 +265,8 @@ mod tests {
     #[test]
     fn an_array_is_taken_apart_once_and_values_keep_their_bytes() {
         let split = |body: &str| {
-            let values = values(body.as_bytes()).ok()?;
-            Some(
-                values
-                    .into_iter()
-                    .map(|v| String::from_utf8(v).unwrap())
-                    .collect::<Vec<_>>(),
-            )
+            let parts = values(body.as_bytes()).ok()?.into_iter();
+            Some(Vec::from_iter(parts.map(|it| body[it].to_owned())))
         };
         assert_eq!(split(" 1.0 "), Some(vec!["1.0".to_owned()]));
         let expected = vec!["[1, 2]".to_owned(), "{\"a\" : 1e2}".to_owned()];

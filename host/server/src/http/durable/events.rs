@@ -4,7 +4,7 @@ use std::{collections::VecDeque, convert::Infallible, pin::Pin, sync::Arc, time:
 
 use axum::{
     body::{Body, Bytes},
-    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header},
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -90,7 +90,8 @@ pub(super) async fn events(
             from: first.next,
         },
         caller: call.caller.take(),
-        lender: call.head.extensions.remove(),
+        lender: (call.lender.take())
+            .filter(|_| (&call.head.method, call.head.version) == (&Method::GET, Version::HTTP_11)),
         client_cursor,
         deadline: Instant::now() + EVENTS_FOR,
         timer: Box::pin(sleep(KEEP_ALIVE)),

@@ -20,7 +20,12 @@ use axum::{
     body::{Body, Bytes},
     response::Response,
 };
-use futures_util::{StreamExt, future::join_all, stream, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{OptionFuture, join_all},
+    stream,
+    stream::FuturesUnordered,
+};
 use proglog::Offset;
 use serde::Deserialize;
 use serde_json::Value;
@@ -42,7 +47,7 @@ use crate::{
     ErrorKind, Outcome, ServerError,
     access::{Caller, LogName, Right, while_valid},
     budget::memory_bytes,
-    http::{Server, call::Call, joined},
+    http::{Server, call::Call, joined, socket::Lender},
     served::{Chunk, Cursor, InUse, Need, ServedLog, Start},
     tenant,
 };
@@ -148,7 +153,8 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         let message = format!("the body has over {BODY_BYTES_MAX} bytes; follow fewer streams");
         return Err(ServerError::protocol(413, "too_large", message));
     }
-    let parse = |body: &[u8]| {
+    let parse = |body: Vec<u8>| {
+        let body = &*body;
         serde_json::from_slice::<Listed>(body).map_err(|error| {
             ServerError::invalid(format!(
                 r#"{error}; send names and offsets like {{"streams": {{"a": "-1", "b": "now"}}}}"#
@@ -252,6 +258,7 @@ async fn answer(
         form,
         turns,
         keep_alive: Box::pin(sleep(KEEP_ALIVE)),
+        lender: call.lender.take(),
         unsent: VecDeque::new(),
         _places,
     });
@@ -504,6 +511,8 @@ struct Turns {
     /// One for each stream that has not ended, except during its turn.
     turns: FuturesUnordered<Waiting>,
     keep_alive: Pin<Box<Sleep>>,
+    /// `None` once the client has closed its sending side.
+    lender: Option<Lender>,
     unsent: VecDeque<Bytes>,
     _places: SemaphorePermit<'static>,
 }
@@ -523,6 +532,7 @@ impl Turns {
 
     /// Waits for a stream's turn, and queues its event.
     async fn take_turn(&mut self) -> Outcome<()> {
+        let mut has_ended = false;
         let next = select! {
             biased;
             Ok(_) = self.stopping.wait_for(|stopping| *stopping) => None,
@@ -531,8 +541,17 @@ impl Turns {
                 self.unsent.push_back(Bytes::from_static(b":\n\n"));
                 return Ok(());
             }
+            // A device replaces its request whenever a stream is added. Find out soon whether this one's places are free.
+            Some(()) = OptionFuture::from(self.lender.as_ref().map(Lender::sending_ends)) => {
+                self.keep_alive.as_mut().reset(Instant::now());
+                has_ended = true;
+                None
+            }
             next = self.turns.next() => next,
         };
+        if self.lender.take_if(|_| has_ended).is_some() {
+            return Ok(());
+        }
         let Some(next) = next else {
             self.turns.clear();
             return Ok(());

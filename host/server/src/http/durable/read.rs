@@ -1,6 +1,9 @@
 //! Reads the messages of a stream, either at once or by long polling.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, SystemTime},
+};
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
@@ -18,6 +21,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     access::while_valid,
+    budget::BUDGET,
     http::{LINES, call::Call, compress::Coding, conditions, query::Query},
     served::{Bounds, Chunk, Format, Read, Scope, Start},
 };
@@ -69,6 +73,11 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         wait: Duration::ZERO,
     };
     match live.as_deref() {
+        // Some clients make only this request.
+        None if read.start == Start::Beginning => {
+            let bytes = call.server.catch_up_bytes_max.load(Relaxed);
+            read.bytes_max = bytes.min(BUDGET.responses(bytes).size).max(Read::BYTES_MAX);
+        }
         None => {}
         Some("long-poll") => read.wait = LONG_POLL,
         Some("sse") => return events(call, stream, read, client_cursor).await,

@@ -12,7 +12,7 @@ use super::{
 use crate::{
     Outcome, ServerError,
     http::{call::STREAM_PATH, forwarded},
-    served::{Cursor, Start},
+    served::{Cursor, Messages, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
 
@@ -133,7 +133,7 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         }
     };
     Ok(Create {
-        messages: Vec::new(),
+        messages: Messages::default(),
         content_type,
         expiry,
         retention: StreamRetention {

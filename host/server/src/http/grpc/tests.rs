@@ -13,7 +13,7 @@ use tonic_prost::ProstCodec;
 use super::{DESCRIPTORS, messages::*};
 use crate::{
     Engine, EngineKind, Mode, Token, Tokens,
-    http::{Guards, HttpOptions, app, router},
+    http::{Guards, HttpOptions, app},
 };
 
 /// A client that calls the service without a socket.
@@ -177,10 +177,7 @@ async fn streams_end_when_their_token_is_taken_back() {
         hosts: Vec::new(),
     };
     let (log, options) = (Arc::clone(&client.log), HttpOptions::for_records(1000));
-    let mut guarded = Grpc::new(router(
-        &crate::http::Server::new(log, options, None, guards.tokens),
-        &guards.hosts,
-    ));
+    let mut guarded = Grpc::new(crate::http::Server::new(log, options, None, guards).into_router());
     fn with_token<T>(message: T) -> Request<T> {
         let mut request = Request::new(message);
         let bearer = "Bearer secret".parse().unwrap();

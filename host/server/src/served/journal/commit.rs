@@ -5,15 +5,17 @@ use std::{
     time::Instant,
 };
 
+use proglog::Offset;
+
 use super::{Entries, Journal, Member};
 use crate::{
     Outcome, ServerError, lock,
     metrics::METRICS,
     reserve::{INODES_PER_STREAM, Space},
     served::{
-        Append, Appended, ServedLog,
+        Appended, Commit, Request, ServedLog,
+        commit::{Job, Way, answer},
         queue::{Queue, Worker, submit},
-        writer::{Job, Route},
     },
 };
 
@@ -28,15 +30,11 @@ impl Member {
     }
 
     /// Counts the log as busy, and returns whether this request should go to the journal.
-    pub(in crate::served) fn wants(&self, request: &Append) -> bool {
-        let journal = &self.journal;
-        // Only the engine knows the producers that records name, and so only it can recognize their retries.
-        let is_plain =
-            !request.options.copied && request.records.iter().all(|it| it.producer.is_none());
+    pub(in crate::served) fn wants(&self, request: &dyn Request) -> bool {
+        let (journal, bytes_max) = (&self.journal, self.journal.limits.append_bytes_max);
         !self.is_apart.load(Relaxed)
             && journal.crowd.join(self)
-            && is_plain
-            && request.bytes() <= journal.limits.append_bytes_max
+            && request.journal_bytes().is_some_and(|it| it <= bytes_max)
     }
 }
 
@@ -52,14 +50,14 @@ impl Worker for Journal {
         let has_room = self.wait_for_room() && self.has_disk_space(&jobs);
         // The sort is stable, so each log's requests stay in order.
         jobs.sort_by_cached_key(|(log, _)| log.member.as_ref().map(|it| it.number));
-        let answers = self.commit(&jobs, has_room);
+        let (answers, committed) = self.commit(&jobs, has_room);
         let now = Instant::now();
-        for ((log, mut job), answer) in jobs.into_iter().zip(answers) {
-            match answer {
-                Some(answer) => job.finish(answer, now),
-                None if job.route == Route::Creation => job.finish(Err(ServerError::Busy), now),
+        for ((log, mut job), own) in jobs.into_iter().zip(answers) {
+            match own {
+                Some(_) => job.finish(answer(own, &committed, Offset(0)), now),
+                None if job.way == Way::Creation => job.finish(Err(ServerError::Busy), now),
                 None => {
-                    job.route = job.route.after_refusal(has_room);
+                    job.way = job.way.after_refusal(has_room);
                     submit(&log, job, false);
                 }
             }
@@ -68,19 +66,19 @@ impl Worker for Journal {
 }
 
 impl Journal {
-    /// Returns the answer to each job, or `None` if the job was not carried out.
+    /// Returns each job's own outcome, or `None` if the job was not carried out, and the outcome of the commit.
     fn commit(
         &self,
         jobs: &[(Arc<ServedLog>, Job)],
         has_room: bool,
-    ) -> Vec<Option<Outcome<Appended>>> {
+    ) -> (Vec<Option<Outcome<Appended>>>, Outcome<()>) {
         let (mut parts, began) = (lock(&self.parts), Instant::now());
         let (mut entries, mut writers) = (Entries::default(), Vec::with_capacity(jobs.len()));
         let mut answers = Vec::with_capacity(jobs.len());
         let (opening, is_open) = (self.opening(), !self.crowd.is_dispersed());
         for jobs in jobs.chunk_by(|(a, _), (b, _)| Arc::ptr_eq(a, b)) {
             let ((log, first), end) = (&jobs[0], answers.len() + jobs.len());
-            let is_creation = first.route == Route::Creation;
+            let is_creation = first.way == Way::Creation;
             let exists = |(_, _, path)| self.disk.exists(path).unwrap_or(true);
             if is_open
                 && has_room
@@ -88,10 +86,9 @@ impl Journal {
                 && let Ok(mut writer) = log.writer.try_lock()
                 && writer.can_stage(opening)
             {
-                let staged = jobs
-                    .iter()
-                    .map(|(_, job)| log.stage(&mut writer, &job.request, &mut entries));
-                answers.extend(staged.take_while(Option::is_some));
+                let mut commit = Commit::new(log, &mut writer, Some(&mut entries));
+                let staged = jobs.iter().map(|(_, job)| Some(commit.run(job)));
+                answers.extend(staged.take_while(|it| !matches!(it, Some(Err(ServerError::Busy)))));
                 let is_accepted =
                     matches!(answers.last(), Some(Some(Ok(_)))) && answers.len() == end;
                 writers.push((log, writer, is_creation.then_some(is_accepted)));
@@ -117,18 +114,12 @@ impl Journal {
         if !entries.is_empty() {
             METRICS.committed(began.elapsed(), answers.iter().flatten().count());
         }
-        if let Err(error) = appended {
-            // Refusals get the error too: they were checked against appends that may be lost.
-            for answer in answers.iter_mut().flatten() {
-                *answer = Err(error.clone().into());
-            }
-        }
-        answers
+        (answers, appended.map_err(ServerError::from))
     }
 
     /// Returns whether the disk has the space for the tails in the logs' own files, and for a new part.
     pub(super) fn has_disk_space(&self, jobs: &[(Arc<ServedLog>, Job)]) -> bool {
-        let created = jobs.iter().filter(|(_, job)| job.route == Route::Creation);
+        let created = jobs.iter().filter(|(_, job)| job.way == Way::Creation);
         self.reserve.headroom().has(Space {
             bytes: 2 * self.limits.bytes_max,
             inodes: INODES_PER_STREAM * (created.count() as u64 + 2),

@@ -47,12 +47,13 @@ impl ServedLog {
             let open = self.ready(writer)?;
             let (engine, generation) = (open.engine(), open.engine().generation());
             self.settle(writer, engine)?;
-            let next = engine.next_offset()?;
+            let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
             if engine.durable_offset()? < next {
                 flush(engine)?;
             }
             let latest_ms = latest_ms(engine)?.filter(|_| engine.generation() == generation);
-            writer.journaling = latest_ms.map(|it| Journaling::new(next, it, Files::Open, 0));
+            writer.journaling =
+                latest_ms.map(|it| Journaling::new(lowest..next, it, Files::Open, 0));
         }
         Ok(writer.journaling.is_some())
     }
@@ -67,7 +68,10 @@ impl ServedLog {
     fn settle_in_memory(&self, writer: &mut Writer) -> Outcome<bool> {
         if let Some(journaling) = writer.journaling.as_mut().filter(|_| !writer.is_settled) {
             self.readers.move_back_to(journaling.next)?;
-            let description = writer.policy.begin_life_in_memory(journaling.next)?;
+            let description = writer
+                .policy
+                .files()?
+                .begin_life_in_memory(journaling.next)?;
             self.change_tail(|tail| tail.description = Some(description));
             (journaling.is_described, writer.is_settled) = (false, true);
         }
@@ -87,7 +91,7 @@ impl ServedLog {
         }
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
         let (disk, mut tail) = (&*member.journal.disk, self.view.borrow().tail.clone());
-        writer.policy.check_in_place()?;
+        writer.policy.files()?.check_in_place()?;
         let exists = || disk.exists(path).map_err(|it| failed("read", path, &it));
         let (files, engine): (_, Box<dyn Engine>) = if tail.description.is_some() && !exists()? {
             (Files::Missing, Box::new(empty_log()?))
@@ -122,19 +126,20 @@ impl ServedLog {
             .filter_map(|it| it.latest_ms())
             .last()
             .unwrap_or(stored_ms);
-        if !writer.policy.load(&*engine, &tail)? {
+        if !writer.policy.files()?.load(&*engine, &tail)? {
             return Ok(false);
         }
-        let mut journaling = Journaling::new(next, latest_ms, files, opening);
+        let mut journaling = Journaling::new(lowest..next, latest_ms, files, opening);
         // Only a description from a replay is known to be in the journal, and no life has begun since then.
         journaling.is_described = !writer.is_settled || tail.description.is_none();
         writer.is_settled &= next >= self.view.borrow().bounds.next;
         writer.journaling = Some(journaling);
+        // Readers that have seen a higher end must start again before they can use the new tail.
         self.view.send_modify(|view| {
-            (view.tail, view.bounds.lowest) = (tail, lowest);
             view.bounds.cuts += u64::from(next < view.bounds.next);
+            view.tail = tail;
         });
-        self.publish_tail(writer);
+        self.publish(writer)?;
         Ok(true)
     }
 
@@ -183,7 +188,7 @@ impl ServedLog {
         }
         let _descriptors = take_descriptors(READING_DESCRIPTORS).ok()?;
         let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
-        let engine = self.readers.home()?.open(Mode::Read, options).ok()?;
+        let engine = self.home()?.open(Mode::Read, options).ok()?;
         (engine.next_offset().ok()? >= tail_start).then(|| call(&*engine, bounds, tail_start))
     }
 }

@@ -46,7 +46,7 @@ impl ServedLog {
         let Some((member, home, path)) = self.journaled() else {
             return Ok(None);
         };
-        writer.policy.check_in_place()?;
+        writer.policy.files()?.check_in_place()?;
         let (tail, is_current) = {
             let view = self.view.borrow();
             (view.tail.clone(), view.is_current)
@@ -63,7 +63,7 @@ impl ServedLog {
             )?,
             false => Box::new(super::loading::empty_log()?),
         };
-        let cut = writer.policy.unfinished_cut(&*stored)?;
+        let cut = writer.policy.files()?.unfinished_cut(&*stored)?;
         let overlay = Overlay::new(stored, &tail, cut)?;
         let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
         // Records that readers have seen may be only in a failed engine, and so may records that they must not see.

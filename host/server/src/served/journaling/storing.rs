@@ -70,7 +70,8 @@ impl ServedLog {
             _ => LogEnd::default(),
         };
         // A power cut may destroy the old description, so the journal must have the new one.
-        let extension = end.extension(&frames, &writer.policy.options());
+        let files = writer.policy.files()?;
+        let extension = end.extension(&frames, &files.options());
         let Some(extension) =
             extension.filter(|_| journaling.is_described || description.is_none())
         else {
@@ -89,7 +90,7 @@ impl ServedLog {
                 } else {
                     config.with_extension("json.new")
                 };
-                writer.policy.replace_description(&mut || {
+                files.replace_description(&mut || {
                     disk.write_unsynced(&new, description)?;
                     if is_new {
                         Ok(())
@@ -180,8 +181,8 @@ impl ServedLog {
             view.opening = journaling.opening;
             false
         });
-        if is_described {
-            writer.policy.description_stored();
+        if is_described && let Ok(files) = writer.policy.files() {
+            files.description_stored();
         }
         Ok(true)
     }
@@ -203,7 +204,7 @@ impl ServedLog {
         engine: &dyn Engine,
     ) -> Outcome<()> {
         let tail = self.view.borrow().tail.clone();
-        let home = self.readers.home().ok_or(ServerError::Bug)?;
+        let home = self.home().ok_or(ServerError::Bug)?;
         if let Err(error) = tail.store(engine, home) {
             writer.fail(&error);
             self.drop_engine(writer);
@@ -262,7 +263,7 @@ mod tests {
         let engine: Box<dyn Engine> =
             Box::new(Log::open(directory.path(), Options::new()).unwrap());
         let (log, (written, has_written)) = (
-            ServedLog::shared(std::sync::Arc::new(engine), None),
+            ServedLog::shared(Arc::new(engine), Box::new(NoPolicy), None),
             channel(),
         );
         thread::scope(|scope| {

@@ -1,14 +1,46 @@
 //! Writes a `state.json` that other servers write too. Its end only advances, and it keeps every server's removed
 //! effects, so it always covers the records that any server has removed.
 
+use proglog::Offset;
+use proglog_engine::joined::JoinedLog;
+
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};
 use crate::{Engine, Home, Result, home::until_won, served::flush};
 
 impl Checkpoint {
+    /// Repeats `load` until it has seen one state of the log. Another server may write the file at any time.
+    pub(super) fn load_joined(
+        engine: &dyn Engine,
+        log: &dyn JoinedLog,
+        load: impl Fn() -> Result<Self>,
+    ) -> Result<Self> {
+        loop {
+            let (lowest, next) = (engine.lowest_offset()?, log.published());
+            let loaded = load();
+            if loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
+                log.look()?;
+                log.catch_up()?;
+            }
+            // The effects of records that were removed meanwhile are only in a later checkpoint.
+            if (lowest, next) == (engine.lowest_offset()?, log.published()) {
+                let undo = Some(Vec::new());
+                return loaded.map(|it| Self { undo, ..it });
+            }
+        }
+    }
+
+    /// Ends a commit. Reverts its appends from this offset on, which were not stored.
+    pub(in crate::streams) fn forget_from(&mut self, offset: Offset) {
+        let undo = self.undo.iter_mut().flat_map(|it| it.drain(..).rev());
+        undo.take_while(|it| it.offset >= offset)
+            .for_each(|it| self.state.undo(it));
+        self.next = self.next.min(offset);
+    }
+
     pub(super) fn store_joined(&mut self, engine: &dyn Engine, home: &Home) -> Result<()> {
         // This fails if the state has effects of records that have lost their race.
         flush(engine)?;
-        let (lowest, end) = (engine.lowest_offset()?, engine.next_offset()?);
+        let (lowest, end) = (engine.lowest_offset()?, self.next);
         (self.version, self.end, self.last) = (VERSION, end, fingerprint_before(engine, end)?);
         until_won(|| {
             let version = home.version()?;
@@ -32,7 +64,7 @@ impl Checkpoint {
             self.removed = stored.removed;
             Ok(())
         })
-        .inspect(|()| self.is_stale = false)
+        .inspect(|()| (self.is_stale, self.unstored_bytes) = (false, 0))
     }
 
     /// Reads the revision and the redacted offsets.

@@ -2,73 +2,33 @@
 
 use std::time::Duration;
 
-use proglog::{Offset, Retention};
-use proglog_engine::joined::{JoinedLog, lost_race};
+use proglog::Offset;
+use proglog_engine::joined::lost_race;
 
 use super::StreamPolicy;
 use crate::{
     Engine, ErrorKind, Outcome, ServerError,
-    metrics::METRICS,
-    served::{Change, Policy, sound_records},
-    streams::{
-        checkpoint::{self, Checkpoint},
-        state::{Effect, Undo},
-        summary,
-    },
+    served::Change,
+    streams::{checkpoint, summary},
 };
 
 #[derive(Default)]
 pub(super) struct Following {
-    /// Reverts the effects of this commit, oldest first.
-    pub(super) undo: Vec<Undo>,
     /// The lowest offset when the metadata was last read.
-    lowest: Offset,
+    pub(super) lowest: Offset,
     /// The versions of the summary and of the checkpoint that were last read.
-    summary_version: u64,
-    checkpoint_version: u64,
+    pub(super) summary_version: u64,
+    pub(super) checkpoint_version: u64,
 }
 
 impl StreamPolicy {
-    /// Loads the checkpoint, which another server may write at any time, and replays the records after it.
-    pub(super) fn load_joined(&mut self, engine: &dyn Engine, log: &dyn JoinedLog) -> Outcome<()> {
-        let (home, own) = (&self.file.home, self.config.own_start());
-        loop {
-            let (lowest, next) = (engine.lowest_offset()?, log.published());
-            let loaded = Checkpoint::load(engine, home, own, Vec::new());
-            if loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
-                log.look()?;
-                log.catch_up()?;
-            }
-            // The effects of records that were removed meanwhile are only in a later checkpoint.
-            if (lowest, next) == (engine.lowest_offset()?, log.published()) {
-                self.checkpoint = loaded?;
-                self.following = Some(Box::new(Following {
-                    lowest,
-                    ..Following::default()
-                }));
-                return Ok(());
-            }
-        }
-    }
-
     pub(super) fn follow_records(&mut self, engine: &dyn Engine) -> Outcome<bool> {
-        let (from, next, mut bytes) = (self.next, engine.next_offset()?, 0);
-        let read = sound_records(engine, from..next, |record| {
-            self.checkpoint.state.apply(Effect::of(record));
-            bytes += record.frame().len() as u64;
-        });
-        let lowest = engine.lowest_offset()?;
-        if lowest > from {
+        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home, Offset(0))? else {
             return Ok(false);
-        }
-        read?.inspect(|error| METRICS.report_damage(&self.file.home.to_string(), error));
-        self.count(next, bytes);
+        };
+        self.count(bytes);
         // A summary may have replaced the records.
-        if self
-            .following
-            .as_ref()
-            .is_some_and(|it| it.lowest != lowest)
-        {
+        if self.following.as_ref().map(|it| it.lowest) != Some(engine.lowest_offset()?) {
             self.follow_files(engine)?;
         }
         self.changed(engine).map(|()| true)
@@ -96,45 +56,10 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
-    pub(super) fn undo_from(&mut self, offset: Offset) {
-        let undo = self
-            .following
-            .iter_mut()
-            .flat_map(|it| it.undo.drain(..).rev());
-        for undo in undo.take_while(|it| it.offset >= offset) {
-            self.checkpoint.state.undo(undo);
-        }
-        self.next = self.next.min(offset);
-    }
-
-    /// Enforces retention, but only on records whose effects this server knows.
-    pub(super) fn retain_joined(
-        &mut self,
-        engine: &dyn Engine,
-        log: &dyn JoinedLog,
-        retention: &Retention,
-    ) -> Outcome<()> {
-        let (retention, now_ms) = self.settings.clock.guard(retention);
-        let from = engine.retained_from(&retention, Some(now_ms));
-        let from = from.map_err(|it| as_race(it.into()))?.min(log.published());
-        self.prepare(engine, Change::RemoveBefore(from))?;
-        Ok(engine.truncate_before(from)?)
-    }
-
-    /// Does the work of [`Policy::prepare`].
+    /// Does the work of [`Policy::prepare`](crate::served::Policy::prepare).
     pub(super) fn prepare_joined(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
         match change {
             Change::CutAfter(offset) => return Ok(offset.next() < self.end().offset),
-            Change::RemoveBefore(offset) if offset > self.next => {
-                let (lowest, next) = (engine.lowest_offset()?, self.next);
-                let error = proglog::Error::OffsetOutOfRange {
-                    offset,
-                    lowest,
-                    next,
-                };
-                let (error, offsets) = (error.into(), lowest..next);
-                return Err(ServerError::NoSuchRecord { error, offsets });
-            }
             Change::RemoveBefore(_) => {
                 let noted = (self.checkpoint).note_change(engine, self.config.own_start(), change);
                 if noted.map_err(|it| as_race(it.into()))? {
@@ -149,7 +74,7 @@ impl StreamPolicy {
         Ok(true)
     }
 
-    /// Does the work of [`Policy::finish`].
+    /// Does the work of [`Policy::finish`](crate::served::Policy::finish).
     pub(super) fn finish_joined(&mut self, engine: &dyn Engine, change: Change) -> Outcome<()> {
         if let Change::Skip = change {
             self.checkpoint.revise_stored(&self.file.home)?;

@@ -8,17 +8,16 @@ use crate::{
     Engine, ErrorKind, Outcome, ServerError,
     access::LogName,
     http::{book::parse_producer_id, call::Call},
-    posted::PostedRecord,
-    served::Policy,
-    streams::{is_of_source, source_headers},
+    served::Commit,
+    state::{Effect, record_sender, source_sender},
 };
 
 /// A log that ships its records.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) enum Source {
-    /// In the log at `/`, a source is the producer with this id. The engine knows it only by records that are left.
+    /// In the log at `/`, a source is the producer with this id.
     Producer(Vec<u8>),
-    /// A stream's state has the last sequence of the source with this name, whatever is removed.
+    /// In a stream, it has this name in the header `:source`.
     Named(String),
 }
 
@@ -57,11 +56,11 @@ impl Source {
         }
     }
 
-    /// Marks a record as that of this source.
-    pub(super) fn sign(&self, record: &mut PostedRecord, sequence: u64) {
+    /// Returns the source's id in the log's state.
+    fn sender(&self) -> String {
         match self {
-            Self::Producer(id) => record.producer = Some((id.clone(), sequence)),
-            Self::Named(name) => record.headers.extend(source_headers(name, sequence)),
+            Self::Producer(id) => record_sender(id),
+            Self::Named(name) => source_sender(name),
         }
     }
 
@@ -69,14 +68,13 @@ impl Source {
     pub(super) fn last_after(
         &self,
         after: Option<&Receipt>,
-        engine: &dyn Engine,
-        policy: &dyn Policy,
+        commit: &mut Commit<'_>,
     ) -> Outcome<Option<ProducerLast>> {
-        let last = self.last(engine, policy)?;
+        let last = self.last(commit)?;
         let Some(after) = after.filter(|it| it.source != *self || !it.is_within(last)) else {
             return Ok(last);
         };
-        if !after.is_within(after.source.last(engine, policy)?) && !after.is_in(engine)? {
+        if !after.is_within(after.source.last(commit)?) && !after.is_in(commit.engine()?)? {
             let message = format!(
                 "the log no longer has the record with the sequence {}: it was cut, restored from a backup or created \
                  again; ask for the last sequence, and send the later records again",
@@ -90,10 +88,11 @@ impl Source {
         })
     }
 
-    fn last(&self, engine: &dyn Engine, policy: &dyn Policy) -> Outcome<Option<ProducerLast>> {
-        match self {
-            Self::Producer(id) => Ok(engine.producer_last(id)?),
-            Self::Named(name) => Ok(policy.source_last(name)),
+    fn last(&self, commit: &mut Commit<'_>) -> Outcome<Option<ProducerLast>> {
+        match (commit.last_of(&self.sender())?, self) {
+            // On a server without streams, only the engine knows producers.
+            (None, Self::Producer(id)) => Ok(commit.engine()?.producer_last(id)?),
+            (last, _) => Ok(last),
         }
     }
 }
@@ -107,11 +106,6 @@ impl Receipt {
         })
     }
 
-    /// Returns the sequence, if the receipt is of this source.
-    pub(super) fn sequence_of(&self, source: &Source) -> Option<u64> {
-        (self.source == *source).then_some(self.last.sequence)
-    }
-
     fn is_within(&self, last: Option<ProducerLast>) -> bool {
         last.is_some_and(|it| it.sequence >= self.last.sequence)
     }
@@ -123,10 +117,9 @@ impl Receipt {
         let read = engine.read(offset);
         let is_deliberate = |cause| matches!(cause, GapCause::Redacted | GapCause::Compacted);
         Ok(match (&self.source, read) {
-            (Source::Producer(id), Ok(record)) => record
-                .producer()
-                .is_some_and(|it| it.id == id && it.sequence == sequence),
-            (Source::Named(name), Ok(record)) => is_of_source(&record, name, sequence),
+            (source, Ok(record)) => {
+                Effect::of(&record, Offset(0)).is_of(&source.sender(), sequence)
+            }
             (source, Err(error)) => match (source, error.kind()) {
                 (Source::Producer(_), ErrorKind::OffsetOutOfRange) => {
                     offset < engine.lowest_offset()?

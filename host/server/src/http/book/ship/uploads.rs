@@ -104,7 +104,7 @@ impl Uploads {
         mut body: Charged,
     ) -> Outcome<Upload> {
         let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| it.tenant()));
-        let key = (call.param("name").into(), tenant.cloned(), source.clone());
+        let key = (call.name().into(), tenant.cloned(), source.clone());
         body.0.shrink_to_fit();
         let (mut uploads, expires) = (lock(&self.0), Instant::now() + PAUSE_MAX);
         let is_same = |it: &Parts| (it.next.last, it.next.bytes) == (part.last, part.bytes);

@@ -1,0 +1,398 @@
+//! The one way of an append: check, store, apply, publish, answer.
+//!
+//! A commit is a group of requests that share a sync. Only *store* differs among logs: the records go to the log's engine,
+//! which may be shared with other servers, or to the journal.
+
+use std::{
+    mem,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::SeqCst},
+    time::Instant,
+};
+
+use proglog::{Durability, Offset, ProducerLast};
+use proglog_engine::joined::{JoinedLog, lost_race};
+use tokio::sync::oneshot;
+
+use super::{
+    Append, Appended, Messages, Request, ServedLog,
+    journal::Entries,
+    open_logs::OpenLog,
+    queue::{Queue, Worker, submit},
+    writer::{Writer, flush, reopened},
+};
+use crate::{
+    Engine, ErrorKind, Outcome, ServerError,
+    budget::Share,
+    home::{Racing, until_won},
+    lock,
+    metrics::METRICS,
+};
+
+/// How often a log is prepared for the journal before a request goes to the log's own files instead.
+const PREPARATIONS_MAX: u8 = 2;
+
+pub(crate) struct Job {
+    pub(super) request: Box<dyn Request>,
+    pub(super) way: Way,
+    answer: oneshot::Sender<Outcome<Appended>>,
+    arrived: Instant,
+    _memory: Option<Share>,
+}
+
+/// Where a request becomes durable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Way {
+    /// In the log's engine.
+    Direct,
+    /// In the journal, which has passed it back this many times because the log was not prepared.
+    Journal(u8),
+    /// In the journal, together with the description of a log that has no files.
+    Creation,
+}
+
+impl Way {
+    /// Returns the way of a request that the journal has not taken.
+    pub(super) fn after_refusal(self, has_room: bool) -> Self {
+        match self {
+            Self::Journal(refusals) if has_room && refusals < PREPARATIONS_MAX => {
+                Self::Journal(refusals + 1)
+            }
+            _ => Self::Direct,
+        }
+    }
+}
+
+impl Job {
+    pub(super) fn finish(self, answer: Outcome<Appended>, now: Instant) {
+        METRICS.append_answered(now - self.arrived);
+        // Ignore errors: the client has left.
+        let _ = self.answer.send(answer);
+    }
+}
+
+/// One log's part of a commit. No request may be answered until the commit has finished.
+pub(crate) struct Commit<'a> {
+    log: &'a ServedLog,
+    writer: &'a mut Writer,
+    /// The journal's new entries, if the records go there.
+    entries: Option<&'a mut Entries>,
+    /// Whether appends leave their sync to the end of the commit.
+    shares_sync: bool,
+    /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
+    /// durability was first requested.
+    owed: Option<(Durability, u64)>,
+    has_appended: bool,
+}
+
+impl<'a> Commit<'a> {
+    pub(super) fn new(
+        log: &'a ServedLog,
+        writer: &'a mut Writer,
+        entries: Option<&'a mut Entries>,
+    ) -> Self {
+        Self {
+            log,
+            writer,
+            entries,
+            shares_sync: false,
+            owed: None,
+            has_appended: false,
+        }
+    }
+
+    /// Carries out a request. In the journal, `Busy` means that it needs the engine, and has changed nothing.
+    pub(super) fn run(&mut self, job: &Job) -> Outcome<Appended> {
+        let answer = job.request.run(self);
+        self.writer.note(&answer);
+        answer
+    }
+
+    pub(crate) fn append(&mut self, append: &Append<'_>) -> Outcome<Appended> {
+        let open = self.open()?;
+        let engine = open.as_deref().map(OpenLog::engine);
+        if let Some(answer) = self.writer.policy.check(engine, append).transpose() {
+            // The answer rests on earlier records, which may have asked for weaker durability.
+            let is_known = |it: &ServerError| it.log_kind() == Some(ErrorKind::SequenceConflict);
+            if let Some(engine) = engine.filter(|_| answer.as_ref().err().is_none_or(is_known)) {
+                self.owe(self.durability(append, engine), engine);
+            }
+            return answer;
+        }
+        let offsets = match (&mut self.entries, engine) {
+            (Some(entries), _) => self.log.stage(self.writer, append, entries)?,
+            (None, engine) => self.store(engine.ok_or(ServerError::Bug)?, append)?,
+        };
+        METRICS.appended(append.records);
+        Ok(Appended {
+            records: append.records.len() as u64,
+            ..self.writer.policy.apply(append, offsets)
+        })
+    }
+
+    /// Has the commit make all earlier records durable.
+    pub(crate) fn confirm(&mut self) -> Outcome<()> {
+        if let Some(open) = self.open()? {
+            self.owe(Durability::Synced, open.engine());
+            self.shares_sync = true;
+        }
+        Ok(())
+    }
+
+    /// Returns a sender's last record.
+    pub(crate) fn last_of(&mut self, sender: &str) -> Outcome<Option<ProducerLast>> {
+        let open = self.open()?;
+        let engine = open.as_deref().map(OpenLog::engine);
+        Ok(self.writer.policy.state(engine)?.last(sender))
+    }
+
+    /// Returns the engine. Fails with `Busy` in the journal.
+    pub(crate) fn engine(&self) -> Outcome<&dyn Engine> {
+        let open = self.writer.open.as_ref().filter(|_| self.entries.is_none());
+        Ok(open.ok_or(ServerError::Busy)?.engine())
+    }
+
+    /// Returns the open log, or `None` in the journal.
+    fn open(&mut self) -> Outcome<Option<Arc<OpenLog>>> {
+        // A recovery may follow the log, and so hide a race that this commit has lost.
+        if self.log.is_joined() && self.writer.generation.is_none() {
+            return Err(self.writer.failure.clone().unwrap_or_else(reopened).into());
+        }
+        (self.entries.is_none().then(|| self.log.ready(self.writer))).transpose()
+    }
+
+    fn durability(&self, append: &Append<'_>, engine: &dyn Engine) -> Durability {
+        match append.options.durability {
+            // A buffered record may still lose its offset to another server's.
+            Some(Durability::Buffered) if self.log.is_joined() => Durability::Synced,
+            Some(asked) => asked,
+            None if self.log.is_shared => engine.durability(),
+            None => Durability::Synced,
+        }
+    }
+
+    fn store(&mut self, engine: &dyn Engine, append: &Append<'_>) -> Outcome<Range<Offset>> {
+        let (log, mut options) = (self.log, append.options);
+        log.settle(self.writer, engine)?;
+        let wanted = self.durability(append, engine);
+        let defers_sync = self.shares_sync && wanted == Durability::Synced;
+        options.durability = Some(if defers_sync {
+            Durability::Buffered
+        } else {
+            wanted
+        });
+        if defers_sync && log.hidden_from.load(SeqCst) == u64::MAX {
+            log.hidden_from.store(engine.next_offset()?.0, SeqCst);
+        }
+        let offsets = engine.append_batch_with(append.records, options)?;
+        if !log.is_shared && self.writer.generation != Some(engine.generation()) {
+            // The log was reopened after the check, so the records that the check relied on may be lost.
+            return Err(reopened().into());
+        }
+        if defers_sync {
+            self.owe(wanted, engine);
+        }
+        (self.writer.failure, self.has_appended) = (None, true);
+        Ok(offsets)
+    }
+
+    /// Requires all records in the log to have at least this durability when the commit finishes.
+    fn owe(&mut self, durability: Durability, engine: &dyn Engine) {
+        let (owed, _) = self.owed.get_or_insert((durability, engine.generation()));
+        if durability == Durability::Synced {
+            *owed = durability;
+        }
+    }
+
+    /// Makes the engine's new records durable, and publishes them.
+    fn finish(self) -> Outcome<()> {
+        let Some(open) = self.writer.open.clone() else {
+            return Ok(());
+        };
+        let engine = open.engine();
+        if let Some((owed, generation)) = self.owed {
+            match owed {
+                Durability::Synced => engine.sync()?,
+                _ => flush(engine)?,
+            }
+            if engine.generation() != generation {
+                return Err(reopened().into());
+            }
+        }
+        // After a failure, records stay hidden until they are durable or an append succeeds.
+        if self.writer.failure.is_none() || self.owed.is_some() {
+            self.log.hidden_from.store(u64::MAX, SeqCst);
+        }
+        if self.has_appended || self.owed.is_some() {
+            // If an append failed, the policy's state must be recovered before the other appends can be published.
+            let ready = self.log.ready(self.writer);
+            if (ready.and_then(|_| Ok(self.log.publish(self.writer)?))).is_err() {
+                self.log.unpublish(self.writer);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the answer to a request, from its `own` outcome and that of its commit. Even a commit that has lost a race has
+/// stored the records below `stored_below`.
+pub(super) fn answer(
+    own: Option<Outcome<Appended>>,
+    committed: &Outcome<()>,
+    stored_below: Offset,
+) -> Outcome<Appended> {
+    let is_definite =
+        |it: &ServerError| it.is_lost_race() || matches!(it, ServerError::NoSuchStream);
+    match (own, committed) {
+        (own, Ok(())) => own.unwrap_or(Err(ServerError::Bug)),
+        (Some(Ok(it)), Err(error))
+            if is_definite(error) && it.records > 0 && it.first < stored_below =>
+        {
+            Ok(it)
+        }
+        (Some(Err(ServerError::Log(error))), _) if error.kind().leaves_outcome_unknown() => {
+            Err(error.into())
+        }
+        // Refusals get the commit's error too: they were checked against appends that may be lost.
+        (_, Err(error)) => Err(error.clone()),
+    }
+}
+
+impl ServedLog {
+    /// Carries out a request, and holds its `memory` until then. Requests that arrive during a sync share the next one.
+    pub(crate) fn append(
+        self: &Arc<Self>,
+        request: impl Request,
+        memory: Share,
+    ) -> impl Future<Output = Outcome<Appended>> + Send + 'static {
+        let (in_use, answer) = (self.in_use(), self.enqueue(Box::new(request), memory, true));
+        async move {
+            let _in_use = in_use;
+            answer.await
+        }
+    }
+
+    /// Queues a request at once, and returns a future for its answer. With `may_block`, the calling thread may run the
+    /// commit before this returns.
+    pub(crate) fn enqueue(
+        self: &Arc<Self>,
+        request: Box<dyn Request>,
+        memory: Share,
+        may_block: bool,
+    ) -> impl Future<Output = Outcome<Appended>> + use<> {
+        let way = match self.wants_journal(&*request) {
+            true => Way::Journal(0),
+            false => Way::Direct,
+        };
+        self.send(request, Some(memory), way, may_block)
+    }
+
+    /// Creates the log in the journal, with its description and its first records. Fails with `Busy`, and writes
+    /// nothing, if the journal has no room or the log's directory exists.
+    pub(crate) async fn create(
+        self: &Arc<Self>,
+        description: Arc<[u8]>,
+        messages: Messages,
+    ) -> Outcome<Appended> {
+        self.describe_new(description);
+        self.send(Box::new(messages), None, Way::Creation, true)
+            .await
+    }
+
+    /// Counts the log as busy, and returns whether this request should go to the journal.
+    pub(crate) fn wants_journal(&self, request: &dyn Request) -> bool {
+        self.member.as_ref().is_some_and(|it| it.wants(request))
+    }
+
+    fn send(
+        self: &Arc<Self>,
+        request: Box<dyn Request>,
+        memory: Option<Share>,
+        way: Way,
+        may_block: bool,
+    ) -> impl Future<Output = Outcome<Appended>> + use<> {
+        let (answer, answered) = oneshot::channel();
+        let job = Job {
+            request,
+            way,
+            answer,
+            arrived: Instant::now(),
+            _memory: memory,
+        };
+        match self.member.as_ref().filter(|_| way != Way::Direct) {
+            Some(member) => submit(&member.journal, (Arc::clone(self), job), may_block),
+            None => submit(self, job, may_block),
+        }
+        async { answered.await.unwrap_or(Err(ServerError::Bug)) }
+    }
+
+    /// Commits jobs through the engine, and adds their own outcomes to `answers`. After an error, any of the records may
+    /// be missing.
+    fn commit(
+        &self,
+        writer: &mut Writer,
+        jobs: &[Job],
+        answers: &mut Vec<Outcome<Appended>>,
+    ) -> Outcome<()> {
+        let (had_failed, began) = (writer.failure.is_some(), Instant::now());
+        // Open the log here, so that a failure ends the whole commit instead of recurring for each request.
+        self.ready(writer)?;
+        writer.policy.begin_commit();
+        let mut commit = Commit::new(self, writer, None);
+        commit.shares_sync = jobs.len() > 1;
+        answers.extend(jobs.iter().map(|job| commit.run(job)));
+        let finished = commit.finish();
+        writer.note(&finished);
+        if had_failed || writer.failure.is_some() {
+            (self.view).send_modify(|view| view.failure.clone_from(&writer.failure));
+        }
+        METRICS.committed(began.elapsed(), jobs.len());
+        finished
+    }
+}
+
+impl Worker for ServedLog {
+    type Job = Job;
+
+    fn queue(&self) -> &Queue<Job> {
+        &self.queue
+    }
+
+    /// Passes the jobs back to the journal if they were meant for it. Otherwise commits them, and repeats those that a
+    /// lost race has left undecided.
+    fn carry_out(&self, mut jobs: Vec<Job>) {
+        if jobs.iter().all(|job| job.way != Way::Direct)
+            && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())
+            && self.prepare_to_stage()
+        {
+            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
+            return jobs.into_iter().for_each(submit);
+        }
+        let mut needs_maintenance = false;
+        let raced: Outcome<()> = until_won(|| {
+            let (mut answers, mut writer) = (Vec::with_capacity(jobs.len()), lock(&self.writer));
+            let committed = self.in_turn(&mut writer, |writer| {
+                self.commit(writer, &jobs, &mut answers)
+            });
+            let joined = writer.open.as_ref().and_then(|it| it.engine().joined());
+            let stored_below = joined.map(JoinedLog::published).unwrap_or_default();
+            needs_maintenance = committed.is_ok() && writer.policy.needs_maintenance();
+            drop(writer);
+            let (mut answers, now) = (answers.into_iter(), Instant::now());
+            for job in mem::take(&mut jobs) {
+                match answer(answers.next(), &committed, stored_below) {
+                    Err(error) if error.is_lost_race() => jobs.push(job),
+                    answer => job.finish(answer.map_err(|it| self.unless_erased(it)), now),
+                }
+            }
+            jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
+        });
+        if let Err(error) = raced {
+            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
+        }
+        if needs_maintenance {
+            self.maintain(false);
+        }
+        self.limit_engine_memory();
+    }
+}

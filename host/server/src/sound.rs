@@ -1,0 +1,113 @@
+//! Walks through the records of a log, past its gaps and its damage.
+
+use std::ops::Range;
+
+use proglog::{Frame, Frames, Offset, Record};
+use proglog_engine::scan::damaged;
+
+use crate::{Engine, Error, ErrorKind, Result, sha256};
+
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Returns the first offset at or after `offset` that is not in a gap.
+pub(crate) fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
+    while let Some(gap) = engine.locate(offset).ok().and_then(|it| it.gap) {
+        offset = gap.next().max(offset.next());
+    }
+    offset
+}
+
+/// Calls `visit` for each undamaged record in a range of offsets. Returns the error of the first damaged record, if
+/// any.
+pub fn sound_records(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    visit: impl FnMut(&Record),
+) -> Result<Option<Error>> {
+    sound_records_while(engine, offsets, BATCH_BYTES, || true, visit)
+}
+
+/// Like [`sound_records`], but asks `is_wanted` before each read, and stops if it returns `false`.
+pub(crate) fn sound_records_while(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    batch_bytes: usize,
+    is_wanted: impl Fn() -> bool,
+    mut visit: impl FnMut(&Record),
+) -> Result<Option<Error>> {
+    let offsets =
+        offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
+    let mut damage = None;
+    walk(
+        engine,
+        offsets,
+        batch_bytes,
+        is_wanted,
+        |_, record| match record {
+            Ok(record) => visit(record),
+            Err(error) => drop(damage.get_or_insert(error)),
+        },
+    )?;
+    Ok(damage)
+}
+
+/// Calls `visit` with the offset of each record within `offsets`, and with the record or its damage. The last damage
+/// may lie beyond them, after a gap.
+pub(crate) fn walk(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    batch_bytes: usize,
+    is_wanted: impl Fn() -> bool,
+    mut visit: impl FnMut(Offset, Result<&Record>),
+) -> Result<()> {
+    let (mut next, end) = (offsets.start, offsets.end);
+    let mut frames = Frames::default();
+    while next < end {
+        let error = match frames.next_frame() {
+            Some(Ok(frame)) => {
+                match &frame {
+                    Frame::Record(record) if record.offset() < end => {
+                        visit(record.offset(), Ok(record))
+                    }
+                    _ => {}
+                }
+                next = frame.offsets().end;
+                continue;
+            }
+            Some(Err(reason)) => damaged(next, reason),
+            None if !is_wanted() => break,
+            None => match engine.read_batch(next, batch_bytes) {
+                Ok(batch) if batch.is_empty() => break,
+                Ok(batch) => {
+                    frames = batch;
+                    continue;
+                }
+                Err(error) if error.kind() == ErrorKind::Corrupt => error,
+                Err(error) => return Err(error),
+            },
+        };
+        let offset = past_gaps(engine, next);
+        visit(offset, Err(error));
+        (next, frames) = (offset.next(), Frames::default());
+    }
+    Ok(())
+}
+
+/// Reads a record. Returns `None` if it is missing, removed or damaged.
+pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
+    use ErrorKind::{Corrupt, Gap, OffsetOutOfRange};
+    match engine.read(offset) {
+        Err(error) if matches!(error.kind(), Corrupt | Gap | OffsetOutOfRange) => Ok(None),
+        record => record.map(Some),
+    }
+}
+
+/// Returns the hash of a sound record.
+pub(crate) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<String>> {
+    Ok(read_sound(engine, offset)?.map(|it| sha256(it.frame())))
+}
+
+/// Returns the [`fingerprint`] of the record before `end`. It shows whether a log still has the same records.
+pub(crate) fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Option<String>> {
+    (end.0.checked_sub(1)).map_or(Ok(None), |last| fingerprint(engine, Offset(last)))
+}

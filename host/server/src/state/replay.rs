@@ -1,0 +1,123 @@
+//! Reads the effects of a log's records.
+
+use std::ops::Range;
+
+use proglog::{Offset, Record};
+
+use super::effect::{ANNOUNCED, Effect, is_reserved};
+use crate::{Engine, Error, Result, sound::sound_records};
+
+/// Passes the effects of records to `visit`, in the order of their offsets. A batch has at least one, if only an empty one.
+pub(crate) struct Replay<'a, F> {
+    engine: &'a dyn Engine,
+    /// Reserved headers count only from this offset on.
+    own: Offset,
+    visit: F,
+    /// The latest record, unless it has ended its batch, and the [`Effect::batch`] of the records that lead to it.
+    unfinished: Option<(Record, Option<(u64, Offset)>)>,
+    /// The first record of that batch, if it announces an effect.
+    announcing: Option<Record>,
+    /// The offset after the latest record.
+    pub(crate) next: Offset,
+    pub(crate) found: Replayed,
+}
+
+#[derive(Default)]
+pub(crate) struct Replayed {
+    /// The size of the records' frames.
+    pub(crate) bytes: u64,
+    /// The end of the last offsets that had no sound record.
+    pub(crate) absent_below: Option<Offset>,
+    pub(crate) damage: Option<Error>,
+}
+
+/// Replays the records at these offsets.
+pub(crate) fn replay(
+    engine: &dyn Engine,
+    offsets: Range<Offset>,
+    own: Offset,
+    visit: impl FnMut(Effect),
+) -> Result<Replayed> {
+    let (mut replay, end) = (Replay::new(engine, offsets.start, own, visit), offsets.end);
+    if !offsets.is_empty() {
+        replay.found.damage = sound_records(engine, offsets, |record| replay.push(record))?;
+        replay.pass(end);
+    }
+    Ok(replay.found)
+}
+
+impl<'a, F: FnMut(Effect)> Replay<'a, F> {
+    pub(crate) fn new(engine: &'a dyn Engine, start: Offset, own: Offset, visit: F) -> Self {
+        Self {
+            engine,
+            own,
+            visit,
+            unfinished: None,
+            announcing: None,
+            next: start,
+            found: Replayed::default(),
+        }
+    }
+
+    pub(crate) fn push(&mut self, record: &Record) {
+        let (offset, batch_last) = (record.offset(), record.batch_last());
+        let is_continued = |(last, _): &mut (Record, _)| {
+            last.offset().next() == offset
+                && last.batch_last() == batch_last
+                && last.producer().map(|it| it.id) == record.producer().map(|it| it.id)
+                && !(last.headers()).any(|(name, _)| is_reserved(name) && name != ANNOUNCED)
+        };
+        let batch = match self.unfinished.take_if(is_continued) {
+            Some((_, batch)) => batch,
+            None => record.producer().map(|it| (it.sequence, offset)),
+        };
+        self.pass(offset);
+        self.next = offset.next();
+        self.found.bytes += record.frame().len() as u64;
+        (self.announcing).take_if(|it| offset == batch_last || it.batch_last() != batch_last);
+        if offset == batch_last {
+            return self.end_at(record, batch);
+        }
+        if offset >= self.own && record.headers().any(|it| it.0 == ANNOUNCED) {
+            self.announcing = Some(record.clone());
+        }
+        self.unfinished = Some((record.clone(), batch));
+    }
+
+    /// Notes that no further record lies below `end`.
+    fn pass(&mut self, end: Offset) {
+        if let Some((last, batch)) = self.unfinished.take() {
+            self.end_at(&last, batch);
+        }
+        if self.next < end {
+            self.found.absent_below = Some(end);
+        }
+        let first = self.announcing.take_if(|it| it.batch_last() < end);
+        if let Some(effect) = first.and_then(|it| self.announced_by(&it)) {
+            (self.visit)(effect);
+        }
+    }
+
+    fn end_at(&mut self, last: &Record, batch: Option<(u64, Offset)>) {
+        let mut effect = Effect::of(last, self.own);
+        effect.batch = effect.batch.and(batch);
+        (self.visit)(effect);
+    }
+
+    /// Returns the effect that a record announces, unless a cut has shortened its batch. A segment then begins within the
+    /// batch, and in a copy the batch is shorter than announced.
+    fn announced_by(&self, first: &Record) -> Option<Effect> {
+        let (_, json) = first.headers().find(|it| it.0 == ANNOUNCED)?;
+        let effect: Effect = serde_json::from_slice(json).ok()?;
+        let (later, segments) = (
+            first.offset().next()..=first.batch_last(),
+            self.engine.segments(),
+        );
+        let is_whole = effect.offset.0 == u64::from(first.batch_remaining())
+            && !segments.ok()?.iter().any(|it| later.contains(&it.base));
+        is_whole.then(|| Effect {
+            offset: first.batch_last(),
+            ..effect
+        })
+    }
+}

@@ -1,0 +1,274 @@
+//! A retry is appended once: by any route, after any restart, copy or removal but a cut, and despite damage.
+
+use std::fs;
+
+use proglog::{Log, NewRecord, Options};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::{
+    append_files::add,
+    program::{base64, on_both_engines},
+    served::Site,
+};
+
+on_both_engines!(
+    a_records_producer_outlives_every_removal,
+    the_root_logs_retention_forgets_no_producer,
+    a_damaged_message_does_not_double_the_others_of_its_request,
+    a_copy_of_the_root_log_knows_the_producers_of_removed_records,
+);
+
+/// The routes of a stream and of the log at `/` end with these.
+const LOGS: [&str; 2] = ["/s", ""];
+
+/// Appends a batch of the producer `till` with these sequences, and returns the status and the first offset.
+fn post(site: &Site, log: &str, sequences: &[u64]) -> (u16, Value) {
+    let line = |sequence| {
+        let producer = json!({"id": base64("till"), "sequence": sequence});
+        format!(
+            "{}\n",
+            json!({"value": base64("1"), "key": base64("k"), "producer": producer})
+        )
+    };
+    let body: String = sequences.iter().map(line).collect();
+    let answer = site.send(&format!("POST /v1/records{log}"), &[], &body);
+    let json: Value = serde_json::from_str(answer.0.body()).unwrap();
+    (answer.status(), json["offset"].clone())
+}
+
+/// Appends records that replace those of [`post`] in a compaction, and fill some segments.
+fn fill(site: &Site, log: &str) -> u64 {
+    let record = json!({"value": base64(&"1".repeat(600)), "key": base64("k")}).to_string();
+    let ends = (0..6).map(|_| site.ok(&format!("POST /v1/records{log}"), &record));
+    ends.last().unwrap()["next_offset"].as_u64().unwrap()
+}
+
+fn a_records_producer_outlives_every_removal(engine: &str) {
+    for removal in ["before", "redact", "offline"] {
+        let mut site = Site::new(engine, &["--segment-bytes-max", "1000"]);
+        site.create("s", &[], "");
+        for log in LOGS {
+            assert_eq!(post(&site, log, &[1, 2]), (200, json!(0)));
+            assert_eq!(post(&site, log, &[5]), (200, json!(2)));
+            let end = fill(&site, log);
+            site.ok(&format!("POST /v1/compact{log}"), "");
+            match removal {
+                "before" => site.ok(&format!("DELETE /v1/records{log}?before={end}"), ""),
+                "redact" => site.ok(&format!("DELETE /v1/records{log}?offset=2"), ""),
+                _ => Value::Null,
+            };
+        }
+        site.end(Signal::KILL);
+        for log in [site.file("s", ""), site.dir.clone()]
+            .iter()
+            .filter(|_| removal == "offline")
+        {
+            assert_eq!(site.run("truncate", &[log, &"--before", &"9"]).0, 0);
+        }
+        site.start();
+        for log in LOGS {
+            let retries = [&[1, 2][..], &[5], &[1, 2, 5], &[2]].map(|it| post(&site, log, it));
+            let expected = [
+                (200, json!(0)),
+                (200, json!(2)),
+                (200, json!(0)),
+                (409, Value::Null),
+            ];
+            assert_eq!(retries, expected, "{removal} {log}");
+            let info = site.ok(&format!("GET /v1/info{log}?producer=dGlsbA"), "");
+            assert_eq!(info["producer"], json!({"sequence": 5, "offset": 2}));
+            assert_eq!(post(&site, log, &[6]), (200, json!(9)));
+        }
+    }
+}
+
+fn the_root_logs_retention_forgets_no_producer(engine: &str) {
+    let mut site = Site::new(
+        engine,
+        &["--segment-bytes-max", "1000", "--retain-bytes", "1000"],
+    );
+    assert_eq!(post(&site, "", &[1]), (200, json!(0)));
+    fill(&site, "");
+    assert_ne!(site.ok("GET /v1/info", "")["lowest_offset"], 0);
+    site.kill_and_start();
+    assert_eq!(post(&site, "", &[1]), (200, json!(0)));
+}
+
+fn a_damaged_message_does_not_double_the_others_of_its_request(engine: &str) {
+    let mut site = Site::new(engine, &[]);
+    let request = r#"["one","two","three"]"#;
+    for stream in ["whole", "cut"] {
+        site.create(stream, &[], "");
+        assert_eq!(site.produce(stream, "p", 0, request), 200);
+    }
+    // Another record takes the offset of the request's last one. The cut has undone the request.
+    site.ok("DELETE /v1/records/cut?after=1", "");
+    site.append("cut", r#""three""#);
+    for stream in ["whole", "cut"] {
+        site.append(stream, "[4,5]");
+    }
+    site.end(Signal::KILL);
+    site.damage("whole", "three");
+    site.start();
+    site.ok("DELETE /v1/records/cut?offset=2", "");
+    site.ok("DELETE /v1/records/cut?after=3", "");
+    assert_eq!(
+        ["whole", "cut"].map(|it| site.produce(it, "p", 0, request)),
+        [204, 200]
+    );
+
+    site.end(Signal::TERM);
+    site.run("repair", &[&site.dir]);
+    site.start();
+    let file = site.beside("export");
+    site.create("copy", &[], "");
+    assert_eq!(site.run("export", &[&site.url("whole"), &file]).0, 0);
+    assert_eq!(
+        site.run("import", &[&site.url("copy"), &file, &"--append"])
+            .0,
+        0
+    );
+    assert_eq!(site.produce("copy", "p", 0, request), 204);
+    assert_eq!(site.read("copy"), r#"["one","two",4,5]"#);
+}
+
+fn a_copy_of_the_root_log_knows_the_producers_of_removed_records(engine: &str) {
+    let (site, mut copy) = (Site::new(engine, &[]), Site::new(engine, &[]));
+    post(&site, "", &[1]);
+    fill(&site, "");
+    site.ok("DELETE /v1/records?offset=0", "");
+    let file = site.beside("export");
+    assert_eq!(site.run("export", &[&site.served().1, &file]).0, 0);
+    let imported = copy.run("import", &[&copy.served().1, &file, &"--append"]);
+    assert_eq!(imported.0, 0, "{}", imported.1);
+    copy.kill_and_start();
+    assert_eq!(post(&copy, "", &[1]), (200, json!(0)));
+}
+
+#[test]
+fn a_checkpoint_of_an_earlier_version_gets_the_producers_of_its_records() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "");
+    site.end(Signal::TERM);
+    let log = Log::open(site.file("s", ""), Options::new()).unwrap();
+    log.append(NewRecord::new("1").producer("till", 1)).unwrap();
+    log.close().unwrap();
+    let old = r#"{"version":1,"end":1,"last":null,"removed":[],"memory":{"closed":null,"producers":{},"stream_seq":null}}"#;
+    fs::write(site.file("s", "state.json"), old).unwrap();
+    site.start();
+    site.ok("DELETE /v1/records/s?before=1", "");
+    site.kill_and_start();
+    assert_eq!(post(&site, "/s", &[1]), (200, json!(0)));
+}
+
+#[test]
+fn a_fork_knows_the_producers_of_the_records_that_it_inherits() {
+    let mut site = Site::new("native", &[]);
+    for (source, has_producer) in [("with", true), ("without", false)] {
+        site.create(source, &[], &json!(vec![0; 2000]).to_string());
+        has_producer.then(|| post(&site, &format!("/{source}"), &[1]));
+        let fork = format!("{source}-fork");
+        site.fork(&fork, source);
+        site.append(&fork, "1");
+        site.ok(&format!("DELETE /v1/records/{fork}?before=2001"), "");
+        site.kill_and_start();
+        let offset = if has_producer { 2000 } else { 2001 };
+        assert_eq!(post(&site, &format!("/{fork}"), &[1]), (200, json!(offset)));
+    }
+}
+
+#[test]
+fn a_followed_files_lines_do_not_come_again_after_a_removal() {
+    for (log, query) in [
+        ("/s", "offset=1"),
+        ("/s", "before=2"),
+        ("", "offset=1"),
+        ("", "before=2"),
+    ] {
+        let mut site = Site::new("native", &[]);
+        let file = site.beside("app.log");
+        site.create("s", &[], "");
+        let resume = |site: &Site| {
+            let url = if log.is_empty() {
+                site.served().1.clone()
+            } else {
+                site.url("s")
+            };
+            let (code, said) = site.run("append", &[&url, &file, &"--resume"]);
+            assert_eq!((code, said.lines().count()), (0, 1), "{said}");
+        };
+        add(&file, "1\n2\n");
+        resume(&site);
+        // Without this file, the positions are as far behind as those of a follower that was killed.
+        fs::remove_file(
+            if log.is_empty() {
+                site.dir.clone()
+            } else {
+                site.file("s", "")
+            }
+            .join("positions.json"),
+        )
+        .unwrap();
+        site.ok(&format!("DELETE /v1/records{log}?{query}"), "");
+        site.kill_and_start();
+        add(&file, "3\n");
+        resume(&site);
+        assert_eq!(site.ok(&format!("GET /v1/info{log}"), "")["next_offset"], 3);
+    }
+}
+
+#[test]
+fn a_position_follows_a_record_that_has_taken_a_cut_ones_offset() {
+    let site = Site::new("native", &[]);
+    let append = |sequence: u64| {
+        let producer = json!({"id": base64("f#0123456789ab"), "sequence": sequence});
+        let record = json!({"value": base64("1"), "producer": producer});
+        site.ok("POST /v1/records", &record.to_string());
+    };
+    let position =
+        || site.ok("POST /v1/positions", r#"{"origins":[""]}"#)["files"][0]["sequence"].take();
+    [5, 6].into_iter().for_each(append);
+    assert_eq!(position(), 6);
+    site.ok("DELETE /v1/records?after=0", "");
+    append(10);
+    site.ok("DELETE /v1/records?before=2", "");
+    assert_eq!(position(), 10);
+}
+
+#[test]
+fn a_plain_read_from_the_beginning_returns_megabytes() {
+    let batch = json!(vec!["x".repeat(1000); 1000]).to_string();
+    let count = |site: &Site, query: &str| {
+        site.ok(&format!("GET /v1/stream/s{query}"), "")
+            .as_array()
+            .unwrap()
+            .len()
+    };
+    for (flags, expected) in [
+        (&[][..], 4000..4001),
+        (&["--catch-up-bytes-max", "2M"], 1800..2100),
+        (&["--memory-max", "16M"], 2800..3200),
+    ] {
+        let mut site = Site::new(
+            "native",
+            &[flags, &["--segment-bytes-max", "1500000"]].concat(),
+        );
+        site.create("s", &[], "");
+        (0..4).for_each(|_| assert_eq!(site.append("s", &batch), 204));
+        site.kill_and_start();
+        for query in ["", "?offset=-1"] {
+            assert!(expected.contains(&count(&site, query)), "{flags:?}");
+        }
+        for query in ["?offset=-1&live=long-poll", "?offset=0_1"] {
+            assert!(count(&site, query) < 1100);
+        }
+    }
+    let site = Site::new("wasm", &[]);
+    site.create("s", &[], "");
+    for body in [&batch, &batch, r#""damaged""#, &batch] {
+        site.append("s", body);
+    }
+    site.damage("s", "damaged");
+    assert_eq!(count(&site, "?offset=-1"), 2000);
+}
