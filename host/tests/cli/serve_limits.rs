@@ -354,7 +354,7 @@ fn stalled_readers_hold_only_their_tenants_share() {
     };
     let _stalled = Vec::from_iter((0..40).map(stall));
     eventually(|| a.status("GET /v1/stream/s?last=60", "") == 429);
-    assert_eq!(b.read("s").len(), 900_004);
+    assert_eq!(b.read("s?last=60").len(), 900_004);
     assert_eq!((a.append("s", 1), &*a.read("s?last=1")), (204, "[\"x\"]"));
 }
 

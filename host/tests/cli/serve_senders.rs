@@ -40,8 +40,8 @@ fn post(site: &Site, log: &str, sequences: &[u64]) -> (u16, Value) {
 /// Appends records that replace those of [`post`] in a compaction, and fill some segments.
 fn fill(site: &Site, log: &str) -> u64 {
     let record = json!({"value": base64(&"1".repeat(600)), "key": base64("k")}).to_string();
-    let ends = (0..6).map(|_| site.ok(&format!("POST /v1/records{log}"), &record));
-    ends.last().unwrap()["next_offset"].as_u64().unwrap()
+    let ends = [(); 6].map(|()| site.ok(&format!("POST /v1/records{log}"), &record));
+    ends[5]["next_offset"].as_u64().unwrap()
 }
 
 fn a_records_producer_outlives_every_removal(engine: &str) {
@@ -215,6 +215,25 @@ fn a_followed_files_lines_do_not_come_again_after_a_removal() {
         add(&file, "3\n");
         resume(&site);
         assert_eq!(site.ok(&format!("GET /v1/info{log}"), "")["next_offset"], 3);
+    }
+}
+
+#[test]
+fn a_replay_does_not_join_a_cut_batch_with_the_next() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "");
+    for log in LOGS {
+        post(&site, log, &[1, 2]);
+        site.ok(&format!("DELETE /v1/records{log}?after=0"), "");
+        assert_eq!(post(&site, log, &[2]), (200, json!(1)));
+    }
+    site.end(Signal::KILL);
+    for directory in [site.file("s", ""), site.dir.clone()] {
+        fs::remove_file(directory.join("state.json")).unwrap();
+    }
+    site.start();
+    for log in LOGS {
+        assert_eq!(post(&site, log, &[2]), (200, json!(1)));
     }
 }
 

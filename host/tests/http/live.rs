@@ -142,7 +142,7 @@ fn readers_that_catch_up_share_a_chunk_until_it_is_outdated(engine: &str) {
         messages.into_iter().map(|(number, _)| number).collect()
     };
     // Unlike a plain read, this one ends after a megabyte.
-    let part = format!("{STREAM}?last=1000");
+    let part = format!("{STREAM}?offset=0_0");
     for (removal, first) in [("offset=0", [1, 2]), ("after=1", [0, 1])] {
         let live = Live::new(engine);
         for number in 0..40 {

@@ -1,6 +1,6 @@
 //! Reads the effects of a log's records.
 
-use std::ops::Range;
+use std::{cell::OnceCell, ops::Range};
 
 use proglog::{Offset, Record};
 
@@ -17,6 +17,8 @@ pub(crate) struct Replay<'a, F> {
     unfinished: Option<(Record, Option<(u64, Offset)>)>,
     /// The first record of that batch, if it announces an effect.
     announcing: Option<Record>,
+    /// The base offsets of the log's segments. A cut begins a segment, so a batch ends at each.
+    bases: OnceCell<Vec<Offset>>,
     /// The offset after the latest record.
     pub(crate) next: Offset,
     pub(crate) found: Replayed,
@@ -54,6 +56,7 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
             visit,
             unfinished: None,
             announcing: None,
+            bases: OnceCell::new(),
             next: start,
             found: Replayed::default(),
         }
@@ -61,13 +64,14 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
 
     pub(crate) fn push(&mut self, record: &Record) {
         let (offset, batch_last) = (record.offset(), record.batch_last());
-        let is_continued = |(last, _): &mut (Record, _)| {
+        let is_continued = |(last, _): &(Record, _)| {
             last.offset().next() == offset
                 && last.batch_last() == batch_last
-                && last.producer().map(|it| it.id) == record.producer().map(|it| it.id)
+                && self.bases().binary_search(&offset).is_err()
                 && !(last.headers()).any(|(name, _)| is_reserved(name) && name != ANNOUNCED)
         };
-        let batch = match self.unfinished.take_if(is_continued) {
+        let is_continued = self.unfinished.as_ref().is_some_and(is_continued);
+        let batch = match self.unfinished.take_if(|_| is_continued) {
             Some((_, batch)) => batch,
             None => record.producer().map(|it| (it.sequence, offset)),
         };
@@ -82,6 +86,19 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
             self.announcing = Some(record.clone());
         }
         self.unfinished = Some((record.clone(), batch));
+    }
+
+    fn bases(&self) -> &[Offset] {
+        let find = || {
+            Vec::from_iter(
+                self.engine
+                    .segments()
+                    .into_iter()
+                    .flatten()
+                    .map(|it| it.base),
+            )
+        };
+        self.bases.get_or_init(find)
     }
 
     /// Notes that no further record lies below `end`.

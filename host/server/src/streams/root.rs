@@ -129,8 +129,10 @@ impl Policy for RootPolicy {
             self.age_clock = Some(AgeClock::of_log(offsets, appended_ms, clock.uptime()));
         }
         (self.checkpoint, self.appended) = (None, None);
-        // Keep a file current from the start, so that no later load has much to replay.
-        if self.is_needed || home.backend.read_start(checkpoint::FILE, 0)?.is_some() {
+        // Keep a file current from the start, so that no later load has much to replay. Ignore errors: an append without
+        // a producer needs no metadata, and any other meets them again.
+        let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
+        if self.is_needed || has_file {
             let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, Vec::new())?;
             (self.settings.state_bytes_max).fetch_max(checkpoint.state_bytes(), Relaxed);
             self.seen = (
