@@ -4,7 +4,7 @@ use std::{fmt, path::Path, sync::Arc};
 
 use proglog::{Frame, Options};
 
-use crate::{Engine, Mode, Result, joined::JoinedHome, outage::OutageReporter};
+use crate::{Engine, Mode, Result, outage::OutageReporter};
 
 /// The subdirectory, or name prefix, of a server's streams.
 pub const STREAMS: &str = "streams";
@@ -127,3 +127,38 @@ pub trait HomeBackend: fmt::Display + Send + Sync {
         None
     }
 }
+
+/// A change of a stream's configuration file.
+pub struct Configured {
+    /// Rises with each change of any stream's files.
+    pub version: u64,
+    pub home: Arc<dyn HomeBackend>,
+    /// `None` while the stream is being created or erased.
+    pub content: Option<Vec<u8>>,
+}
+
+/// The home of a log of joined servers. Its metadata files have one version together.
+pub trait JoinedHome {
+    /// Joins the servers of this home. If it was a single server's until now, first calls `prepare`.
+    fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()>;
+    /// Returns a number that changes whenever joined servers take over from a single one.
+    fn era(&self) -> u64;
+    /// Returns this home for the stream with this id only. It never creates a log, and never changes the files of a
+    /// later stream of the same name.
+    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
+    /// Returns the version of the files. Fails with [`ErrorKind::NotFound`] if the home is pinned to a stream that is gone.
+    fn version(&self) -> Result<u64>;
+    /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
+    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
+    /// Replaces a file if the files still have this version. A write whose answer was lost, and which another has
+    /// replaced since, counts as a lost race too.
+    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
+    /// Erases the stream if its files still have this version.
+    fn erase_if(&self, version: u64) -> Result<()>;
+    /// Extends the lease of the home that [`HomeBackend::begin`] has returned. The log in that home has the stream's id as
+    /// its [identity](crate::joined::JoinedLog::identity).
+    fn renew(&self) -> Result<()>;
+    /// Returns the oldest configuration of the server's streams that has a higher version.
+    fn configured_after(&self, version: u64) -> Result<Option<Configured>>;
+}
+

@@ -1,11 +1,11 @@
-//! What a log and its home offer to *joined* servers, which all write to them. The storage decides every race: a
+//! What a log offers to *joined* servers, which all write to it. The storage decides every race: a
 //! change is conditional on what its server has seen, and otherwise fails as a [lost race](lost_race).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use proglog::Offset;
 
-use crate::{Error, ErrorKind, Result, home::HomeBackend};
+use crate::{Error, ErrorKind, Result};
 
 /// Returns the error of a change that was certainly not made, because another server's came first.
 #[must_use]
@@ -74,36 +74,4 @@ pub trait JoinedLog {
     fn erase(&self) -> Result<()>;
 }
 
-/// A change of a stream's configuration file.
-pub struct Configured {
-    /// Rises with each change of any stream's files.
-    pub version: u64,
-    pub home: Arc<dyn HomeBackend>,
-    /// `None` while the stream is being created or erased.
-    pub content: Option<Vec<u8>>,
-}
 
-/// The home of a log of joined servers. Its metadata files have one version together.
-pub trait JoinedHome {
-    /// Joins the servers of this home. If it was a single server's until now, first calls `prepare`.
-    fn join(&self, prepare: &dyn Fn() -> Result<()>) -> Result<()>;
-    /// Returns a number that changes whenever joined servers take over from a single one.
-    fn era(&self) -> u64;
-    /// Returns this home for the stream with this id only. It never creates a log, and never changes the files of a
-    /// later stream of the same name.
-    fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
-    /// Returns the version of the files. Fails with [`ErrorKind::NotFound`] if the home is pinned to a stream that is gone.
-    fn version(&self) -> Result<u64>;
-    /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
-    fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
-    /// Replaces a file if the files still have this version. A write whose answer was lost, and which another has
-    /// replaced since, counts as a lost race too.
-    fn write_if(&self, file: &str, content: &[u8], version: u64) -> Result<()>;
-    /// Erases the stream if its files still have this version.
-    fn erase_if(&self, version: u64) -> Result<()>;
-    /// Extends the lease of the home that [`HomeBackend::begin`] has returned. The log in that home has the stream's id as
-    /// its [identity](JoinedLog::identity).
-    fn renew(&self) -> Result<()>;
-    /// Returns the oldest configuration of the server's streams that has a higher version.
-    fn configured_after(&self, version: u64) -> Result<Option<Configured>>;
-}

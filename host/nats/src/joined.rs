@@ -13,10 +13,7 @@ use std::{
 };
 
 use proglog::{Durability, Frame, Options};
-use proglog_engine::{
-    home::{Wake, Watching},
-    joined::{Configured, JoinedHome, is_lost_race, lost_race},
-};
+use proglog_engine::{home::{Wake, Watching, Configured, JoinedHome}, joined::{is_lost_race, lost_race}};
 use serde::Deserialize;
 
 use crate::{

@@ -4,11 +4,7 @@ use std::{ops::Range, sync::Weak};
 
 use proglog::Offset;
 
-use crate::{
-    Error, ErrorKind,
-    home::Racing,
-    served::{Cursor, ServedLog},
-};
+use crate::{Error, ErrorKind, home::Racing, Home, lives::Cursor};
 
 /// The result of a request.
 pub(crate) type Outcome<T> = Result<T, ServerError>;
@@ -79,7 +75,7 @@ pub(crate) enum ServerError {
     Busy,
     /// The stream's removal has begun, but is not durable yet.
     #[error("the stream is being deleted; try again in a second")]
-    Leaving(Weak<ServedLog>),
+    Leaving(Weak<dyn LeavingLog>),
     /// The request's tenant is at a limit. Waiting for about this many seconds may help.
     #[error("{message}")]
     TooManyRequests { message: String, seconds: u64 },
@@ -96,6 +92,12 @@ pub(crate) enum ServerError {
         kind: &'static str,
         message: String,
     },
+}
+
+/// A log whose removal a request has met. The answer waits for the outcome of that removal.
+pub(crate) trait LeavingLog: Send + Sync {
+fn home(&self) -> Option<&Home>;
+fn is_deleted(&self) -> bool;
 }
 
 impl ServerError {

@@ -7,6 +7,7 @@ mod error;
 mod home;
 pub mod http;
 pub mod journal;
+mod lives;
 pub mod metadata;
 mod metrics;
 mod mirror;

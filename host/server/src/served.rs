@@ -13,7 +13,6 @@ mod journal;
 mod journaling;
 mod last;
 mod live;
-mod lives;
 mod open_logs;
 mod policy;
 mod queue;
@@ -45,7 +44,6 @@ pub(crate) use self::{
     commit::Commit,
     joined::Need,
     journal::{Journal, JournalLimits, Member, Observer, Replayed, Unreadable},
-    lives::{Cursor, Lives},
     open_logs::descriptor_for_connection,
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},
@@ -58,7 +56,8 @@ pub(crate) use self::{
     writer::flush,
 };
 use self::{joined::Joined, live::Rounds, open_logs::OpenLog, writer::Writer};
-use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random};
+pub(crate) use crate::lives::{Cursor, Lives};
+use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random, error::LeavingLog};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
 const STREAM_CALLS_MAX: usize = 16;
@@ -362,4 +361,10 @@ impl ServedLog {
     pub(crate) fn waiting(&self) -> usize {
         self.rounds.readers()
     }
+}
+
+impl LeavingLog for ServedLog {
+fn home(&self) -> Option<&Home> { Self::home(self) }
+
+fn is_deleted(&self) -> bool { Self::is_deleted(self) }
 }

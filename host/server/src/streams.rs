@@ -8,6 +8,7 @@ pub(crate) mod clock;
 mod compact;
 mod conditions;
 mod config;
+mod config_file;
 mod create;
 mod files;
 mod forks;
@@ -20,12 +21,14 @@ mod remains;
 mod remnants;
 mod removal;
 mod replay;
+mod review;
 mod revision;
 mod root;
 mod settings;
 pub(crate) mod snapshot;
 mod space;
 mod stream;
+mod summarize;
 pub(crate) mod summary;
 mod tidy;
 mod trace;
@@ -44,16 +47,15 @@ use proglog::{Offset, Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
 pub(crate) use self::{
-    accounts::OwnerKey,
     conditions::Condition,
-    config::{Config, Expiry, StreamRetention, directory_name, home_of, media_type},
+    config::{Config, Expiry, OwnerKey, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
     gaps::{FILE as GAPS_FILE, Gap},
     remnants::{adopt_effects, removed_effects},
     settings::for_full_batches,
     stream::Stream,
-    summary::Summarize,
+    summarize::Summarize,
 };
 use self::{
     claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
@@ -420,7 +422,7 @@ impl Streams {
         match (stream.is_leaving(), stream.is_expired()) {
             (false, false) => Ok(stream),
             (true, false) if !stream.is_deleted() => {
-                Err(ServerError::Leaving(Arc::downgrade(&stream.log())))
+                Err(ServerError::Leaving(Arc::<ServedLog>::downgrade(&stream.log())))
             }
             // A joined server does not know all forks, but keeps a deleted stream only for them.
             _ if self.is_joined() || self.has_forks(&stream) => Err(ServerError::Deleted),
@@ -447,15 +449,25 @@ impl Streams {
             .cloned()
     }
 
-    fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
-        let mut forks = self.settings.forks.of(source);
-        forks.retain(|it| self.is_named(it));
-        forks
-    }
+fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
+self.served(&self.settings.forks.latest(&source.config, usize::MAX))
+}
 
-    fn has_forks(&self, source: &Stream) -> bool {
-        self.settings.forks.any(source, |it| self.is_named(it))
-    }
+fn has_forks(&self, source: &Stream) -> bool {
+// The last fork nearly always decides.
+let last = self.settings.forks.latest(&source.config, 1);
+!self.served(&last).is_empty() || !self.forks_of(source).is_empty()
+}
+
+/// Returns the streams that have these values as their [`Stream::config`], unless their names lead to others.
+fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
+let find = |config: &Weak<Config>| {
+let config = config.upgrade()?;
+let stream = self.named().get(&config.name).cloned();
+stream.filter(|it| Arc::ptr_eq(&it.config, &config))
+};
+configs.iter().filter_map(find).collect()
+}
 
     /// Returns whether this is the stream that its name leads to.
     fn is_named(&self, stream: &Arc<Stream>) -> bool {

@@ -6,7 +6,7 @@ use proglog::{AgeClock, Offset, Retention};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{remains::removed_lives, trace::Trace};
+use super::trace::Trace;
 use crate::{Home, Result, lock};
 
 pub(crate) const FILE: &str = "clock.json";
@@ -44,7 +44,7 @@ pub(crate) struct ClockFile {
     times: Times,
     /// Earlier versions and joined servers keep none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    trace: Option<Trace>,
+    pub(super) trace: Option<Trace>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -170,23 +170,6 @@ impl ServerClock {
     }
 }
 
-/// Makes the trace in a server's copy account for every stream that the copy lacks because it was removed. Call this
-/// after copying the streams. The server may be running, and may not have stored its latest removals yet.
-pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
-    // List first: the server stores a removal before it deletes the stream's remains.
-    let homes = server.streams()?;
-    let content = server.backend.read(FILE)?.unwrap_or_default();
-    // Without a trace, a server assumes that any earlier stream may have been removed.
-    if let Ok(mut file) = server.parse_json::<ClockFile>(FILE, &content)
-        && let Some(trace) = &mut file.trace
-    {
-        removed_lives(&homes).for_each(|it| trace.add_unnamed(it));
-        if trace.is_unstored || copy.backend.read(FILE)? != Some(content) {
-            copy.write_json(FILE, &file)?;
-        }
-    }
-    Ok(())
-}
 
 fn life_at(wall_ms: u64) -> u64 {
     (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX)

@@ -1,31 +1,13 @@
 //! `stream.json`: a stream's creation settings, its lives (generations of offsets), and its unfinished operations.
 
-use std::{
-    io,
-    num::NonZero,
-    ops::Range,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
-};
+use std::{num::NonZero, ops::Range, sync::Arc, time::Duration};
 
 use proglog::{Offset, Options, Retention};
 use proglog_engine::wire::{milliseconds, time_of};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    accounts::{OwnerKey, Usage},
-    clock::ServerClock,
-};
-use crate::{
-    Error, ErrorKind, Home, Mode, Result,
-    home::CONFIG_FILE,
-    lock, random,
-    served::{Lives, NAME_CHARS_MAX},
-    sha256,
-};
+use super::clock::ServerClock;
+use crate::{Error, ErrorKind, Home, Mode, Result, home::CONFIG_FILE, random, served::{Lives, NAME_CHARS_MAX}, sha256};
 
 const VERSION: u32 = 1;
 /// Most file systems allow names of 255 bytes.
@@ -71,6 +53,23 @@ pub(crate) struct Config {
     pub(super) lives: Lives,
 }
 
+/// The key of a tenant. All streams of an account share one allocation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub(crate) struct OwnerKey(pub(crate) Arc<str>);
+
+impl From<String> for OwnerKey {
+    fn from(key: String) -> Self {
+        Self(key.into())
+    }
+}
+
+impl From<OwnerKey> for String {
+    fn from(owner: OwnerKey) -> Self {
+        (*owner.0).to_owned()
+    }
+}
+
 /// A pending multi-step operation. Storing the intent commits the operation: after a crash, recovery finishes it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Intent {
@@ -80,125 +79,7 @@ pub(super) struct Intent {
     pub(super) record: Option<String>,
 }
 
-/// The `stream.json` of a stream that is being served.
-pub(super) struct ConfigFile {
-    pub(super) home: Home,
-    /// The stream in its owner's account.
-    pub(super) usage: Option<Usage>,
-    stored: Mutex<Arc<Config>>,
-    /// Whether the file may lack `stored`, or be missing, because only the journal has that. Changed under `stored`.
-    is_behind: AtomicBool,
-    /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
-    is_in_doubt: AtomicBool,
-}
 
-impl ConfigFile {
-    pub(super) fn new(
-        home: Home,
-        config: Arc<Config>,
-        is_behind: bool,
-        usage: Option<Usage>,
-    ) -> Self {
-        let stored = Mutex::new(config);
-        Self {
-            home,
-            usage,
-            stored,
-            is_behind: AtomicBool::new(is_behind),
-            is_in_doubt: AtomicBool::new(false),
-        }
-    }
-
-    pub(super) fn get(&self) -> Arc<Config> {
-        lock(&self.stored).clone()
-    }
-
-    /// Adopts a configuration that the file has.
-    pub(super) fn set(&self, config: Config) {
-        *lock(&self.stored) = Arc::new(config);
-    }
-
-    /// Changes the file durably. After an error, the file may have the old or the new content.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Config)) -> Result<()> {
-        let mut stored = lock(&self.stored);
-        let mut config = Config::clone(&stored);
-        change(&mut config);
-        let written = config.write(&self.home);
-        self.is_in_doubt.store(written.is_err(), SeqCst);
-        written?;
-        *stored = Arc::new(config);
-        self.is_behind.store(false, SeqCst);
-        Ok(())
-    }
-
-    /// Changes the configuration in memory only. Returns the content that the file must get.
-    pub(super) fn update_in_memory(&self, change: impl FnOnce(&mut Config)) -> Result<Arc<[u8]>> {
-        let mut stored = lock(&self.stored);
-        let mut config = Config::clone(&stored);
-        change(&mut config);
-        let content = config.content(&self.home)?;
-        *stored = Arc::new(config);
-        self.is_behind.store(true, SeqCst);
-        Ok(content)
-    }
-
-    /// Calls `replace`, which writes the result of [`ConfigFile::update_in_memory`], unless an update has done that.
-    pub(super) fn replace(&self, replace: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let _no_update = lock(&self.stored);
-        match self.is_behind.load(SeqCst) {
-            true => replace(),
-            false => Ok(()),
-        }
-    }
-
-    /// Notes that [`ConfigFile::replace`] has become durable.
-    pub(super) fn mark_stored(&self) {
-        self.is_behind.store(false, SeqCst);
-    }
-
-    /// Writes the file durably if only the journal has the configuration.
-    pub(super) fn catch_up(&self) -> Result<()> {
-        match self.is_behind.load(SeqCst) {
-            true => self.update(|_| ()),
-            false => Ok(()),
-        }
-    }
-
-    /// Rolls back a failed update, which could otherwise take effect after a restart.
-    pub(super) fn undo_failed_update(&self) -> Result<()> {
-        match self.is_in_doubt.load(SeqCst) {
-            true => self.update(|_| ()),
-            false => Ok(()),
-        }
-    }
-
-    /// Fails unless the home still has this stream. Without this check, opening a missing log would create an empty
-    /// log.
-    pub(super) fn check_in_place(&self) -> Result<()> {
-        let home = &self.home;
-        if home.backend.path().is_none() {
-            return Ok(());
-        }
-        home.backend.check_in_charge()?;
-        let found = match self.is_behind.load(SeqCst) {
-            true => Config::read_if_whole(home)
-                .map(|it| it.or_else(|| Some(Config::clone(&self.get())))),
-            false => Config::read(home),
-        };
-        match found {
-            Ok(Some(found)) if found.id == self.get().id => Ok(()),
-            // Rewrite the damaged file from the copy in memory.
-            Err(error) if error.kind() == ErrorKind::Corrupt => self.update(|_| ()),
-            Err(error) => Err(error),
-            Ok(_) => {
-                let message = format!(
-                    "{home} was moved, removed or replaced while the server ran; restart the server"
-                );
-                Err(Error::new(ErrorKind::Io, message))
-            }
-        }
-    }
-}
 
 /// When a stream expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,17 +1,12 @@
 //! `gaps.json`: a cache of a stream's gaps, for replicas. It is made when first needed in a revision, by reading the
 //! segments that have changed since an earlier one.
 
-use std::{collections::HashMap, ops::Range, sync::Arc};
+use std::{collections::HashMap, ops::Range};
 
 use proglog::{GapCause, Offset, SegmentSummary};
 use serde::{Deserialize, Serialize};
 
-use super::Stream;
-use crate::{
-    Engine, ErrorKind, Outcome, Result, lock,
-    served::{Bounds, OffsetRange},
-    sound::sound_records,
-};
+use crate::{Engine, ErrorKind, Result, served::{Bounds, OffsetRange}, sound::sound_records};
 
 pub(crate) const FILE: &str = "gaps.json";
 
@@ -22,7 +17,7 @@ pub(crate) type Gap = (u64, u64, u32);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Gaps {
     segments: Vec<(SegmentVersion, Vec<Gap>)>,
-    revision: u64,
+    pub(super) revision: u64,
 }
 
 /// Identifies the content of a segment: its offsets, the life of the last one, and the size, which a removal lowers.
@@ -53,7 +48,7 @@ impl Gaps {
     }
 
     /// Lists the gaps of a log. Reads only the segments that `self` does not have.
-    fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
+    pub(super) fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
         let known: HashMap<_, _> = self.segments.iter().map(|it| (it.0, &it.1)).collect();
         let (mut segments, mut start) = (Vec::new(), engine.lowest_offset()?);
         for SegmentSummary {
@@ -107,36 +102,3 @@ fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
     Ok(gaps)
 }
 
-impl Stream {
-    /// Returns the gaps of the revision in `bounds`, if that needs no file.
-    pub(crate) fn known_gaps(&self, bounds: &Bounds) -> Option<Arc<Gaps>> {
-        match bounds.may_have_gaps {
-            true => (lock(&self.gaps).clone()).filter(|it| it.revision == bounds.revision),
-            false => Some(Arc::default()),
-        }
-    }
-
-    /// Returns the stream's bounds, and its gaps in that revision.
-    pub(crate) fn gaps(&self) -> Outcome<(Bounds, Arc<Gaps>)> {
-        let (log, home) = (self.log(), &self.file.home);
-        // This also makes other requests wait for the result, instead of reading the log too.
-        let _unchanged = log.pause_maintenance();
-        let mut bounds = log.current_bounds()?;
-        if let Some(gaps) = self.known_gaps(&bounds) {
-            return Ok((bounds, gaps));
-        }
-        let in_memory = lock(&self.gaps).take();
-        // Ignore errors of the file: the log has all that is in it.
-        let stored = || home.read_json(FILE).ok().flatten().map(Arc::new);
-        let mut gaps = in_memory.or_else(stored).unwrap_or_default();
-        if gaps.revision != bounds.revision {
-            (gaps, bounds) =
-                log.inspect_anyway(|engine, now| Ok((Arc::new(gaps.renewed(engine, &now)?), now)))?;
-            if !self.is_leaving() {
-                let _ = home.write_json(FILE, &*gaps);
-            }
-        }
-        *lock(&self.gaps) = Some(Arc::clone(&gaps));
-        Ok((bounds, gaps))
-    }
-}

@@ -17,10 +17,7 @@ use std::{
 use proglog_engine::joined::{Mark, lost_race};
 
 pub(super) use self::{catalog::Catalog, forks::add_fork};
-use super::{
-    Config, Stream, Streams, accounts::Usage, clock::ServerClock, config::ConfigFile, home_of,
-    policy::use_step, stream::Origin,
-};
+use super::{Config, Stream, Streams, accounts::Usage, clock::ServerClock, home_of, policy::use_step, stream::Origin, config_file::ConfigFile};
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},
@@ -206,7 +203,7 @@ impl Streams {
             .entry(stream.config.name.clone())
             .or_insert_with(|| Arc::clone(&stream));
         if !Arc::ptr_eq(cached, &stream) {
-            self.settings.forks.remove(&stream);
+            self.settings.forks.remove(&stream.config);
         }
         Arc::clone(cached)
     }
@@ -223,7 +220,7 @@ impl Streams {
         // Ignore errors: the records are gone.
         let _ = log.close();
         stream.file.usage.iter().for_each(Usage::release);
-        self.settings.forks.remove(stream);
+        self.settings.forks.remove(&stream.config);
     }
 }
 

@@ -2,23 +2,13 @@
 
 mod joined;
 
-use std::{
-    io,
-    ops::Range,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::{io, ops::Range, sync::{Arc, atomic::Ordering::Relaxed}, time::Duration};
 
 use proglog::{GapCause, Offset, Options, Retention};
 
 use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
-use super::{
-    Settings,
-    checkpoint::Checkpoint,
-    compact::{begin_segment, step_bytes},
-    config::{Config, ConfigFile, Intent},
-    summary,
-};
+use super::{Settings, checkpoint::Checkpoint, config::{Config, Intent}, summary, config_file::ConfigFile};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
@@ -30,6 +20,12 @@ use crate::{
     state::{Effect, State},
 };
 
+/// A stream compacts itself after growing by at least this much. The step rises with the number of segments, because each
+/// compaction adds one.
+const STEP_BYTES_PER_SEGMENT: u64 = 4 << 10;
+const STEP_BYTES_MIN: u64 = 16 << 10;
+/// An age that no record reaches, in milliseconds.
+pub(super) const FOR_EVER_MS: u64 = 1 << 50;
 /// An idle stream writes a checkpoint after this many bytes or records, even if it must open its log for that.
 const IDLE_CHECKPOINT_BYTES: u64 = 256 << 10;
 const IDLE_CHECKPOINT_RECORDS: u64 = 1000;
@@ -623,3 +619,17 @@ pub(super) fn retain(
     policy.prepare(engine, Change::RemoveBefore(from))?;
     Ok(engine.truncate_before(from)?)
 }
+
+/// Returns by how much a stream must grow until it compacts itself again. `bytes` is its size after the last time.
+fn step_bytes(bytes: u64, segments: usize, options: &Options) -> u64 {
+    let least = STEP_BYTES_MIN.max(segments as u64 * STEP_BYTES_PER_SEGMENT);
+    bytes.max(least.min(options.segment_bytes_max))
+}
+
+/// Ends the active segment unless it is empty, so that its records can be compacted or removed.
+pub(super) fn begin_segment(engine: &dyn Engine) -> Result<()> {
+    // Retention begins a segment if the active one has a quarter of the maximum age. This one removes nothing.
+    let retention = Retention::new().age_max(Duration::from_millis(FOR_EVER_MS));
+    engine.enforce_retention_with(&retention, Some(FOR_EVER_MS))
+}
+

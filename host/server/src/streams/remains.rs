@@ -15,7 +15,7 @@ use std::{
 
 use proglog_engine::home::STREAMS;
 
-use super::{Config, claims::Claims};
+use super::{Config, claims::Claims, clock::{self, ClockFile}};
 use crate::{
     Home, Result,
     home::{REMOVED, disk::failed},
@@ -218,10 +218,25 @@ impl Remains {
     }
 }
 
-/// Returns the last lives of the removed streams whose files are among these homes.
-pub(super) fn removed_lives(homes: &[Home]) -> impl Iterator<Item = u64> {
-    homes.iter().filter_map(Remnant::in_home).map(|it| it.life)
+/// Makes the trace in a server's copy account for every stream that the copy lacks because it was removed. Call this
+/// after copying the streams. The server may be running, and may not have stored its latest removals yet.
+pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
+    // List first: the server stores a removal before it deletes the stream's remains.
+    let homes = server.streams()?;
+    let content = server.backend.read(clock::FILE)?.unwrap_or_default();
+    // Without a trace, a server assumes that any earlier stream may have been removed.
+    if let Ok(mut file) = server.parse_json::<ClockFile>(clock::FILE, &content)
+        && let Some(trace) = &mut file.trace
+    {
+        let removed = homes.iter().filter_map(Remnant::in_home);
+removed.for_each(|it| trace.add_unnamed(it.life));
+        if trace.is_unstored || copy.backend.read(clock::FILE)? != Some(content) {
+            copy.write_json(clock::FILE, &file)?;
+        }
+    }
+    Ok(())
 }
+
 
 impl Remnant {
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {

@@ -11,7 +11,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Stream, Streams, accounts::Usage, claims::Claim, home_of};
+use super::{Stream, Streams, accounts::Usage, claims::Claim, home_of, trace::{Absence, Cause}};
 use crate::{
     ErrorKind, Outcome, Result, ServerError, blocking, lock,
     served::{Cursor, Queue, Worker, submit},
@@ -94,7 +94,9 @@ impl Streams {
             }
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                 let home = home_of(self.home(), name)?;
-                self.trace_damaged(name);
+                // The lives of a damaged stream are unknown.
+let life = self.settings.clock.next_life(0);
+lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
                 self.with_space(|| {
                     self.void_entries(&[name])?;
                     self.remains.add(&home, None, self.wall_ms())?;
@@ -176,7 +178,9 @@ impl Streams {
     /// then only marked as deleted.
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
-        self.trace_removal(stream);
+        // Note the removal before the stream leaves its name.
+let (life, cause) = (stream.id_and_life().1, cause_of(stream));
+lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion();
         let has_forks = self.has_forks(stream);
@@ -223,7 +227,7 @@ impl Streams {
             stream.log().mark_deleted();
             self.named().remove(&stream.config.name);
             stream.file.usage.iter().for_each(Usage::release);
-            self.settings.forks.remove(stream);
+            self.settings.forks.remove(&stream.config);
             if let Some(source) = self.source_of(stream).filter(|it| it.is_leaving()) {
                 sources.insert(source.config.id, source);
             }
@@ -232,6 +236,32 @@ impl Streams {
             self.release_if_pinned(source);
         }
         results
+    }
+
+    /// Returns what is known of a name that has no stream. A joined server does not know the others' removals.
+    pub(crate) fn absence(&self, name: &str) -> Option<Absence> {
+        let leaving = self.named().get(name).cloned();
+        match leaving {
+            _ if self.is_joined() => None,
+            Some(stream) => Some(Absence {
+                removed_life: stream.id_and_life().1,
+                removal: Some(cause_of(&stream)),
+            }),
+            None => Some(lock(&self.settings.clock.trace).absence(name)),
+        }
+    }
+
+
+
+    /// Stores the latest removals. Until then only the [remains](super::remains) of their streams account for them, so
+    /// call this before deleting those.
+    pub(super) fn store_trace(&self) {
+        // Lock first, in order to wait for a write that another thread has begun.
+        let _alone = lock(&self.spare);
+        if lock(&self.settings.clock.trace).is_unstored {
+            // Ignore errors: the next call tries again.
+            let _ = self.settings.clock.store(self.home());
+        }
     }
 
     /// Makes sure that no replay of the journal gives records or a configuration to streams of these names.
@@ -297,3 +327,5 @@ impl Worker for Streams {
         }
     }
 }
+
+fn cause_of(stream: &Stream) -> Cause { match stream.is_expired() && !stream.is_deleted() { true => Cause::Expired, false => Cause::Deleted, } }

@@ -17,11 +17,7 @@ use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
 use self::log::{LogCopy, Metadata};
-use super::{
-    METADATA_FILES,
-    backlog::{Backlog, check_server, created_streams, wait_for_stream},
-    clock::complete_trace,
-};
+use super::{METADATA_FILES, backlog::{Backlog, check_server, created_streams, wait_for_stream}, remains::complete_trace};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::disk::{Disk, FileSystem, failed},

@@ -8,18 +8,8 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    Settings,
-    accounts::Usage,
-    config::{Config, ConfigFile, directory_name},
-    gaps::Gaps,
-    policy::{StreamPolicy, use_step},
-    settings::ENTRY_BYTES,
-};
-use crate::{
-    Home, lock,
-    served::{Bounds, Resting, ServedLog},
-};
+use super::{Settings, accounts::Usage, config::{Config, directory_name}, gaps::{Gaps, self}, policy::{StreamPolicy, use_step}, settings::ENTRY_BYTES, config_file::ConfigFile};
+use crate::{Home, lock, served::{Bounds, Resting, ServedLog}, Outcome};
 
 pub(crate) struct Stream {
     /// The configuration as of when the stream was loaded or created. For fields that can change, use `file` instead.
@@ -35,7 +25,7 @@ pub(crate) struct Stream {
     pub(super) lasts_until_ms: AtomicU64,
     pub(super) settings: Arc<Settings>,
     /// The content of `gaps.json`, while requests use the stream.
-    pub(super) gaps: Mutex<Option<Arc<Gaps>>>,
+    gaps: Mutex<Option<Arc<Gaps>>>,
 }
 
 enum Served {
@@ -92,8 +82,8 @@ impl Stream {
             lasts_until_ms: AtomicU64::new(0),
             config,
         });
-        stream.file.usage.iter().for_each(|it| it.link(&stream));
-        settings.forks.add(&stream);
+        stream.file.usage.iter().for_each(|it| it.link(&stream.config));
+        settings.forks.add(&stream.config);
         if stream.config.is_deleted {
             stream.log().mark_deleted();
         }
@@ -151,6 +141,38 @@ impl Stream {
             Served::Awake(log) => log.known_bounds(),
             Served::Resting(resting) => resting.bounds.as_deref().cloned(),
         }
+    }
+
+    /// Returns the gaps of the revision in `bounds`, if that needs no file.
+    pub(crate) fn known_gaps(&self, bounds: &Bounds) -> Option<Arc<Gaps>> {
+        match bounds.may_have_gaps {
+            true => (lock(&self.gaps).clone()).filter(|it| it.revision == bounds.revision),
+            false => Some(Arc::default()),
+        }
+    }
+
+    /// Returns the stream's bounds, and its gaps in that revision.
+    pub(crate) fn gaps(&self) -> Outcome<(Bounds, Arc<Gaps>)> {
+        let (log, home) = (self.log(), &self.file.home);
+        // This also makes other requests wait for the result, instead of reading the log too.
+        let _unchanged = log.pause_maintenance();
+        let mut bounds = log.current_bounds()?;
+        if let Some(gaps) = self.known_gaps(&bounds) {
+            return Ok((bounds, gaps));
+        }
+        let in_memory = lock(&self.gaps).take();
+        // Ignore errors of the file: the log has all that is in it.
+        let stored = || home.read_json(gaps::FILE).ok().flatten().map(Arc::new);
+        let mut gaps = in_memory.or_else(stored).unwrap_or_default();
+        if gaps.revision != bounds.revision {
+            (gaps, bounds) =
+                log.inspect_anyway(|engine, now| Ok((Arc::new(gaps.renewed(engine, &now)?), now)))?;
+            if !self.is_leaving() {
+                let _ = home.write_json(gaps::FILE, &*gaps);
+            }
+        }
+        *lock(&self.gaps) = Some(Arc::clone(&gaps));
+        Ok((bounds, gaps))
     }
 
     /// Closes the stream's log and frees its memory, if no request has used it for this long.

@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Stream, Streams};
-use crate::{lock, sha256};
+use crate::sha256;
 
 /// How many removals are remembered by name.
 const REMOVALS_MAX: usize = 1000;
@@ -25,7 +24,7 @@ pub(super) struct Trace {
 /// Why a stream was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-enum Cause {
+pub(super) enum Cause {
     Deleted,
     Expired,
 }
@@ -35,57 +34,12 @@ enum Cause {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Absence {
     /// A stream of this name that had a later life was not removed, but lost.
-    removed_life: u64,
+    pub(super) removed_life: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    removal: Option<Cause>,
+    pub(super) removal: Option<Cause>,
 }
 
-impl Streams {
-    /// Returns what is known of a name that has no stream. A joined server does not know the others' removals.
-    pub(crate) fn absence(&self, name: &str) -> Option<Absence> {
-        let leaving = self.named().get(name).cloned();
-        match leaving {
-            _ if self.is_joined() => None,
-            Some(stream) => Some(Absence {
-                removed_life: stream.id_and_life().1,
-                removal: Some(Cause::of(&stream)),
-            }),
-            None => Some(lock(&self.settings.clock.trace).absence(name)),
-        }
-    }
 
-    /// Notes a removal before its stream leaves its name.
-    pub(super) fn trace_removal(&self, stream: &Stream) {
-        let (life, cause) = (stream.id_and_life().1, Cause::of(stream));
-        lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
-    }
-
-    /// Notes the deletion of a stream whose lives are unknown.
-    pub(super) fn trace_damaged(&self, name: &str) {
-        let life = self.settings.clock.next_life(0);
-        lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
-    }
-
-    /// Stores the latest removals. Until then only the [remains](super::remains) of their streams account for them, so
-    /// call this before deleting those.
-    pub(super) fn store_trace(&self) {
-        // Lock first, in order to wait for a write that another thread has begun.
-        let _alone = lock(&self.spare);
-        if lock(&self.settings.clock.trace).is_unstored {
-            // Ignore errors: the next call tries again.
-            let _ = self.settings.clock.store(self.home());
-        }
-    }
-}
-
-impl Cause {
-    fn of(stream: &Stream) -> Self {
-        match stream.is_expired() && !stream.is_deleted() {
-            true => Self::Expired,
-            false => Self::Deleted,
-        }
-    }
-}
 
 impl Trace {
     /// Returns a trace that knows nothing of the streams up to this life.
@@ -96,7 +50,7 @@ impl Trace {
         }
     }
 
-    fn add(&mut self, name: &str, life: u64, cause: Cause) {
+    pub(super) fn add(&mut self, name: &str, life: u64, cause: Cause) {
         self.removals.push_back((hash(name), life, cause));
         self.is_unstored = true;
         if self.removals.len() > REMOVALS_MAX
@@ -114,7 +68,7 @@ impl Trace {
         }
     }
 
-    fn absence(&self, name: &str) -> Absence {
+    pub(super) fn absence(&self, name: &str) -> Absence {
         let name = hash(name);
         let found = self.removals.iter().rfind(|it| it.0 == name);
         Absence {

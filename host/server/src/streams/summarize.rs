@@ -1,0 +1,193 @@
+//! Stores, reads and withdraws the [summary](super::summary) of a served stream.
+
+use std::{
+    sync::{Arc, MutexGuard},
+    time::Instant,
+};
+
+use proglog::Offset;
+use proglog_engine::joined::lost_race;
+
+use super::{Stream, accounts::store_bytes, policy::begin_segment, summary::{FILE, encode, parse, read}};
+use crate::{Engine, Home, Outcome, Result, ServerError, home::until_won, served::{Bounds, Change, Cursor, ServedLog, Summary}};
+
+/// A request to store a summary.
+pub(crate) struct Summarize {
+    /// The summary is made of the records below this cursor.
+    pub(crate) end: Cursor,
+    /// The revision in which these records were read.
+    pub(crate) revision: Option<u64>,
+    pub(crate) keeps_history: bool,
+}
+
+impl Stream {
+    /// Returns the offset of a summary of this stream, or the error that its file is damaged.
+    pub(crate) fn summary_offset(&self, summary: &Summary) -> Result<Offset> {
+        let damaged = || self.file.home.damaged(FILE, &"its first line is damaged");
+        summary.offset.ok_or_else(damaged)
+    }
+
+    /// Returns the summary's bytes, with the bounds that describe it.
+    pub(crate) fn read_summary(&self) -> Outcome<Option<(Bounds, Vec<u8>)>> {
+        let log = self.log();
+        let read_in = |bounds: Bounds| -> Outcome<Option<_>> {
+            let Some(described) = bounds.summary.clone() else {
+                return Ok(Some(None));
+            };
+            let found = read(&self.file.home)?.filter(|(it, _)| *it == *described);
+            Ok(found.map(|(_, bytes)| Some((bounds, bytes))))
+        };
+        if let Some(found) = read_in(log.current_bounds()?)? {
+            return Ok(found);
+        }
+        // The summary is being replaced, or another program has changed the closed log.
+        let _unchanged = log.pause_maintenance();
+        let gone = || self.file.home.damaged(FILE, &"another program changed it");
+        until_won(|| {
+            self.confirm_summary(&log)?;
+            let found = read_in(log.inspect_anyway(|_, bounds| Ok(bounds))?)?;
+            found.ok_or_else(|| if log.is_joined() { lost_race() } else { gone() }.into())
+        })
+    }
+
+    /// Learns of a summary that another server has stored, and returns the version of the files before that.
+    fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
+        let version = self.file.home.version()?;
+        if log.is_joined() {
+            log.confirm(Instant::now(), true)?;
+        }
+        Ok(version)
+    }
+
+    /// Stores a summary durably, and then removes the segments that it replaces. Returns the summary and its cursor.
+    pub(crate) fn store_summary(
+        &self,
+        request: &Summarize,
+        bytes: &[u8],
+    ) -> Outcome<(Summary, Cursor)> {
+        let (log, offset) = (self.log(), request.end.offset);
+        let (summary, content) = encode(&self.file.home, offset, bytes)?;
+        let alone = log.pause_maintenance();
+        // No crash may leave a summary of records that the log has lost.
+        log.flush()?;
+        let cursor = until_won(|| -> Outcome<_> {
+            let version = self.confirm_summary(&log)?;
+            let cursor = log.inspect(|engine, bounds| {
+                check_request(request, &bounds)?;
+                self.check_room_for_summary(engine, request, summary.bytes, &bounds)?;
+                Ok(bounds.lives.cursor(offset))
+            })?;
+            let write = |_: &dyn Engine| self.file.home.write_if(FILE, &content, version);
+            log.mutate_alone(&alone, Change::StoreSummary, write)?;
+            Ok(cursor)
+        })?;
+        if !request.keeps_history {
+            // The records in a segment that the summary divides go with the next summary.
+            let remove = |engine: &dyn Engine| {
+                engine.truncate_before(offset)?;
+                begin_segment(engine)
+            };
+            // The summary is stored, so a failure only leaves some history for the next one.
+            if let Err(error) =
+                until_won(|| log.mutate_alone(&alone, Change::RemoveBefore(offset), remove))
+            {
+                tracing::warn!("stream {:?}: {error}", self.config.name);
+            }
+        }
+        Ok((summary, cursor))
+    }
+
+    /// Stores the summary of the stream that this one is a copy of, unless the copy lacks the records around it.
+    pub(crate) fn adopt_summary(&self, offset: Offset, bytes: &[u8]) -> Outcome<()> {
+        let bounds = self.log().inspect(|_, bounds| Ok(bounds))?;
+        let is_newer = (bounds.summary.as_ref()).is_none_or(|it| it.offset < Some(offset));
+        if is_newer && (bounds.lowest..=bounds.next).contains(&offset) {
+            let request = Summarize {
+                end: offset.into(),
+                revision: Some(bounds.revision),
+                keeps_history: true,
+            };
+            self.store_summary(&request, bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless the stream, its owner and the disk have room for what a summary adds. One that frees as much as it
+    /// takes is always accepted, so that a full stream can recover.
+    fn check_room_for_summary(
+        &self,
+        engine: &dyn Engine,
+        request: &Summarize,
+        bytes: u64,
+        bounds: &Bounds,
+    ) -> Outcome<()> {
+        let mut replaced = engine.segments()?;
+        replaced.retain(|it| it.next <= request.end.offset && !request.keeps_history);
+        let old = bounds.summary.as_ref().map_or(0, |it| it.bytes);
+        let freed = old + replaced.iter().map(|it| it.store_bytes).sum::<u64>();
+        let (more, stored) = (bytes.saturating_sub(freed), old + store_bytes(engine)?);
+        match self.settings.limits.bytes_max {
+            _ if more == 0 => Ok(()),
+            _ if self.settings.reserve.refuses_appends() => Err(ServerError::DiskFull),
+            Some(bytes_max) if stored + more > bytes_max => {
+                Err(ServerError::StreamFull { bytes_max })
+            }
+            _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
+        }
+    }
+
+    /// Withdraws the summary durably, and changes the revision even if there is none.
+    pub(crate) fn withdraw_summary(
+        &self,
+        log: &ServedLog,
+        alone: &MutexGuard<'_, ()>,
+    ) -> Outcome<()> {
+        let remove = |_: &dyn Engine| self.file.home.backend.remove(FILE);
+        (log.mutate_alone(alone, Change::WithdrawSummary, remove)).map(drop)
+    }
+
+    /// Gives the summary to a fork that inherits all records below it. Fails if an earlier fork would lack history.
+    pub(super) fn bequeath_summary(
+        &self,
+        bounds: &Bounds,
+        end: Offset,
+        fork: &Home,
+    ) -> Outcome<()> {
+        let Some(summary) = bounds.summary.as_ref().map(Arc::as_ref) else {
+            return Ok(());
+        };
+        match self.summary_offset(summary)? {
+            offset if offset <= end && fork.is_joined() => {
+                // Another server may have replaced the summary.
+                let is_same = |it: &Vec<u8>| parse(fork, it).is_ok_and(|it| it.0.id == summary.id);
+                let content = self.file.home.backend.read(FILE)?.filter(is_same);
+                Ok(fork.backend.write(FILE, &content.ok_or_else(lost_race)?)?)
+            }
+            offset if offset <= end => Ok(self.file.home.copy_file(FILE, fork)?),
+            _ if bounds.lowest == Offset(0) => Ok(()),
+            _ => Err(ServerError::protocol(
+                410,
+                "removed",
+                "the source's summary has replaced its history; fork it at the summary's offset or later",
+            )),
+        }
+    }
+}
+
+fn check_request(request: &Summarize, bounds: &Bounds) -> Outcome<()> {
+    let (end, stored) = (request.end, bounds.summary.as_ref());
+    let why = if end.offset > bounds.next || !bounds.lives.has(end) {
+        let offsets = bounds.lowest..bounds.next;
+        return Err(ServerError::UnknownOffset { offsets });
+    } else if request.revision != Some(bounds.revision) {
+        "the stream's revision has changed"
+    } else if stored.is_some_and(|it| it.offset > Some(end.offset)) {
+        "the stored summary has a higher offset"
+    } else if end.offset < bounds.lowest {
+        "records after this offset were removed"
+    } else {
+        return Ok(());
+    };
+    let message = format!("{why}; catch up with the stream, and make the summary again");
+    Err(ServerError::protocol(412, "conflict", message))
+}
