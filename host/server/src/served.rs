@@ -69,7 +69,8 @@ pub(crate) struct ServedLog {
     this: Weak<Self>,
     /// The name of this log in diagnostic messages.
     label: String,
-    /// Whether the embedding program owns the engine, and may change the log without notifying the server.
+home: Option<Home>,
+/// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
     /// `None` for the log at `/`, and on NATS.
     member: Option<Member>,
@@ -168,28 +169,15 @@ impl ServedLog {
         policy: Box<dyn Policy>,
         home: Option<Home>,
     ) -> Arc<Self> {
-        let writer = Writer::new(policy, Some(OpenLog::shared(engine)), false);
-        let label = "the log at /".to_owned();
-        Self::with(label, writer, home, None, Resting::new(false), None)
-    }
+        let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
+Self::new(label, policy, Some(engine), home, None, resting, None) }
 
-    /// Serves a log that `policy` opens on demand. If it expires, joined servers share its use every `use_step`.
-    pub(crate) fn new(
-        label: String,
-        policy: Box<dyn Policy>,
-        home: Home,
-        member: Option<Member>,
-        resting: Resting,
-        use_step: Option<Duration>,
-    ) -> Arc<Self> {
-        let writer = Writer::new(policy, None, resting.is_settled);
-        Self::with(label, writer, Some(home), member, resting, use_step)
-    }
 
     /// Returns a log that cannot be opened, so that the journal carries its tail forward.
     pub(crate) fn held_back(home: Home, member: Member) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
-        let log = Self::new(label, policy, home, Some(member), Resting::new(false), None);
+        let resting = Resting::new(false);
+let log = Self::new(label, policy, None, Some(home), Some(member), resting, None);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
             "it could not be read at the start",
@@ -197,15 +185,17 @@ impl ServedLog {
         log
     }
 
-    fn with(
-        label: String,
-        writer: Writer,
+    /// Serves a log that `policy` opens on demand, unless it has a `shared` engine. If it expires, joined servers share its
+/// use every `use_step`.
+pub(crate) fn new(label: String, policy: Box<dyn Policy>, shared: Option<Arc<Box<dyn Engine>>>,
         home: Option<Home>,
         member: Option<Member>,
         resting: Resting,
         use_step: Option<Duration>,
     ) -> Arc<Self> {
-        let (mut view, is_shared) = (View::default(), writer.open.is_some());
+        let open = shared.map(|engine| OpenLog::new(engine, None));
+let writer = Writer::new(policy, open, resting.is_settled);
+let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
         if let Some(bounds) = resting.bounds {
             (view.bounds, view.is_current) = (*bounds, true);
@@ -229,7 +219,8 @@ impl ServedLog {
             maintenance: Mutex::default(),
             view: watch::Sender::new(view),
             hidden_from: AtomicU64::new(u64::MAX),
-            readers: Readers::new(home),
+            readers: Readers::new(home.clone()),
+home,
             rounds: Rounds::default(),
             calls: Arc::new(Semaphore::new(calls_max)),
             maintenance_calls: Arc::new(Semaphore::new(STREAM_CALLS_MAX)),
@@ -243,7 +234,7 @@ impl ServedLog {
 
     /// Returns where the log's metadata is kept. `None` on a server without streams.
     pub(crate) fn home(&self) -> Option<&Home> {
-        self.readers.home.as_ref()
+        self.home.as_ref()
     }
 
     /// Runs `work`, which may block, on another thread. Use this to call the methods that are not `async`.
@@ -301,23 +292,31 @@ impl ServedLog {
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
-        let published = |view: &View| {
-            let open = view.open.clone().filter(|_| view.tail.is_empty())?;
-            Some((open, view.bounds.clone()))
-        };
-        let found = published(&self.view.borrow());
-        let (open, mut bounds) = match found {
-            Some(found) => found,
-            None => {
-                let mut writer = lock(&self.writer);
-                (self.ready(&mut writer)?, self.view.borrow().bounds.clone())
-            }
-        };
-        if self.is_shared {
-            (bounds.lowest, bounds.next) = self.visible(open.engine())?;
-        }
-        call(open.engine(), bounds)
-    }
+        let (open, bounds) = self.opened()?;
+call(open.engine(), bounds)
+}
+
+fn opened(&self) -> Outcome<(Arc<OpenLog>, Bounds)> {
+let view = self.view.borrow();
+let open = view.open.clone().filter(|_| view.tail.is_empty());
+let found = open.map(|open| (open, view.bounds.clone()));
+drop(view);
+let (open, mut bounds) = match found {
+Some(found) => found,
+None => { let mut writer = lock(&self.writer); (self.ready(&mut writer)?, self.view.borrow().bounds.clone()) }
+};
+if self.is_shared { (bounds.lowest, bounds.next) = self.visible(open.engine())?; }
+Ok((open, bounds))
+}
+
+/// Changes the view without waking readers.
+fn change_view<T: Default>(&self, change: impl FnOnce(&mut View) -> T) -> T {
+let mut result = T::default();
+self.view.send_if_modified(|view| { result = change(view); false });
+result
+}
+
+fn has_tail(&self) -> bool { !self.view.borrow().tail.is_empty() }
 
     /// Blocks truncations, redactions and compactions until the returned guard is dropped.
     pub(crate) fn pause_maintenance(&self) -> MutexGuard<'_, ()> {
@@ -348,9 +347,8 @@ impl ServedLog {
     /// Returns whether the log could be closed without waiting for other work, and without doing a checkpoint's.
     pub(crate) fn is_at_rest(&self) -> bool {
         let is_failing = || (self.member.as_ref()).is_some_and(|it| it.journal.failure().is_some());
-        let has_tail = !self.view.borrow().tail.is_empty();
         let is_free = !matches!(self.maintenance.try_lock(), Err(TryLockError::WouldBlock));
-        is_free && (!has_tail || is_failing())
+        is_free && (!self.has_tail() || is_failing())
     }
 
     pub(crate) fn is_in_use(&self) -> bool {

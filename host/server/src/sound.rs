@@ -111,3 +111,9 @@ pub(crate) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<
 pub(crate) fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Option<String>> {
     (end.0.checked_sub(1)).map_or(Ok(None), |last| fingerprint(engine, Offset(last)))
 }
+
+/// Returns the size of a log's stores.
+pub(crate) fn store_bytes(log: &dyn Engine) -> Result<u64> {
+    Ok(log.segments()?.iter().map(|it| it.store_bytes).sum())
+}
+

@@ -60,14 +60,7 @@ impl ServedLog {
     }
 
     /// Changes the tail without waking readers.
-    pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T) -> T {
-        let mut result = T::default();
-        self.view.send_if_modified(|view| {
-            result = change(&mut view.tail);
-            false
-        });
-        result
-    }
+pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T) -> T { self.change_view(|view| change(&mut view.tail)) }
 
     /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
     pub(super) fn describe_new(&self, description: Arc<[u8]>) {
@@ -120,7 +113,7 @@ impl ServedLog {
         {
             blocking::spawn(move || log.maintain(false));
         }
-        !self.view.borrow().tail.is_empty()
+        self.has_tail()
     }
 }
 

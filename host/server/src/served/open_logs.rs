@@ -42,13 +42,7 @@ pub(super) struct OpenLog {
 }
 
 impl OpenLog {
-    pub(super) fn shared(engine: Arc<Box<dyn Engine>>) -> Arc<Self> {
-        Arc::new(Self {
-            engine,
-            descriptors: None,
-            bytes: AtomicU64::new(0),
-        })
-    }
+pub(super) fn new(engine: Arc<Box<dyn Engine>>, descriptors: Option<Share>) -> Arc<Self> { Arc::new(Self { engine, descriptors, bytes: AtomicU64::new(0) }) }
 
     pub(super) fn open(
         log: &Weak<ServedLog>,
@@ -58,11 +52,7 @@ impl OpenLog {
         let engine = Arc::new(open()?);
         lock(&OPEN).insert(log.as_ptr().addr(), log.clone());
         METRICS.streams_open.inc();
-        Ok(Arc::new(Self {
-            engine,
-            descriptors: Some(descriptors),
-            bytes: AtomicU64::new(0),
-        }))
+        Ok(Self::new(engine, Some(descriptors)))
     }
 
     pub(super) fn engine(&self) -> &dyn Engine {
@@ -92,16 +82,11 @@ impl ServedLog {
             let stored = self.ready(&mut writer).map(drop);
             self.report(&mut writer, &stored);
         }
-        let mut is_unused = false;
-        self.view.send_if_modified(|view| {
-            let owners = 1 + usize::from(view.open.is_some());
-            is_unused = writer
-                .open
-                .as_ref()
-                .is_some_and(|it| Arc::strong_count(it) == owners);
-            view.open.take_if(|_| is_unused);
-            false
-        });
+        let is_unused = self.change_view(|view| {
+let owners = 1 + usize::from(view.open.is_some());
+let is_unused = writer.open.as_ref().map(Arc::strong_count) == Some(owners);
+view.open.take_if(|_| is_unused);
+is_unused });
         if is_unused && let Err(error) = self.close_engine(&mut writer) {
             tracing::warn!("{}: {error}", self.label);
         }
@@ -110,7 +95,7 @@ impl ServedLog {
     /// Closes the log permanently. Running calls finish first.
     pub(crate) fn close(&self) -> Result<()> {
         let writer = &mut *lock(&self.writer);
-        if writer.open.is_some() && !self.view.borrow().tail.is_empty() {
+        if writer.open.is_some() && self.has_tail() {
             // Ignore errors: the journal keeps the tail.
             let _ = self.ready(writer);
         }
@@ -121,13 +106,9 @@ impl ServedLog {
         closed
     }
 
-    /// Refuses all later appends, because the log is about to be deleted.
-    pub(crate) fn begin_deletion(&self) {
-        lock(&self.writer).is_deleted = true;
-    }
 
-    /// Like [`ServedLog::begin_deletion`], but fails if the log does not end at one of these cursors.
-    pub(crate) fn begin_deletion_at(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
+    /// Refuses all later appends, because the log is about to be deleted. With `ends`, fails unless it ends at one of them.
+pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         self.check_end(writer, ends)?;
         writer.is_deleted = true;
@@ -150,7 +131,7 @@ impl ServedLog {
 
     /// Wakes waiting requests, and refuses all later appends and reads. Records can still be redacted.
     pub(crate) fn mark_deleted(&self) {
-        self.begin_deletion();
+        lock(&self.writer).is_deleted = true;
         self.view.send_modify(|view| view.bounds.is_deleted = true);
     }
 
@@ -175,10 +156,9 @@ impl ServedLog {
             let _ = writer.policy.files().and_then(|it| it.close(open.engine()));
         }
         let closed = open.engine.close_anyway();
-        self.view.send_if_modified(|view| {
+        self.change_view(|view| {
             view.open = None;
             view.is_current &= is_recovered && closed.is_ok();
-            false
         });
         closed
     }
@@ -187,10 +167,7 @@ impl ServedLog {
     pub(super) fn drop_engine(&self, writer: &mut Writer) {
         lock(&OPEN).remove(&self.this.as_ptr().addr());
         writer.open = None;
-        self.view.send_if_modified(|view| {
-            view.open = None;
-            false
-        });
+        self.change_view(|view| view.open = None);
     }
 
     /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.

@@ -27,7 +27,7 @@ pub(crate) const NAME_CHARS_MAX: usize = 200;
 /// reader skip records.
 pub(crate) struct Readers {
     /// `None` for a server without streams, which has no named readers.
-    pub(super) home: Option<Home>,
+    home: Option<Home>,
     /// The stored positions. `None` until the file was read.
     positions: Mutex<Option<Arc<Positions>>>,
     /// The pending edits, in order. The next write stores them all at once.
@@ -37,12 +37,10 @@ pub(crate) struct Readers {
 }
 
 type Positions = BTreeMap<String, Position>;
-type Apply = Box<dyn Fn(&mut Positions) -> Result<()> + Send>;
+type Apply = Box<dyn Fn(&mut Positions) -> Outcome<()> + Send>;
 
-struct Edit {
-    apply: Apply,
-    result: Arc<OnceLock<Result<()>>>,
-}
+/// A change, and the place for the result of [`Readers::edit`].
+type Edit = (Apply, Arc<OnceLock<Result<Outcome<()>>>>);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FileState {
@@ -128,24 +126,16 @@ impl Readers {
 
     pub(crate) fn forget(&self, reader: String) -> Outcome<()> {
         check_name(&reader)?;
-        Ok(self.edit(move |positions| {
-            positions.remove(&reader);
-            Ok(())
-        })?)
+        self.edit(Box::new(move |positions| { positions.remove(&reader); Ok(()) }))?
     }
 
     /// Lowers each position that is beyond `end` to `end`.
     pub(crate) fn move_back_to(&self, end: Offset) -> Result<()> {
-        let moved = self.edit(move |positions| {
-            positions
-                .values_mut()
-                .for_each(|it| it.offset = it.offset.min(end));
-            Ok(())
-        });
+        let moved = self.edit(Box::new(move |positions| { for position in positions.values_mut() { position.offset = position.offset.min(end); } Ok(()) }));
         match moved {
             // Ignore a damaged file: it must not block appends, and no reader can get a position from it.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
-            moved => moved,
+            moved => moved.map(drop),
         }
     }
 
@@ -168,49 +158,30 @@ impl Readers {
         *lock(&self.file) = FileState::Closed;
     }
 
-    /// Changes the positions durably. Readers see the change only once it is stored.
-    fn edit(&self, apply: impl Fn(&mut Positions) -> Result<()> + Send + 'static) -> Result<()> {
-        let (apply, result) = (Box::new(apply), Arc::new(OnceLock::new()));
-        lock(&self.edits).push(Edit {
-            apply,
-            result: Arc::clone(&result),
-        });
-        let file = &mut *lock(&self.file);
-        if result.get().is_none() {
-            let (applies, results): (Vec<_>, Vec<_>) = mem::take(&mut *lock(&self.edits))
-                .into_iter()
-                .map(|it| (it.apply, it.result))
-                .unzip();
-            let apply =
-                |positions: &mut _| Vec::from_iter(applies.iter().map(|apply| apply(positions)));
-            let applied = until_won(|| self.write(file, apply));
-            for (at, result) in results.iter().enumerate() {
-                result.get_or_init(|| {
-                    applied
-                        .as_ref()
-                        .map_err(Clone::clone)
-                        .and_then(|it| it[at].clone())
-                });
-            }
-        }
-        result
-            .get()
-            .cloned()
-            .unwrap_or(Err(proglog::Error::Closed.into()))
-    }
+/// Changes the positions durably, and returns the outcome of `apply`. Readers see the change only once it is stored.
+fn edit(&self, apply: Apply) -> Result<Outcome<()>> {
+let result = Arc::new(OnceLock::new());
+lock(&self.edits).push((apply, Arc::clone(&result)));
+let file = &mut *lock(&self.file);
+if result.get().is_none() {
+let edits = mem::take(&mut *lock(&self.edits));
+let applied = until_won(|| self.write(file, &edits));
+for (at, (_, result)) in edits.iter().enumerate() {
+result.get_or_init(|| Ok(applied.as_ref().map_err(Error::clone)?[at].clone()));
+}
+}
+let result = result.get().cloned();
+result.unwrap_or(Err(proglog::Error::Closed.into()))
+}
 
-    fn write<T>(
-        &self,
-        file: &mut FileState,
-        change: impl FnOnce(&mut Positions) -> T,
-    ) -> Result<T> {
+    fn write(&self, file: &mut FileState, edits: &[Edit]) -> Result<Vec<Outcome<()>>> {
         if *file == FileState::Closed {
             return Err(proglog::Error::Closed.into());
         }
         let version = self.home.as_ref().map_or(Ok(0), Home::version)?;
         let before = self.all()?;
         let mut positions = Positions::clone(&before);
-        let changed = change(&mut positions);
+        let changed = Vec::from_iter(edits.iter().map(|(apply, _)| apply(&mut positions)));
         if let Some(home) = self
             .home
             .as_ref()
@@ -247,37 +218,16 @@ impl ServedLog {
             Ok(bounds.cuts)
         })?;
         let log = self.this.clone();
-        let refusal = Arc::new(Mutex::new(None));
-        let refuse = Arc::clone(&refusal);
-        self.readers.edit(move |positions| {
-            if log
-                .upgrade()
-                .is_none_or(|log| log.view.borrow().bounds.cuts != cuts)
-            {
-                return Err(Error::new(
-                    ErrorKind::Conflict,
-                    "the log was truncated during this request; read the log again",
-                ));
-            }
-            let known = positions.get(&reader).map(|it| Ok(it.owner));
-            *lock(&refuse) = match known.unwrap_or_else(|| quota.admit(positions)) {
-                Ok(owner) => {
-                    let (offset, stored_ms) = (cursor.offset, now_ms);
-                    positions.insert(
-                        reader.clone(),
-                        Position {
-                            offset,
-                            stored_ms,
-                            owner,
-                        },
-                    );
-                    None
-                }
-                Err(error) => Some(error),
-            };
-            Ok(())
-        })?;
-        lock(&refusal).take().map_or(Ok(()), Err)
+        self.readers.edit(Box::new(move |positions| {
+if log.upgrade().map(|log| log.view.borrow().bounds.cuts) != Some(cuts) {
+let message = "the log was truncated during this request; read the log again";
+return Err(Error::new(ErrorKind::Conflict, message).into());
+}
+let known = positions.get(&reader).map(|it| Ok(it.owner));
+let position = Position { offset: cursor.offset, stored_ms: now_ms, owner: known.unwrap_or_else(|| quota.admit(positions))? };
+positions.insert(reader.clone(), position);
+Ok(())
+}))?
     }
 }
 

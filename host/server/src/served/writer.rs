@@ -126,9 +126,8 @@ impl ServedLog {
         if let Change::Skip = change {
             self.settle(&mut writer, engine)?;
         }
-        if is_cut {
-            self.void_entries(&mut writer)?;
-        }
+        // `ready` has stored the tail, and no replay may bring it back.
+if is_cut && let Some(member) = &self.member { member.journal.void(&[member.name()])?; }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
         // Force a new life even if the truncation fails: that clears the pending truncation from `stream.json`.
@@ -245,7 +244,7 @@ impl ServedLog {
     /// the records.
     pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
         writer.journaling = None;
-        let has_tail = !self.view.borrow().tail.is_empty();
+        let has_tail = self.has_tail();
         let open = match &writer.open {
             Some(open) if writer.generation == Some(open.engine().generation()) => {
                 let open = Arc::clone(open);

@@ -15,7 +15,7 @@ use std::{
 use tokio::time::Instant;
 
 use super::{Config, OwnerKey};
-use crate::{Engine, Outcome, Quota, Quotas, Result, lock, quota::{exceeded, noun, raise}};
+use crate::{Outcome, Quota, Quotas, lock, quota::{exceeded, noun, raise}};
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
@@ -239,8 +239,4 @@ impl Drop for Usage {
 
 
 
-/// Returns the size of a log's stores.
-pub(super) fn store_bytes(log: &dyn Engine) -> Result<u64> {
-    Ok(log.segments()?.iter().map(|it| it.store_bytes).sum())
-}
 

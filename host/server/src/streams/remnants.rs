@@ -5,18 +5,8 @@ use std::{collections::HashSet, time::Instant};
 use proglog::Offset;
 use proglog_engine::joined::{Mark, lost_race};
 
-use super::{
-    Stream,
-    accounts::store_bytes,
-    checkpoint::{Checkpoint, is_absent},
-    policy::as_race,
-};
-use crate::{
-    Engine, Outcome, ServerError,
-    home::until_won,
-    served::{Change, OffsetRange, Redacted, ServedLog},
-    state::{Effect, NO_HEADERS},
-};
+use super::{Stream, checkpoint::{Checkpoint, is_absent}, policy::as_race};
+use crate::{Engine, Outcome, ServerError, home::until_won, served::{Change, OffsetRange, Redacted, ServedLog}, state::{Effect, NO_HEADERS}, sound::store_bytes};
 
 /// Returns the effects of the records that are removed or damaged. `stream` is `None` for the log at `/`.
 pub(crate) fn removed_effects(log: &ServedLog, stream: Option<&Stream>) -> Outcome<Vec<Effect>> {

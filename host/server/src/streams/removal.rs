@@ -87,7 +87,7 @@ impl Streams {
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
-                    stream.log().begin_deletion_at(ends)?;
+                    stream.log().begin_deletion(ends)?;
                 }
                 let has_begun = self.with_space(|| self.begin_removal(&stream))?;
                 Ok(has_begun.then_some(stream))
@@ -182,7 +182,7 @@ lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
 let (life, cause) = (stream.id_and_life().1, cause_of(stream));
 lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
-        log.begin_deletion();
+        log.begin_deletion(None)?;
         let has_forks = self.has_forks(stream);
         log.store_own_tail(!has_forks)?;
         if !has_forks {

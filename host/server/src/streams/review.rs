@@ -5,8 +5,8 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use proglog::Options;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Stream, Streams, summary, OwnerKey, accounts::{Account, Usage, UNMEASURED, RELEASED, is_due, store_bytes}};
-use crate::{Mode, Outcome, Quotas, blocking, lock, served::Need};
+use super::{Stream, Streams, summary, OwnerKey, accounts::{Account, Usage, UNMEASURED, RELEASED, is_due}};
+use crate::{Mode, Outcome, Quotas, blocking, lock, served::Need, sound::store_bytes};
 
 /// How many streams a joined server measures again in one review.
 const CONFIRMED_PER_REVIEW: usize = 16;

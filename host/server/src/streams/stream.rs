@@ -107,14 +107,9 @@ impl Stream {
                 let is_in_place = directory == directory_name(name).as_deref();
                 let journal = settings.journal.as_ref().filter(|_| is_in_place);
                 let member = journal.map(|it| it.member(*id, name));
-                ServedLog::new(
-                    format!("stream {name:?}"),
-                    policy,
-                    home,
-                    member,
-                    resting.clone(),
-                    self.config.expiry.ttl_seconds.map(use_step),
-                )
+                let (label, resting) = (format!("stream {name:?}"), resting.clone());
+let step = self.config.expiry.ttl_seconds.map(use_step);
+ServedLog::new(label, policy, None, Some(home), member, resting, step)
             }
         };
         *served = Served::Awake(Arc::clone(&log));

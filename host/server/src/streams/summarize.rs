@@ -8,8 +8,8 @@ use std::{
 use proglog::Offset;
 use proglog_engine::joined::lost_race;
 
-use super::{Stream, accounts::store_bytes, policy::begin_segment, summary::{FILE, encode, parse, read}};
-use crate::{Engine, Home, Outcome, Result, ServerError, home::until_won, served::{Bounds, Change, Cursor, ServedLog, Summary}};
+use super::{Stream, policy::begin_segment, summary::{FILE, encode, parse, read}};
+use crate::{Engine, Home, Outcome, Result, ServerError, home::until_won, served::{Bounds, Change, Cursor, ServedLog, Summary}, sound::store_bytes};
 
 /// A request to store a summary.
 pub(crate) struct Summarize {

@@ -3,31 +3,12 @@
 //! The order is: stores and descriptions; sync; index entries; sync; tails that could not be written go to a new part;
 //! the old parts are removed, oldest first.
 
-use std::{
-    mem,
-    path::PathBuf,
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::{mem, sync::{Arc, Weak, atomic::{AtomicBool, AtomicU64, Ordering::SeqCst}}, thread, time::{Duration, Instant}};
 
 use proglog::Offset;
 
 use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
-use crate::{
-    Error, ErrorKind, Outcome, Result, ServerError,
-    home::{
-        SPARE_INODES,
-        disk::{Disk, failed},
-    },
-    lock,
-    metrics::METRICS,
-    reserve::Space,
-    served::{ServedLog, Tail},
-};
+use crate::{Error, ErrorKind, Outcome, Result, ServerError, home::{SPARE_INODES, disk::failed}, lock, metrics::METRICS, reserve::Space, served::{ServedLog, Tail}};
 
 /// How often the background thread checks whether a checkpoint is due.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -60,9 +41,6 @@ impl Progress {
         self.steps.fetch_add(steps as u64, SeqCst);
     }
 
-    fn is_stuck(&self) -> bool {
-        self.is_stuck.load(SeqCst)
-    }
 
     fn begin(&self, logs: usize) {
         let steps = self.steps.load(SeqCst);
@@ -155,7 +133,7 @@ impl Journal {
             }
             let steps = self.progress.steps.load(SeqCst);
             seen.take_if(|(before, _)| *before != steps);
-            if self.progress.is_stuck()
+            if self.progress.is_stuck.load(SeqCst)
                 || seen.get_or_insert((steps, Instant::now())).1.elapsed() > HANG
             {
                 self.progress.is_stuck.store(true, SeqCst);
@@ -256,10 +234,7 @@ impl Journal {
         let syncs_singly = file_system.is_none();
         for logs in logs.chunks(self.limits.logs_per_sync) {
             between();
-            let disk = Arc::clone(&self.disk);
-            let results = self.for_each(logs, move |log| {
-                log.write_tail(&|paths| sync_each(&*disk, paths, syncs_singly))
-            });
+            let results = self.for_each(logs, move |log| log.write_tail(syncs_singly));
             let mut written = Vec::with_capacity(logs.len());
             for (log, result) in logs.iter().zip(results) {
                 match result {
@@ -273,13 +248,9 @@ impl Journal {
                 continue;
             }
             between();
-            let (disk, stores_synced) = (Arc::clone(&self.disk), sync_all());
+            let stores = sync_all();
             between();
-            let results = self.for_each(&written, move |log| {
-                log.confirm_tail(&stores_synced, &|paths| {
-                    sync_each(&*disk, paths, syncs_singly)
-                })
-            });
+            let results = self.for_each(&written, move |log| log.confirm_tail(&stores, syncs_singly));
             for (log, result) in written.iter().zip(results) {
                 if !matches!(result, Some(Ok(()))) {
                     leave_behind(log, result.and_then(Outcome::err));
@@ -389,14 +360,6 @@ impl Journal {
     }
 }
 
-/// Syncs files and directories, unless a sync of the whole file system will follow.
-fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> {
-    let mut paths = paths.iter().filter(|_| is_needed);
-    paths.try_for_each(|path| {
-        disk.sync(path)
-            .map_err(|error| failed("sync", path, &error))
-    })
-}
 
 fn run(journal: &Weak<Journal>) {
     let mut pause = POLL_EVERY;

@@ -5,16 +5,7 @@ use std::{num::NonZero, path::Path, sync::atomic::Ordering::Relaxed};
 use proglog::{Log, MemoryBackend, Offset, Options};
 
 use super::{Files, Journaling};
-use crate::{
-    Engine, Mode, Outcome, Result,
-    home::disk::failed,
-    lock,
-    served::{
-        Bounds, Member, ServedLog, flush,
-        open_logs::{READING_DESCRIPTORS, take_descriptors},
-        writer::Writer,
-    },
-};
+use crate::{Engine, Mode, Outcome, Result, home::disk::failed, lock, served::{Bounds, Member, ServedLog, flush, open_logs::{READING_DESCRIPTORS, take_descriptors}, writer::Writer}, Home};
 
 /// How many records are searched for the latest timestamp, as in the core.
 const TIMESTAMP_SEARCH_RECORDS: usize = 64;
@@ -93,8 +84,8 @@ impl ServedLog {
         let (disk, mut tail) = (&*member.journal.disk, self.view.borrow().tail.clone());
         writer.policy.files()?.check_in_place()?;
         let exists = || disk.exists(path).map_err(|it| failed("read", path, &it));
-        let (files, engine): (_, Box<dyn Engine>) = if tail.description.is_some() && !exists()? {
-            (Files::Missing, Box::new(empty_log()?))
+        let (files, engine) = if tail.description.is_some() && !exists()? {
+            (Files::Missing, empty_log()?)
         } else {
             let Some((end, unconfirmed)) = disk.log_end(path, tail.bytes())? else {
                 return Ok(false);
@@ -184,17 +175,23 @@ impl ServedLog {
             return Some(call(open.engine(), bounds, tail_start));
         }
         if tail_start == bounds.lowest {
-            return Some(call(&empty_log().ok()?, bounds, tail_start));
+            return Some(call(&*empty_log().ok()?, bounds, tail_start));
         }
         let _descriptors = take_descriptors(READING_DESCRIPTORS).ok()?;
-        let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
-        let engine = self.home()?.open(Mode::Read, options).ok()?;
+        let engine = open_briefly(self.home()?).ok()?;
         (engine.next_offset().ok()? >= tail_start).then(|| call(&*engine, bounds, tail_start))
     }
 }
 
-pub(super) fn empty_log() -> Result<Log<MemoryBackend>> {
-    Ok(Log::open_on(MemoryBackend::new(), Options::new())?)
+pub(super) fn empty_log() -> Result<Box<dyn Engine>> {
+let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+Ok(Box::new(log))
+}
+
+/// Opens a log read-only, within [`READING_DESCRIPTORS`].
+pub(super) fn open_briefly(home: &Home) -> Result<Box<dyn Engine>> {
+let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
+home.open(Mode::Read, options)
 }
 
 /// Returns the latest timestamp of a log, 0 if it has none, or `None` if its last records cannot be read.

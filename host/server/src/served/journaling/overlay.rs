@@ -1,6 +1,6 @@
 //! Reads a log that cannot be opened for writing, as on a full disk: its files read-only, and its tail from memory.
 
-use std::{num::NonZero, ops::Range};
+use std::ops::Range;
 
 use proglog::{
     AppendOptions, Frames, GapCause, Location, Log, MemoryBackend, NewRecord, Offset, Options,
@@ -8,16 +8,8 @@ use proglog::{
 };
 use proglog_engine::{Subscription, forward};
 
-use crate::{
-    Engine, ErrorKind, Mode, Outcome, Result, ServerError,
-    home::disk::failed,
-    lock,
-    served::{
-        Bounds, ServedLog, Tail,
-        open_logs::{READING_DESCRIPTORS, take_descriptors},
-        writer::Writer,
-    },
-};
+use super::loading::{empty_log, open_briefly};
+use crate::{Engine, ErrorKind, Outcome, Result, home::disk::failed, lock, served::{Bounds, ServedLog, Tail, open_logs::{READING_DESCRIPTORS, take_descriptors}, writer::Writer}, sound::store_bytes};
 
 impl ServedLog {
     /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. So `call` must not rely on
@@ -26,18 +18,16 @@ impl ServedLog {
         &self,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
-        let mut call = Some(call);
-        let inspected =
-            self.inspect(|engine, bounds| call.take().ok_or(ServerError::Bug)?(engine, bounds));
-        let is_failing = matches!(&inspected, Err(error) if matches!(error.log_kind(), Some(ErrorKind::Io | ErrorKind::Poisoned)));
-        let Some(call) = call.filter(|_| is_failing && self.member.is_some()) else {
-            return inspected;
-        };
+        let is_failing = |kind| matches!(kind, ErrorKind::Io | ErrorKind::Poisoned);
+let error = match self.opened() {
+Err(error) if self.member.is_some() && error.log_kind().is_some_and(is_failing) => error,
+opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),
+};
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
         let found = self.overlay(&mut lock(&self.writer));
         match found {
             Ok(Some((overlay, bounds))) => call(&overlay, bounds),
-            _ => inspected,
+            _ => Err(error),
         }
     }
 
@@ -56,12 +46,9 @@ impl ServedLog {
             names => (names.map_err(|it| failed("read", path, &it))?.iter())
                 .any(|it| it.ends_with(".store")),
         };
-        let stored: Box<dyn Engine> = match has_store || tail.description.is_none() {
-            true => home.open(
-                Mode::Read,
-                Options::new().open_segments_max(NonZero::<u8>::MIN),
-            )?,
-            false => Box::new(super::loading::empty_log()?),
+        let stored = match has_store || tail.description.is_none() {
+            true => open_briefly(home)?,
+            false => empty_log()?,
         };
         let cut = writer.policy.files()?.unfinished_cut(&*stored)?;
         let overlay = Overlay::new(stored, &tail, cut)?;
@@ -176,12 +163,7 @@ impl Engine for Overlay {
         segments.truncate(segments.partition_point(|it| it.base <= self.start));
         if let Some(last) = segments.last_mut() {
             last.next = self.next_offset()?;
-            last.store_bytes += self
-                .tail
-                .segments()?
-                .iter()
-                .map(|it| it.store_bytes)
-                .sum::<u64>();
+            last.store_bytes += store_bytes(&*self.tail)?;
         }
         Ok(segments)
     }

@@ -9,28 +9,20 @@ use proglog::LogEnd;
 use proglog_engine::home::CONFIG_FILE;
 
 use super::{Files, Written};
-use crate::{
-    Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    home::disk::failed,
-    lock,
-    served::{ServedLog, Tail, policy::NoPolicy, writer::Writer},
-};
+use crate::{Engine, Error, ErrorKind, Outcome, Result, ServerError, home::disk::{failed, Disk}, lock, served::{ServedLog, policy::NoPolicy, writer::Writer}};
 
-/// Makes changed files and directories durable, unless the caller will do that later.
-type SyncPaths<'a> = &'a dyn Fn(&[PathBuf]) -> Result<()>;
 
 impl ServedLog {
     /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
-    /// `false` if the tail is already durable there.
-    pub(in crate::served) fn write_tail(&self, sync: SyncPaths<'_>) -> Outcome<bool> {
+    /// `false` if the tail is already durable there. Unless it `syncs`, the caller must sync the file system.
+    pub(in crate::served) fn write_tail(&self, syncs: bool) -> Outcome<bool> {
         // Look before waiting too: long work under the writer's lock, such as a cut, has stored the tail first.
-        let has_tail = || !self.view.borrow().tail.is_empty();
-        let writer = has_tail().then(|| lock(&self.writer));
-        let Some(mut writer) = writer.filter(|_| has_tail()) else {
+        let writer = self.has_tail().then(|| lock(&self.writer));
+        let Some(mut writer) = writer.filter(|_| self.has_tail()) else {
             return Ok(false);
         };
         let writer = &mut *writer;
-        let written = self.try_to_write(writer, sync);
+        let written = self.try_to_write(writer, syncs);
         if let Err(ServerError::Log(error)) = &written {
             writer.fail(error);
         }
@@ -49,7 +41,7 @@ impl ServedLog {
         stored
     }
 
-    fn try_to_write(&self, writer: &mut Writer, sync: SyncPaths<'_>) -> Outcome<bool> {
+    fn try_to_write(&self, writer: &mut Writer, syncs: bool) -> Outcome<bool> {
         let Some((member, _, path)) = self.journaled().filter(|_| writer.open.is_none()) else {
             return Ok(false);
         };
@@ -85,19 +77,11 @@ impl ServedLog {
                 disk.create_directory(path)?;
             }
             if let Some(description) = &description {
-                let new = if is_new {
-                    config.clone()
-                } else {
-                    config.with_extension("json.new")
-                };
-                files.replace_description(&mut || {
-                    disk.write_unsynced(&new, description)?;
-                    if is_new {
-                        Ok(())
-                    } else {
-                        disk.rename(&new, &config)
-                    }
-                })?;
+                let new = config.with_extension("json.new");
+files.replace_description(&mut || match is_new {
+true => disk.write_unsynced(&config, description),
+false => disk.write_unsynced(&new, description).and_then(|()| disk.rename(&new, &config)),
+})?;
                 changed.extend([config.clone(), path.to_owned()]);
             }
             if is_new {
@@ -111,7 +95,7 @@ impl ServedLog {
         };
         write().map_err(|error| failed("write to", path, &error))?;
         changed.insert(0, store);
-        sync(&changed)?;
+        sync_each(disk, &changed, syncs)?;
         (journaling.files, journaling.opening) = (Files::Closed(end), opening);
         journaling.written = Some(Box::new(Written {
             extension,
@@ -126,26 +110,18 @@ impl ServedLog {
     pub(in crate::served) fn confirm_tail(
         &self,
         synced: &Result<()>,
-        sync: SyncPaths<'_>,
+        syncs: bool,
     ) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
-        match synced
-            .clone()
-            .and_then(|()| self.try_to_confirm(writer, sync))
-        {
-            Ok(true) => return Ok(()),
-            Ok(false) => {}
-            Err(error) => writer.fail(&error),
-        }
-        let is_stored = self.view.borrow().tail.is_empty();
-        if is_stored {
-            Ok(())
-        } else {
-            self.store_or_fail(writer)
-        }
+        let synced = synced.clone();
+let confirmed = synced.and_then(|()| self.try_to_confirm(writer, syncs));
+match confirmed.inspect_err(|error| writer.fail(error)) != Ok(true) && self.has_tail() {
+true => self.store_or_fail(writer),
+false => Ok(()),
+}
     }
 
-    fn try_to_confirm(&self, writer: &mut Writer, sync: SyncPaths<'_>) -> Result<bool> {
+    fn try_to_confirm(&self, writer: &mut Writer, syncs: bool) -> Result<bool> {
         let (Some((member, _, path)), Some(journaling)) =
             (self.journaled(), &mut writer.journaling)
         else {
@@ -155,33 +131,24 @@ impl ServedLog {
         else {
             return Ok(false);
         };
-        let Written {
-            extension,
-            description,
-        } = *written;
+        let extension = &written.extension;
         if !extension.entries.is_empty() {
             let index = path.join(end.index_name());
-            let appended =
-                member
-                    .journal
-                    .disk
+            let disk = &*member.journal.disk;
+let appended = disk
                     .append(&index, end.index_bytes(), &extension.entries);
             appended.map_err(|error| failed("write to", &index, &error))?;
-            sync(&[index])?;
+            sync_each(disk, &[index], syncs)?;
         }
         journaling.files = Files::Closed(extension.end);
-        let (mut stored, mut is_described) = (Tail::default(), false);
-        self.view.send_if_modified(|view| {
-            stored = view.tail.take_below(extension.end.next_offset());
-            is_described = view
-                .tail
-                .description
-                .take_if(|it| Some(&*it) == description.as_ref())
-                .is_some();
-            view.opening = journaling.opening;
-            false
-        });
-        if is_described && let Ok(files) = writer.policy.files() {
+        // The stored frames are freed outside the view's lock.
+let (_stored, described) = self.change_view(|view| {
+view.opening = journaling.opening;
+let stored = view.tail.take_below(extension.end.next_offset());
+let is_written = view.tail.description == written.description;
+(stored, view.tail.description.take_if(|_| is_written))
+});
+if described.is_some() && let Ok(files) = writer.policy.files() {
             files.description_stored();
         }
         Ok(true)
@@ -218,8 +185,7 @@ impl ServedLog {
     /// possible and the tail `may_be_dropped`, deletes the log in the journal instead.
     pub(crate) fn store_own_tail(self: &Arc<Self>, may_be_dropped: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
-        let has_tail = !self.view.borrow().tail.is_empty();
-        let Some(member) = self.member.as_ref().filter(|_| has_tail) else {
+        let Some(member) = self.member.as_ref().filter(|_| self.has_tail()) else {
             return Ok(());
         };
         if !may_be_dropped {
@@ -237,17 +203,17 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Stores the tail in the log's own files, and voids the log's entries in the journal.
-    pub(in crate::served) fn void_entries(&self, writer: &mut Writer) -> Outcome<()> {
-        if !self.view.borrow().tail.is_empty() {
-            self.ready(writer)?;
-        }
-        Ok(self
-            .member
-            .as_ref()
-            .map_or(Ok(()), |it| it.journal.void(&[it.name()]))?)
-    }
 }
+
+/// Syncs files and directories, unless a sync of the whole file system will follow.
+fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> {
+    let mut paths = paths.iter().filter(|_| is_needed);
+    paths.try_for_each(|path| {
+        disk.sync(path)
+            .map_err(|error| failed("sync", path, &error))
+    })
+}
+
 
 #[cfg(test)]
 mod tests {
@@ -268,7 +234,7 @@ mod tests {
         );
         thread::scope(|scope| {
             let _cutting = lock(&log.writer);
-            scope.spawn(|| written.send(log.write_tail(&|_| Ok(())).ok()));
+            scope.spawn(|| written.send(log.write_tail(false).ok()));
             assert_eq!(
                 has_written.recv_timeout(Duration::from_secs(10)),
                 Ok(Some(false))
