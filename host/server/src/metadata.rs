@@ -205,7 +205,7 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
         None if has_only_json(directory)? => "application/json".to_owned(),
         None => "application/octet-stream".to_owned(),
     };
-    let mut config = Config::new(&name, &content_type, Default::default(), Default::default());
+    let mut config = Config::new(&name, &content_type);
     config.id = member(damaged, "id").unwrap_or(config.id);
     config.owner = member(damaged, "owner");
     config.fork = member(damaged, "fork");

@@ -1,6 +1,5 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
-use std::time::Instant;
 
 use axum::response::Response;
 
@@ -33,10 +32,8 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         // Excludes cuts and other exchanges. Appends continue.
         let _alone = log.pause_maintenance();
         let version = log.home().map_or(Ok(0), Home::version)?;
-        if log.is_joined() {
-            // The end must not be older than the file.
-            log.confirm(Instant::now(), false)?;
-        }
+        // The end must not be older than the file.
+log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, bounds| {
             let (end, state) = (bounds.next, log.with_state(State::clone)?);
             if engine.durable_offset()? < end {

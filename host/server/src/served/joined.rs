@@ -22,10 +22,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{
-    Cursor, ServedLog,
-    writer::{Writer, reopened},
-};
+use super::{Cursor, ServedLog, writer::{Writer, reopened}, open_logs::OpenLog};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError, blocking, home::Racing, lock, tenant::Work,
 };
@@ -38,6 +35,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 const RECORDS: u8 = 1;
 const METADATA: u8 = 2;
 
+#[derive(Default)]
 pub(super) struct Joined {
     /// When the last look at the leader began, and its result. Held during a look.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
@@ -82,23 +80,17 @@ impl Need {
 }
 
 /// The notices of other servers.
+#[derive(Default)]
 struct News {
     unread: AtomicU8,
     arrived: Notify,
 }
 
 impl Joined {
-    pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
-        let (unread, arrived) = (AtomicU8::new(RECORDS), Notify::new());
-        Box::new(Self {
-            looked: Mutex::default(),
-            confirmed: Arc::default(),
-            use_step,
-            reloads: AtomicU16::new(0),
-            has_keeper: AtomicBool::new(false),
-            news: Arc::new(News { unread, arrived }),
-        })
-    }
+pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
+let joined = Box::new(Self { use_step, ..Self::default() });
+joined.news.unread.store(RECORDS, SeqCst);
+joined }
 
     /// Returns an answer of the leader to a question that was sent after `since`. Concurrent callers share one.
     fn look(&self, log: &dyn JoinedLog, since: Instant) -> Result<Tip> {
@@ -106,6 +98,10 @@ impl Joined {
         looked.take_if(|it| it.0 <= since);
         (looked.get_or_insert_with(|| (Instant::now(), log.look())).1).clone()
     }
+}
+
+impl OpenLog {
+fn joined(&self) -> Outcome<&dyn JoinedLog> { self.engine().joined().ok_or(ServerError::Bug) }
 }
 
 impl ServedLog {
@@ -165,7 +161,7 @@ impl ServedLog {
                     open
                 }
             };
-            let tip = joined.look(open.engine().joined().ok_or(ServerError::Bug)?, since)?;
+            let tip = joined.look(open.joined()?, since)?;
             let (is_current, is_deleted) = {
                 let view = self.view.borrow();
                 let is_behind = view.bounds.next < tip.next || view.bounds.lowest < tip.lowest;
@@ -188,6 +184,12 @@ impl ServedLog {
         confirmed
     }
 
+/// Like [`ServedLog::confirm`], as of now. Returns `None` on a single server, which is always current.
+pub(crate) fn confirm_now(&self, with_metadata: bool) -> Outcome<Option<Tip>> {
+let confirm = || self.confirm(Instant::now(), with_metadata);
+self.is_joined().then(confirm).transpose()
+}
+
     /// Turns the error of an erased stream into `NoSuchStream`.
     pub(super) fn unless_erased(&self, error: ServerError) -> ServerError {
         match error.log_kind() {
@@ -204,7 +206,7 @@ impl ServedLog {
             return Ok(());
         }
         let open = self.ready(writer)?;
-        let has_ended = open.engine().joined().ok_or(ServerError::Bug)?.catch_up()?;
+        let has_ended = open.joined()?.catch_up()?;
         if has_ended {
             writer.is_deleted = true;
             self.view.send_modify(|view| view.bounds.is_deleted = true);
@@ -232,7 +234,7 @@ impl ServedLog {
         }
         let open = self.ready(writer).map_err(|it| self.unless_erased(it))?;
         let engine = open.engine();
-        let log = engine.joined().ok_or(ServerError::Bug)?;
+        let log = open.joined()?;
         log.begin_turn();
         let done = self.follow(writer).and_then(|()| {
             let generation = engine.generation();
@@ -274,7 +276,7 @@ impl ServedLog {
         self.in_turn(&mut lock(&self.writer), |writer| {
             self.check_end(writer, ends)?;
             let open = self.ready(writer)?;
-            Ok(change(open.engine().joined().ok_or(ServerError::Bug)?)?)
+            Ok(change(open.joined()?)?)
         })
     }
 

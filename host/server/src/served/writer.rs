@@ -1,9 +1,6 @@
 //! The writer of a served log: opens and recovers the log, removes records, and publishes the result to readers.
 
-use std::{
-    sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst},
-    time::Instant,
-};
+use std::sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst};
 
 use proglog::{Durability, Offset, ProducerLast};
 
@@ -103,9 +100,7 @@ impl ServedLog {
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
         // A change that publishes nothing cannot lose a race against appends that this server has missed.
-        if self.is_joined() {
-            self.confirm(Instant::now(), false)?;
-        }
+        self.confirm_now(false)?;
         let mut writer = lock(&self.writer);
         self.follow(&mut writer)?;
         let open = self.ready(&mut writer)?;

@@ -133,16 +133,12 @@ impl Config {
     pub(crate) fn new(
         name: &str,
         content_type: &str,
-        expiry: Expiry,
-        retention: StreamRetention,
-    ) -> Self {
+        ) -> Self {
         Self {
             version: VERSION,
             name: name.to_owned(),
             id: random(),
             content_type: content_type.to_owned(),
-            expiry,
-            retention,
             ..Self::default()
         }
     }

@@ -52,6 +52,17 @@ pub(crate) struct Create {
     pub(crate) owner: Option<OwnerKey>,
 }
 
+impl Create {
+/// Returns the configuration that the request asks for, without a life and without what a fork inherits.
+fn config(&self, name: &str) -> Config {
+let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
+config.expiry = self.expiry.clone();
+config.retention = self.retention.clone();
+config.owner = self.owner.clone();
+config
+}
+}
+
 #[derive(Clone)]
 pub(crate) struct ForkFrom {
     pub(crate) name: String,
@@ -121,18 +132,11 @@ impl Streams {
             return Ok(None);
         }
         let home = self.home_for(name)?;
-        let content_type = create.content_type.as_deref().unwrap_or(ANY_BYTES);
-        let mut config = Config::new(
-            name,
-            content_type,
-            create.expiry.clone(),
-            create.retention.clone(),
-        );
+        let mut config = create.config(name);
         config
             .lives
             .begin(self.settings.clock.next_life(0), Offset(0));
         let request = first_request(create.messages.clone(), create.is_closed);
-        config.owner.clone_from(&create.owner);
         // On a refusal, `create_with_files` decides: the stream may exist without being registered.
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
             return Ok(None);
@@ -276,21 +280,15 @@ impl Streams {
         })?;
         let source_log = source.as_ref().map(|it| it.log());
         let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
-        let mut config = Config::new(name, ANY_BYTES, create.expiry, create.retention);
-        config.owner = create.owner;
+        let mut config = create.config(name);
         config.binding = binding(&home, config.id);
         let mut inherited_part = Messages::default();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
-            if create
-                .content_type
-                .as_ref()
-                .is_some_and(|it| media_type(it) != media_type(&source.config.content_type))
-            {
-                return Err(ServerError::ContentType(source.config.content_type.clone()));
-            }
+            let inherited = &source.config.content_type;
+config.content_type = create.content_type.unwrap_or_else(|| inherited.clone());
+if media_type(&config.content_type) != media_type(inherited) { return Err(ServerError::ContentType(inherited.clone())); }
             inherited_part = inherit(&mut config, source, from)?;
         }
-        config.content_type = create.content_type.unwrap_or(config.content_type);
         let life = self.settings.clock.next_life(config.lives.latest());
         if let Some(fork) = config.fork.as_mut().filter(|it| it.sub_offset > 0) {
             fork.sub_offset_lives = Some((life, config.lives.cursor(fork.offset.next()).life));
@@ -301,14 +299,7 @@ impl Streams {
             first_request(create.messages, create.is_closed),
         ];
         self.make_room_to_create()?;
-        if let Some(bytes_max) = self
-            .settings
-            .limits
-            .bytes_max
-            .filter(|&max| requests[1].bytes() > max)
-        {
-            return Err(ServerError::StreamFull { bytes_max });
-        }
+        self.settings.check_size(requests[1].bytes())?;
         let inherited = source
             .as_ref()
             .map_or(Ok(0), |it| bytes_below(it, config.own_start()))?;
@@ -492,7 +483,6 @@ fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Mess
         sub_offset,
         sub_offset_lives: None,
     }));
-    config.content_type.clone_from(&source.config.content_type);
     config.lives.clone_from(&bounds.lives);
     if config.expiry == Expiry::default() {
         config.expiry = source.config.expiry.clone();

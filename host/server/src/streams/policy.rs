@@ -120,10 +120,7 @@ impl StreamPolicy {
         if is_spared && !fits(0) && fits(self.record_bytes()) {
             self.remove_all(engine)?;
         }
-        match self.store_bytes.saturating_add(bytes) > bytes_max {
-            true => Err(ServerError::StreamFull { bytes_max }),
-            false => Ok(()),
-        }
+        self.check_size(bytes)
     }
 
     fn record_bytes(&self) -> u64 {
@@ -144,6 +141,9 @@ impl StreamPolicy {
         engine.truncate_before(end)?;
         self.changed(engine)
     }
+
+/// Fails unless the stream may have `bytes` more.
+fn check_size(&self, bytes: u64) -> Outcome<()> { (self.settings).check_size(self.store_bytes.saturating_add(bytes)) }
 
     /// Fails unless the stream's owner may store `bytes` more.
     fn check_owner(&self, bytes: u64) -> Outcome<()> {
@@ -356,11 +356,10 @@ impl Policy for StreamPolicy {
         // Skip the space check for a close-only request, so that a full stream can be closed. Also skip it if the
         // engine will refuse the append, so that no messages are removed in vain.
         if !effect.is_marker && (append.options.expected_next_offset).is_none_or(|it| it == next) {
-            let (bytes, bytes_max) = (append.bytes(), self.settings.limits.bytes_max);
-            let is_full = bytes_max.is_some_and(|max| self.store_bytes.saturating_add(bytes) > max);
+            let bytes = append.bytes();
             match engine {
                 Some(engine) => self.make_space(engine, bytes)?,
-                None if is_full || self.must_retain_for_owner(bytes) => {
+                None if self.check_size(bytes).is_err() || self.must_retain_for_owner(bytes) => {
                     return Err(ServerError::Busy);
                 }
                 None => {}
@@ -578,11 +577,7 @@ impl StreamFiles for StreamPolicy {
             self.compaction_step_bytes,
         );
         // A stream that would reach a limit first must not wait so long.
-        let is_short = || {
-            let wanted = self.store_bytes.saturating_add(step);
-            self.settings.limits.bytes_max.is_some_and(|it| wanted > it)
-                || self.check_owner(step).is_err()
-        };
+        let is_short = || self.check_size(step).is_err() || self.check_owner(step).is_err();
         self.compacts_itself() && (grown >= step || grown >= step / 16 && is_short())
     }
 

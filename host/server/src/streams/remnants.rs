@@ -1,6 +1,6 @@
 //! Takes the state of removed records along when a log is copied record by record.
 
-use std::{collections::HashSet, time::Instant};
+use std::collections::HashSet;
 
 use proglog::Offset;
 use proglog_engine::joined::{Mark, lost_race};
@@ -65,7 +65,7 @@ pub(crate) fn adopt_effects(
         checkpoint.store(engine, home).map(Ok)
     };
     until_won(|| {
-        let tip = (log.is_joined().then(|| log.confirm(Instant::now(), false))).transpose()?;
+        let tip = log.confirm_now(false)?;
         log.mutate(Change::ReplaceState, adopt)?.transpose()?;
         // A server that has appended meanwhile may write a later checkpoint without the effects.
         tip.map_or(Ok(()), |tip| log.mark(Mark::Reload, Some(tip.version)))
@@ -81,12 +81,7 @@ impl Stream {
     fn check_room_for_effects(&self, engine: &dyn Engine, effects: &[Effect]) -> Outcome<()> {
         let more: u64 = effects.iter().map(Effect::bytes).sum();
         let stored = store_bytes(engine)? + Checkpoint::read(&self.file.home)?.removed_bytes();
-        match self.settings.limits.bytes_max {
-            Some(bytes_max) if more > 0 && stored + more > bytes_max => {
-                Err(ServerError::StreamFull { bytes_max })
-            }
-            _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
-        }
+        self.check_room(stored, more)
     }
 }
 

@@ -116,6 +116,12 @@ ServedLog::new(label, policy, None, Some(home), member, resting, step)
         log
     }
 
+/// Fails unless the stream, which has `stored` bytes, and its owner have room for `more`.
+pub(super) fn check_room(&self, stored: u64, more: u64) -> Outcome<()> {
+if more > 0 { self.settings.check_size(stored + more)?; }
+(self.settings.accounts).check_room(self.file.usage.as_ref(), more)
+}
+
     /// Returns how many records fit into an index, and so into a batch.
     pub(crate) fn batch_records_max(&self) -> usize {
         usize::try_from(self.settings.options.index_bytes_max / ENTRY_BYTES).unwrap_or(usize::MAX)

@@ -1,9 +1,6 @@
 //! Stores, reads and withdraws the [summary](super::summary) of a served stream.
 
-use std::{
-    sync::{Arc, MutexGuard},
-    time::Instant,
-};
+use std::sync::{Arc, MutexGuard};
 
 use proglog::Offset;
 use proglog_engine::joined::lost_race;
@@ -53,9 +50,7 @@ impl Stream {
     /// Learns of a summary that another server has stored, and returns the version of the files before that.
     fn confirm_summary(&self, log: &ServedLog) -> Outcome<u64> {
         let version = self.file.home.version()?;
-        if log.is_joined() {
-            log.confirm(Instant::now(), true)?;
-        }
+        log.confirm_now(true)?;
         Ok(version)
     }
 
@@ -126,14 +121,8 @@ impl Stream {
         let old = bounds.summary.as_ref().map_or(0, |it| it.bytes);
         let freed = old + replaced.iter().map(|it| it.store_bytes).sum::<u64>();
         let (more, stored) = (bytes.saturating_sub(freed), old + store_bytes(engine)?);
-        match self.settings.limits.bytes_max {
-            _ if more == 0 => Ok(()),
-            _ if self.settings.reserve.refuses_appends() => Err(ServerError::DiskFull),
-            Some(bytes_max) if stored + more > bytes_max => {
-                Err(ServerError::StreamFull { bytes_max })
-            }
-            _ => (self.settings.accounts).check_room(self.file.usage.as_ref(), more),
-        }
+if more > 0 && self.settings.reserve.refuses_appends() { return Err(ServerError::DiskFull); }
+self.check_room(stored, more)
     }
 
     /// Withdraws the summary durably, and changes the revision even if there is none.
