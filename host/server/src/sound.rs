@@ -22,32 +22,13 @@ pub(crate) fn past_gaps(engine: &dyn Engine, mut offset: Offset) -> Offset {
 pub fn sound_records(
     engine: &dyn Engine,
     offsets: Range<Offset>,
-    visit: impl FnMut(&Record),
-) -> Result<Option<Error>> {
-    sound_records_while(engine, offsets, BATCH_BYTES, || true, visit)
-}
-
-/// Like [`sound_records`], but asks `is_wanted` before each read, and stops if it returns `false`.
-pub(crate) fn sound_records_while(
-    engine: &dyn Engine,
-    offsets: Range<Offset>,
-    batch_bytes: usize,
-    is_wanted: impl Fn() -> bool,
     mut visit: impl FnMut(&Record),
 ) -> Result<Option<Error>> {
     let offsets =
         offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
     let mut damage = None;
-    walk(
-        engine,
-        offsets,
-        batch_bytes,
-        is_wanted,
-        |_, record| match record {
-            Ok(record) => visit(record),
-            Err(error) => drop(damage.get_or_insert(error)),
-        },
-    )?;
+    let visit = |_, record: Result<&Record>| match record { Ok(record) => visit(record), Err(error) => drop(damage.get_or_insert(error)), };
+walk(engine, offsets, BATCH_BYTES, || true, visit)?;
     Ok(damage)
 }
 
@@ -93,14 +74,20 @@ pub(crate) fn walk(
     Ok(())
 }
 
-/// Reads a record. Returns `None` if it is missing, removed or damaged.
-pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
-    use ErrorKind::{Corrupt, Gap, OffsetOutOfRange};
+/// Reads a record. Returns `None` if it is missing or removed.
+pub(crate) fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
     match engine.read(offset) {
-        Err(error) if matches!(error.kind(), Corrupt | Gap | OffsetOutOfRange) => Ok(None),
-        record => record.map(Some),
+        Err(error) if matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange) => {
+            Ok(None)
+        }
+        read => read.map(Some),
     }
 }
+
+pub(crate) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool { matches!(read_if_present(engine, offset), Ok(None)) }
+
+/// Reads a record. Returns `None` if it is missing, removed or damaged.
+pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> { match read_if_present(engine, offset) { Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None), read => read, } }
 
 /// Returns the hash of a sound record.
 pub(crate) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<String>> {

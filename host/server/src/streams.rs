@@ -47,7 +47,7 @@ use proglog::{Offset, Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
 pub(crate) use self::{
-    conditions::Condition,
+    conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     config::{Config, Expiry, OwnerKey, StreamRetention, directory_name, home_of, media_type},
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
@@ -125,7 +125,9 @@ impl Streams {
     pub fn open(server: &Path, kind: EngineKind, options: Options, limits: StreamLimits) -> Self {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
-        let (mut streams, _) = Self::load(home, options, limits, JournalLimits::default());
+        let mut streams = Self::unloaded(home, options, limits, JournalLimits::default());
+// A directory has no outages, and `unreadable` has the error of a journal.
+let _ = streams.load();
         streams
             .unreadable
             .extend(taken.err().map(|it| it.to_string()));
@@ -149,14 +151,10 @@ impl Streams {
     ) -> Result<Self> {
         server.check_finished()?;
         server.backend.take_over()?;
-        if let catalog @ Some(_) = Catalog::join(&server)? {
-            let mut streams = Self::unloaded(server, options, limits, journal);
-            streams.catalog = catalog;
-            return Ok(streams);
-        }
-        let (streams, outage) = Self::load(server, options, limits, journal);
-        outage.map_or(Ok(streams), Err)
-    }
+        let catalog = Catalog::join(&server)?;
+let mut streams = Self::unloaded(server, options, limits, journal);
+match catalog { Some(_) => streams.catalog = catalog, None => streams.load()?, }
+Ok(streams) }
 
     /// Writes the records in the journal to their streams, and touches no other stream. The caller must hold the lock
     /// of the server's directory. Returns the number of streams written.
@@ -216,68 +214,42 @@ impl Streams {
         }
     }
 
-    /// Loads the streams. If the cluster is unavailable or the journal cannot be read, stops early and also returns
-    /// that error.
-    fn load(
-        home: Home,
-        options: Options,
-        limits: StreamLimits,
-        journal: JournalLimits,
-    ) -> (Self, Option<Error>) {
-        let homes = home.streams();
-        let mut streams = Self::unloaded(home, options, limits, journal);
-        let homes = homes.map_or_else(
-            |error| vec![Err(error)],
-            |all| all.into_iter().map(Ok).collect(),
-        );
-        let replayed = match streams.replay(Unreadable::Refuse) {
-            Ok(replayed) => replayed,
-            Err(error) => {
-                lock(&streams.named).clear();
-                streams.unreadable.push(error.to_string());
-                streams.journal_error = Some(error.clone());
-                streams.settings.journal.iter().for_each(|it| it.abandon());
-                return (streams, Some(error));
-            }
-        };
-        if let count @ 1.. = replayed.len() {
-            tracing::info!("replayed the journal for {count} of the streams");
-        }
-        let outage = OnceLock::new();
-        // On NATS each stream takes requests, and the first outage ends the start.
-        let threads = streams
-            .settings
-            .journal
-            .as_ref()
-            .map_or(1, |_| READ_AT_ONCE);
-        let failures = blocking::map(homes, threads, |home| {
-            let place = home.as_ref().unwrap_or(streams.home()).to_string();
-            if outage.get().is_some() || replayed.contains(&place) {
-                return None;
-            }
-            match home.and_then(|home| streams.adopt(&home)).err()? {
-                error if error.kind() == ErrorKind::Unavailable => outage.set(error).ok().and(None),
-                error => Some((place, error)),
-            }
-        });
-        let mut failures: BTreeMap<_, _> = failures.into_iter().flatten().collect();
-        streams
-            .unreadable
-            .extend(failures.values().map(Error::to_string));
-        lock(&streams.damaged).append(&mut failures);
-        if let Some(outage) = outage.into_inner() {
-            return (streams, Some(outage));
-        }
-        if !streams.settings.clock.is_stored() {
-            if streams.has_any() {
-                streams.settings.clock.forget_removals();
-            }
-            streams.settings.clock.resume_from(streams.last_append_ms());
-        }
-        streams.load_expired();
-        streams.finish_operations(&streams.all());
-        (streams, None)
-    }
+/// Loads the streams. Fails only if the cluster is unavailable or the journal cannot be read.
+fn load(&mut self) -> Result<()> {
+let homes = self.home().streams();
+let replayed = self.replay(Unreadable::Refuse).inspect_err(|error| {
+self.named().clear();
+self.unreadable.push(error.to_string());
+self.journal_error = Some(error.clone());
+self.settings.journal.iter().for_each(|it| it.abandon());
+})?;
+if let count @ 1.. = replayed.len() { tracing::info!("replayed the journal for {count} of the streams"); }
+let outage = OnceLock::new();
+let note = |home: &Home, error: Error| match error.kind() {
+ErrorKind::Unavailable => outage.set(error).ok().and(None),
+_ => Some((home.to_string(), error)),
+};
+// On NATS each stream takes requests, and the first outage ends the start.
+let threads = self.settings.journal.as_ref().map_or(1, |_| READ_AT_ONCE);
+let failures = match homes {
+Ok(homes) => blocking::map(homes, threads, |home| {
+let is_due = outage.get().is_none() && !replayed.contains(&home.to_string());
+note(&home, is_due.then(|| self.adopt(&home))?.err()?)
+}),
+Err(error) => vec![note(self.home(), error)],
+};
+let mut failures: BTreeMap<_, _> = failures.into_iter().flatten().collect();
+self.unreadable.extend(failures.values().map(Error::to_string));
+lock(&self.damaged).append(&mut failures);
+outage.into_inner().map_or(Ok(()), Err)?;
+if !self.settings.clock.is_stored() {
+if self.has_any() { self.settings.clock.forget_removals(); }
+self.settings.clock.resume_from(self.last_append_ms());
+}
+self.load_expired();
+self.finish_operations(&self.all());
+Ok(())
+}
 
     /// Registers the stream in `home`, and returns its configuration. If the stream was removed, schedules its files
     /// for deletion instead. Ignores a home that has no stream.
@@ -414,7 +386,7 @@ impl Streams {
 
     pub(crate) fn get(&self, name: &str) -> Outcome<Arc<Stream>> {
         self.check_not_replaced()?;
-        let Some(stream) = self.named().get(name).cloned() else {
+        let Some(stream) = self.find(name) else {
             return Err(self
                 .damage_of(name)
                 .map_or(ServerError::NoSuchStream, ServerError::Log));
@@ -443,10 +415,7 @@ impl Streams {
 
     fn source_of(&self, stream: &Stream) -> Option<Arc<Stream>> {
         let fork = stream.config.fork.as_ref()?;
-        self.named()
-            .get(&fork.from)
-            .filter(|source| source.config.id == fork.id)
-            .cloned()
+        self.find(&fork.from).filter(|it| it.config.id == fork.id)
     }
 
 fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
@@ -463,8 +432,7 @@ let last = self.settings.forks.latest(&source.config, 1);
 fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
 let find = |config: &Weak<Config>| {
 let config = config.upgrade()?;
-let stream = self.named().get(&config.name).cloned();
-stream.filter(|it| Arc::ptr_eq(&it.config, &config))
+self.find(&config.name).filter(|it| Arc::ptr_eq(&it.config, &config))
 };
 configs.iter().filter_map(find).collect()
 }
@@ -473,6 +441,9 @@ configs.iter().filter_map(find).collect()
     fn is_named(&self, stream: &Arc<Stream>) -> bool {
         (self.named().get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
     }
+
+/// Returns the stream with this name, even if it has expired or is being deleted.
+fn find(&self, name: &str) -> Option<Arc<Stream>> { self.named().get(name).cloned() }
 
     fn all(&self) -> Vec<Arc<Stream>> {
         self.named().values().cloned().collect()

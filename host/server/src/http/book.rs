@@ -16,13 +16,7 @@ pub(super) use self::{
     ship::{Uploads, ship},
 };
 use super::{RecordJson, call::Call, json, json_line, json_response};
-use crate::{
-    Engine, Outcome, ServerError,
-    blocking::{self, Abandoned},
-    served::{Bounds, Format, Posted, Read, Scope, Start},
-    sound::sound_records_while,
-    tenant::Work,
-};
+use crate::{Engine, Outcome, ServerError, blocking::{self, Abandoned}, served::{Bounds, Format, Posted, Read, Scope, Start}, tenant::Work, Result, sound::walk};
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     #[derive(Serialize)]
@@ -111,18 +105,15 @@ const SEARCH_STEP_BYTES: usize = 32 << 10;
 
 /// Reads the whole log, and returns a producer's last record.
 fn search(engine: &dyn Engine, id: &[u8], abandoned: &Abandoned) -> Outcome<Option<ProducerLast>> {
-    let (mut last, is_wanted) = (None, || abandoned.check().is_ok());
-    let damage = sound_records_while(
-        engine,
-        Offset(0)..Offset(u64::MAX),
-        SEARCH_STEP_BYTES,
-        is_wanted,
-        |record| {
-            if let Some(producer) = record.producer().filter(|it| it.id == id) {
-                last = Some(ProducerLast::new(producer.sequence, record.offset()));
-            }
-        },
-    )?;
+    let (mut last, mut damage) = (None, None);
+let visit = |offset, record: Result<&Record>| match record.map(Record::producer) {
+Ok(Some(it)) if it.id == id => last = Some(ProducerLast::new(it.sequence, offset)),
+Ok(_) => {}
+Err(error) => drop(damage.get_or_insert(error)),
+};
+let offsets = engine.lowest_offset()?..engine.next_offset()?;
+let is_wanted = || abandoned.check().is_ok();
+walk(engine, offsets, SEARCH_STEP_BYTES, is_wanted, visit)?;
     abandoned.check()?;
     // If no record was found, report any damage: the damaged record may belong to this producer.
     damage

@@ -11,14 +11,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::{Server, call::Call, json_line, json_response};
-use crate::{
-    Outcome, ServerError,
-    access::{LogName, Right},
-    blocking,
-    metrics::METRICS,
-    served::ServedLog,
-    streams::Condition,
-};
+use crate::{Outcome, ServerError, access::{LogName, Right}, blocking, metrics::METRICS, served::ServedLog, streams::{DISK_FULL, INODES_FULL, DIRECTORY_REPLACED}};
 
 #[derive(Serialize)]
 pub(super) struct Health {
@@ -27,7 +20,7 @@ pub(super) struct Health {
     pub(super) error: Option<String>,
     /// Only their names: these routes are public, and the causes may name streams.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    conditions: Vec<Condition>,
+    conditions: Vec<&'static str>,
     lowest_offset: Offset,
     next_offset: Offset,
     durable_offset: Offset,
@@ -79,8 +72,8 @@ pub(super) async fn readiness(call: Call) -> Outcome<Response> {
     }
     let health = health_of(&call.server).await?;
     let has = |condition| health.conditions.contains(&condition);
-    let is_full = has(Condition::DiskFull) || has(Condition::InodesFull);
-    let can_read = health.error.is_none() || is_full && !has(Condition::DirectoryReplaced);
+    let is_full = has(DISK_FULL) || has(INODES_FULL);
+    let can_read = health.error.is_none() || is_full && !has(DIRECTORY_REPLACED);
     answer(&health, can_read)
 }
 

@@ -2,8 +2,6 @@
 //!
 //! The state results from replaying all effects in offset order, including the effects of removed records. With a
 //! checkpoint, only the records after it need to be read.
-//!
-//! `own` is the first offset whose reserved headers count. A fork has inherited the records below it from its source.
 
 mod joined;
 
@@ -13,13 +11,7 @@ use proglog::{Offset, Record};
 use serde::{Deserialize, Serialize};
 
 use super::{gaps::find_redacted, revision::Revision, summary::is_redacted};
-use crate::{
-    Engine, ErrorKind, Home, Result,
-    metrics::METRICS,
-    served::{Append, Change, Redacted, flush},
-    sound::fingerprint_before,
-    state::{Effect, NO_HEADERS, Replay, Replayed, State, Undo, drop_overridden, replay},
-};
+use crate::{Engine, ErrorKind, Home, Result, metrics::METRICS, served::{Append, Change, Redacted, flush}, sound::{fingerprint_before, is_absent}, state::{Effect, NO_HEADERS, Replay, Replayed, State, Undo, drop_overridden, replay}};
 
 pub(crate) const FILE: &str = "state.json";
 const VERSION: u32 = 1;
@@ -66,7 +58,10 @@ pub(crate) struct Checkpoint {
     /// The approximate size of the records from `end` to `next` that were not there at load time.
     #[serde(skip)]
     pub(super) unstored_bytes: u64,
-    /// On a joined server: reverts the effects of the running commit, oldest first.
+    /// The first offset whose reserved headers count. A fork has inherited the records below it from its source.
+#[serde(skip)]
+pub(super) own: Offset,
+/// On a joined server: reverts the effects of the running commit, oldest first.
     #[serde(skip)]
     undo: Option<Vec<Undo>>,
 }
@@ -88,29 +83,21 @@ impl Checkpoint {
         Ok(this)
     }
 
-    /// Reads the file, and replays the records after the checkpoint. `adopted` lists additional effects of removed records.
-    pub(super) fn load(
-        engine: &dyn Engine,
-        home: &Home,
-        own: Offset,
-        adopted: Vec<Effect>,
-    ) -> Result<Self> {
-        match engine.joined() {
-            Some(log) => Self::load_joined(engine, log, || {
-                Self::load_once(engine, home, own, adopted.clone())
-            }),
-            None => Self::load_once(engine, home, own, adopted),
-        }
-    }
+/// Reads the file, and replays the records after the checkpoint. `adopted` lists additional effects of removed records.
+pub(super) fn load(engine: &dyn Engine, home: &Home, own: Offset, adopted: &[Effect]) -> Result<Self> {
+let load = || Self::load_once(engine, home, own, adopted);
+engine.joined().map_or_else(load, |log| Self::load_joined(engine, log, load))
+}
 
     fn load_once(
         engine: &dyn Engine,
         home: &Home,
         own: Offset,
-        mut adopted: Vec<Effect>,
+        adopted: &[Effect],
     ) -> Result<Self> {
         let (mut this, next) = (Self::read(home)?, engine.next_offset()?);
-        let removed = this.removed.get_or_insert_default();
+        this.own = own;
+let removed = this.removed.get_or_insert_default();
         let was_cut = this.end > next;
         let was_replaced = !was_cut
             && fingerprint_before(engine, this.end)?
@@ -140,7 +127,7 @@ impl Checkpoint {
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
             this.state.rewind(stays);
             removed.retain(|it| stays(it.offset));
-            removed.append(&mut adopted);
+            removed.extend_from_slice(adopted);
             removed.sort_by_key(|it| it.offset);
             earlier.clone_from(removed);
             (this.end, this.is_stale, first) = (Offset(0), true, lowest);
@@ -181,11 +168,9 @@ impl Checkpoint {
     pub(super) fn follow(
         &mut self,
         engine: &dyn Engine,
-        home: &Home,
-        own: Offset,
-    ) -> Result<Option<u64>> {
+        home: &Home) -> Result<Option<u64>> {
         let (from, next) = (self.next, engine.next_offset()?);
-        let found = replay(engine, from..next, own, |it| self.state.apply(it));
+        let found = replay(engine, from..next, self.own, |it| self.state.apply(it));
         let is_overtaken = from < next && engine.lowest_offset()? > from;
         let found = match found {
             Err(_) if is_overtaken && home.is_joined() => return Ok(None),
@@ -218,7 +203,7 @@ impl Checkpoint {
     }
 
     /// Applies an append that has got these offsets. Only in a copy may other records than the last have effects.
-    pub(super) fn apply(&mut self, append: &Append<'_>, own: Offset, offsets: Range<Offset>) {
+    pub(super) fn apply(&mut self, append: &Append<'_>, offsets: Range<Offset>) {
         let batch =
             (append.records.first()).and_then(|it| Some((it.producer?.sequence, offsets.start)));
         let skipped = match append.options.copied && batch.is_none() {
@@ -228,7 +213,7 @@ impl Checkpoint {
         for (record, offset) in append.records.iter().zip(offsets.start.0..).skip(skipped) {
             let effect = Effect {
                 batch,
-                ..Effect::of_new(record, Offset(offset), own)
+                ..Effect::of_new(record, Offset(offset), self.own)
             };
             (self.undo.iter_mut()).for_each(|undo| undo.push(self.state.before(&effect)));
             self.state.apply(effect);
@@ -278,13 +263,12 @@ impl Checkpoint {
         &mut self,
         engine: &dyn Engine,
         offsets: Range<Offset>,
-        own: Offset,
     ) -> Result<bool> {
         let end = match self.revision.number {
-            0 => offsets.end.min(own),
+            0 => offsets.end.min(self.own),
             _ => offsets.end.min(engine.next_offset()?),
         };
-        if offsets.start >= end || own == NO_HEADERS {
+        if offsets.start >= end || self.own == NO_HEADERS {
             return Ok(false);
         }
         let found = find_redacted(engine, offsets.start..end)?;
@@ -307,7 +291,6 @@ impl Checkpoint {
     pub(super) fn note_change(
         &mut self,
         engine: &dyn Engine,
-        own: Offset,
         change: Change,
     ) -> Result<bool> {
         match change {
@@ -320,16 +303,16 @@ impl Checkpoint {
                 let kept = engine
                     .locate(offset)
                     .map_or(offset, |it| it.segment.min(offset));
-                let mut is_noted = self.note_gaps(engine, lowest..kept, own)?;
+                let mut is_noted = self.note_gaps(engine, lowest..kept)?;
                 // A crash may interrupt the removal, so note each segment's effects separately.
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
                     is_noted |=
-                        self.note_removal(engine, segment.base..segment.next.min(kept), own)?;
+                        self.note_removal(engine, segment.base..segment.next.min(kept))?;
                 }
                 // A load must be able to tell that no producer was removed unseen.
                 Ok(is_noted || kept > self.end && !self.state.is_empty())
             }
-            Change::Redact(offset) => self.note_removal(engine, offset..offset.next(), own),
+            Change::Redact(offset) => self.note_removal(engine, offset..offset.next()),
             Change::Compact => self.note_compaction(engine),
             Change::CutAfter(_)
             | Change::Skip
@@ -357,11 +340,10 @@ impl Checkpoint {
         &mut self,
         engine: &dyn Engine,
         offsets: Range<Offset>,
-        own: Offset,
     ) -> Result<bool> {
         let mut effects = Vec::new();
         if !self.state.is_empty() {
-            replay(engine, offsets, own, |it| {
+            replay(engine, offsets, self.own, |it| {
                 effects.extend(Some(it).filter(|it| !it.is_none()))
             })?;
         }
@@ -427,7 +409,3 @@ fn search_start(engine: &dyn Engine, end: Offset) -> Result<Offset> {
     Ok(start.max(Offset(end.0.saturating_sub(SEARCHED_RECORDS))))
 }
 
-pub(super) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
-    let read = engine.read(offset);
-    read.is_err_and(|it| matches!(it.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange))
-}

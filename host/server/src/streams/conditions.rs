@@ -9,60 +9,31 @@ use std::{
     time::Duration,
 };
 
-use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Streams;
-use crate::{
-    ErrorKind, Outcome, ServerError, lock,
-    metrics::METRICS,
-    reserve::{INODES_PER_STREAM, Space},
-};
+use crate::{ErrorKind, Outcome, ServerError, lock, metrics::METRICS, reserve::INODES_PER_STREAM};
 
-/// [`Condition::StorageFailing`] ends after this time without a failure.
+/// `storage_failing` ends after this time without a failure.
 const FAILURE_LASTS: Duration = Duration::from_secs(30);
 /// With fewer free bytes the disk counts as full, also without a reserve.
 const FREE_BYTES_MIN: u64 = 64 << 10;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(into = "&str")]
-pub(crate) enum Condition {
-    DiskFull,
-    InodesFull,
-    DirectoryReplaced,
-    JournalFailing,
-    StorageFailing,
-    StreamsUnreadable,
-}
 
-impl Condition {
-    const ALL: [Self; 6] = [
-        Self::DiskFull,
-        Self::InodesFull,
-        Self::DirectoryReplaced,
-        Self::JournalFailing,
-        Self::StorageFailing,
-        Self::StreamsUnreadable,
-    ];
-}
 
-impl From<Condition> for &'static str {
-    fn from(condition: Condition) -> Self {
-        match condition {
-            Condition::DiskFull => "disk_full",
-            Condition::InodesFull => "inodes_full",
-            Condition::DirectoryReplaced => "directory_replaced",
-            Condition::JournalFailing => "journal_failing",
-            Condition::StorageFailing => "storage_failing",
-            Condition::StreamsUnreadable => "streams_unreadable",
-        }
-    }
-}
+pub(crate) const DISK_FULL: &str = "disk_full";
+pub(crate) const INODES_FULL: &str = "inodes_full";
+pub(crate) const DIRECTORY_REPLACED: &str = "directory_replaced";
+
+/// Returns what is wrong and what to do, if a condition holds.
+type Probe = fn(&Streams) -> Option<String>;
+
+const CONDITIONS: [(&str, Probe); 6] = [(DISK_FULL, Streams::disk_full), (INODES_FULL, Streams::inodes_full), (DIRECTORY_REPLACED, Streams::directory_replaced), ("journal_failing", Streams::journal_failing), ("storage_failing", Streams::storage_failing), ("streams_unreadable", Streams::streams_unreadable)];
 
 #[derive(Default)]
 pub(super) struct Conditions {
     /// The conditions whose beginning was logged, and whose end was not.
-    logged: Mutex<Vec<Condition>>,
+    logged: Mutex<Vec<&'static str>>,
     /// The time and the message of the storage's last failure.
     failure: Mutex<Option<(Instant, String)>>,
     is_replaced: AtomicBool,
@@ -76,69 +47,65 @@ impl Streams {
     }
 
     /// Like [`Streams::watch`], and returns the conditions that hold. Touches the disk.
-    pub(crate) fn conditions(&self) -> Vec<Condition> {
+    pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.conditions.logged);
         let mut holding = Vec::new();
-        for condition in Condition::ALL {
-            let (name, cause) = (<&str>::from(condition), self.cause_of(condition));
-            match (&cause, logged.contains(&condition)) {
+        for (name, probe) in CONDITIONS { let cause = probe(self);
+            match (&cause, logged.contains(&name)) {
                 (Some(cause), false) => tracing::error!("{name} begins: {cause}"),
                 (None, true) => tracing::info!("{name} has ended"),
                 _ => {}
             }
-            holding.extend(cause.map(|_| condition));
+            holding.extend(cause.map(|_| name));
         }
         logged.clone_from(&holding);
         holding
     }
 
-    /// Returns what is wrong and what to do, if a condition holds.
-    fn cause_of(&self, condition: Condition) -> Option<String> {
-        let (home, disk) = (self.home(), || self.settings.reserve.headroom());
-        match condition {
-            Condition::DiskFull => {
-                let disk = disk();
+    fn disk_full(&self) -> Option<String> {
+let (home, disk) = (self.home(), self.settings.reserve.headroom());
                 (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
                     format!(
                         "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
-                         {}; delete streams, remove old messages, enlarge the disk, or lower that option",
+                 {}; delete streams, remove old messages, enlarge the disk, or lower that option",
                         disk.free.bytes, disk.reserve.bytes
                     )
                 })
             }
-            Condition::InodesFull => {
-                let Space { inodes: free, .. } = disk().free;
-                (free < disk().reserve.inodes + INODES_PER_STREAM).then(|| {
+            
+fn inodes_full(&self) -> Option<String> {let (home, disk) = (self.home(), self.settings.reserve.headroom());
+let free = disk.free.inodes;
+(free < disk.reserve.inodes + INODES_PER_STREAM).then(|| {
                     format!(
                         "no stream can be created, because the disk of {home} has only {free} inodes free; delete \
-                         streams, or move to a file system with more inodes"
+                 streams, or move to a file system with more inodes"
                     )
                 })
             }
-            Condition::DirectoryReplaced => {
+            
+fn directory_replaced(&self) -> Option<String> {
                 // On NATS the check takes a request, and a server that was replaced stops.
-                let error = (home.disk.as_ref()).and_then(|_| self.check_in_charge().err());
+                let error = (self.home().disk.as_ref()).and_then(|_| self.check_in_charge().err());
                 (self.conditions.is_replaced).store(error.is_some(), Relaxed);
                 error.map(|it| it.to_string())
             }
-            Condition::JournalFailing => match &self.journal_error {
+            
+fn journal_failing(&self) -> Option<String> { match &self.journal_error {
                 Some(error) => Some(error.to_string()),
                 None => self.settings.journal.as_ref()?.failure(),
-            },
-            Condition::StorageFailing => {
+            } }
+
+fn storage_failing(&self) -> Option<String> {
                 let failure = &mut *lock(&self.conditions.failure);
                 failure.take_if(|(time, _)| time.elapsed() >= FAILURE_LASTS);
                 failure.as_ref().map(|(_, message)| message.clone())
             }
-            Condition::StreamsUnreadable => match self.damaged_count() {
-                0 => None,
-                count => Some(format!(
+            
+fn streams_unreadable(&self) -> Option<String> {let (home, count) = (self.home(), self.damaged_count());
+(count > 0).then(|| format!(
                     "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
-                     requests for them, say why and what to do"
-                )),
-            },
-        }
-    }
+                 requests for them, say why and what to do"
+                )) }
 
     /// Notes an error of a request or of the background work, if it is a failure of the disk or of the cluster.
     pub(crate) fn note_failure(&self, error: &ServerError) {
@@ -159,8 +126,8 @@ impl Streams {
     /// Sets the metrics that describe the streams and their disk.
     pub(crate) fn update_metrics(&self) {
         let holding = self.conditions();
-        for condition in Condition::ALL {
-            METRICS.set_condition(condition.into(), holding.contains(&condition));
+        for (name, _) in CONDITIONS {
+            METRICS.set_condition(name, holding.contains(&name));
         }
         METRICS.streams.set(self.named().len() as u64);
         METRICS.streams_removed.set(self.remains.count() as u64);

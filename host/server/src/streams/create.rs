@@ -250,7 +250,7 @@ impl Streams {
                 .finish(config.id)
                 .inspect_err(|_| drop(self.named().remove(name)))?;
         }
-        let Some(stream) = self.named().get(name).cloned() else {
+        let Some(stream) = self.find(name) else {
             return Ok(None);
         };
         if !stream.is_expired() && !stream.is_leaving() {

@@ -38,7 +38,7 @@ impl Streams {
     pub(crate) fn confirm(&self, name: &str, mut need: Need) -> Outcome<()> {
         let mut without_log: Option<(u64, Instant)> = None;
         until_won(|| {
-            let cached = self.named().get(name).cloned();
+            let cached = self.find(name);
             let is_fresh = cached.is_none();
             let Some(stream) = cached.map_or_else(|| self.read_stream(name), |it| Ok(Some(it)))?
             else {
@@ -125,8 +125,7 @@ impl Streams {
                     let home = home_of(self.home(), name)?;
                     home.backend.discard(0)?;
                     lock(&self.damaged).remove(&home.to_string());
-                    let cached = self.named().get(name).cloned();
-                    cached.inspect(|it| self.forget(it));
+                    self.find(name).inspect(|it| self.forget(it));
                     Ok(())
                 }
                 Err(error) => Err(error),
@@ -191,8 +190,7 @@ impl Streams {
 
     fn register(&self, config: Config, home: Home) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
-        let cached = self.named().get(&config.name).cloned();
-        cached
+        self.find(&config.name)
             .unwrap_or_else(|| self.cache(Stream::new(config, home, &self.settings, Origin::Files)))
     }
 

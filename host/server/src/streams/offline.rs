@@ -61,7 +61,7 @@ pub fn remove_records<T>(
             Removal::At(offset) => Change::Redact(offset),
             Removal::Outdated => Change::Compact,
         };
-        let mut checkpoint = Checkpoint::load(log, &home, own, Vec::new())?;
+        let mut checkpoint = Checkpoint::load(log, &home, own, &[])?;
         let summary = summary::describe(&home)?.filter(|it| match removal {
             Removal::At(offset) => offset < end && summary::may_contain(it, log, offset),
             _ => false,
@@ -73,7 +73,7 @@ pub fn remove_records<T>(
         if is_revised {
             checkpoint.revise();
         }
-        if checkpoint.note_change(log, own, change)? || is_revised {
+        if checkpoint.note_change(log, change)? || is_revised {
             // On a full disk, use the space that the server has set aside beside the log at `/`.
             (checkpoint.store(log, &home)).or_else(|_| {
                 home.backend
@@ -104,7 +104,7 @@ pub fn remove_records<T>(
     if next < end {
         Readers::new(Some(home.clone())).move_back_to(next)?;
         if let Some(own) = own {
-            Checkpoint::load(log, &home, own, Vec::new())?.store(log, &home)?;
+            Checkpoint::load(log, &home, own, &[])?.store(log, &home)?;
         }
         if let Some(mut config) = config {
             config.begin_life(&ServerClock::load(&home, Clock::default()), next);

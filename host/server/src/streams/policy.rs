@@ -215,6 +215,7 @@ fn check_size(&self, bytes: u64) -> Outcome<()> { (self.settings).check_size(sel
 
     fn refresh_config(&mut self) {
         self.config = self.file.get();
+self.checkpoint.own = self.config.own_start();
         self.lives = Arc::new(self.config.lives.clone());
     }
 
@@ -270,7 +271,7 @@ impl Policy for StreamPolicy {
             None => {}
         }
         let (home, lowest) = (&self.file.home, engine.lowest_offset()?);
-        self.checkpoint = Checkpoint::load(engine, home, self.config.own_start(), Vec::new())?;
+        self.checkpoint = Checkpoint::load(engine, home, self.config.own_start(), &[])?;
         self.following = home.is_joined().then(|| {
             Box::new(Following {
                 lowest,
@@ -378,7 +379,7 @@ impl Policy for StreamPolicy {
         let effect = effect.unwrap_or_default();
         // Skip a retry that only the engine has recognized: it returns the offsets of the first attempt.
         if offsets.end > self.checkpoint.next {
-            self.checkpoint.apply(append, Offset(0), offsets.clone());
+            self.checkpoint.apply(append, offsets.clone());
             self.count(append.bytes());
         }
         if effect.producer.is_some() {
@@ -410,7 +411,7 @@ impl Policy for StreamPolicy {
             Change::ReplaceState => self.store_checkpoint(engine)?,
             // No crash may bring back an earlier revision, in which a replica could store what is removed now.
             Change::WithdrawSummary | Change::Redact(_) => {
-                (self.checkpoint).note_change(engine, self.config.own_start(), change)?;
+                self.checkpoint.note_change(engine, change)?;
                 if let Change::Redact(offset) = change {
                     self.checkpoint.note_redaction(engine, offset)?;
                 }
@@ -419,7 +420,7 @@ impl Policy for StreamPolicy {
             }
             _ if self
                 .checkpoint
-                .note_change(engine, self.config.own_start(), change)? =>
+                .note_change(engine, change)? =>
             {
                 self.store_checkpoint(engine)?
             }

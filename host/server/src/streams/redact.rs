@@ -6,14 +6,7 @@ use proglog::{Offset, Record};
 use tokio::time::Instant;
 
 use super::{Stream, Streams, claims::Claim, config::Intent, summary};
-use crate::{
-    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
-    blocking::WAIT_MAX,
-    lock,
-    served::{Bounds, Change},
-    sha256,
-    sound::{fingerprint, sound_records},
-};
+use crate::{Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError, blocking::WAIT_MAX, lock, served::{Bounds, Change}, sha256, sound::{fingerprint, sound_records, read_if_present}};
 
 impl Streams {
     /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
@@ -352,14 +345,6 @@ fn is_summarized(stream: &Stream, offset: Offset) -> Outcome<bool> {
     })
 }
 
-fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
-    match engine.read(offset) {
-        Err(error) if matches!(error.kind(), ErrorKind::Gap | ErrorKind::OffsetOutOfRange) => {
-            Ok(None)
-        }
-        read => read.map(Some),
-    }
-}
 
 /// Returns whether a record may remain in a damaged store or summary that a repair has kept.
 fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use proglog::Offset;
 use proglog_engine::joined::{Mark, lost_race};
 
-use super::{Stream, checkpoint::{Checkpoint, is_absent}, policy::as_race};
-use crate::{Engine, Outcome, ServerError, home::until_won, served::{Change, OffsetRange, Redacted, ServedLog}, state::{Effect, NO_HEADERS}, sound::store_bytes};
+use super::{Stream, checkpoint::Checkpoint, policy::as_race};
+use crate::{Engine, Outcome, ServerError, home::until_won, served::{Change, OffsetRange, Redacted, ServedLog}, state::{Effect, NO_HEADERS}, sound::{store_bytes, is_absent}};
 
 /// Returns the effects of the records that are removed or damaged. `stream` is `None` for the log at `/`.
 pub(crate) fn removed_effects(log: &ServedLog, stream: Option<&Stream>) -> Outcome<Vec<Effect>> {
@@ -16,7 +16,7 @@ pub(crate) fn removed_effects(log: &ServedLog, stream: Option<&Stream>) -> Outco
         let mut lost = match log.with_state(|it| it.effects(end)) {
             // A log that cannot be written must still be exported.
             Err(_) if !log.is_joined() => {
-                let loaded = Checkpoint::load(engine, home, own_start(stream), Vec::new())?;
+                let loaded = Checkpoint::load(engine, home, own_start(stream), &[])?;
                 loaded.state.effects(loaded.next)
             }
             lost => lost?,
@@ -55,7 +55,7 @@ pub(crate) fn adopt_effects(
         }
         let mut redacted = Vec::from(redacted.clone());
         redacted.retain(|&it| stream.is_some() && has_no_record(engine, lowest, it));
-        let loaded = Checkpoint::load(engine, home, own, effects);
+        let loaded = Checkpoint::load(engine, home, own, &effects);
         // Another server has removed records that the replay needs.
         if engine.lowest_offset()? != lowest {
             return Err(lost_race());

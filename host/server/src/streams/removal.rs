@@ -83,7 +83,7 @@ impl Streams {
 
     /// Returns the stream unless its deletion is complete.
     fn begin_deletion(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<Option<Arc<Stream>>> {
-        let found = self.named().get(name).cloned();
+        let found = self.find(name);
         match (self.get(name), found) {
             (Ok(stream), _) | (Err(ServerError::Leaving(_)), Some(stream)) => {
                 if ends.is_some() && !stream.is_leaving() {
@@ -240,8 +240,7 @@ lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
 
     /// Returns what is known of a name that has no stream. A joined server does not know the others' removals.
     pub(crate) fn absence(&self, name: &str) -> Option<Absence> {
-        let leaving = self.named().get(name).cloned();
-        match leaving {
+        match self.find(name) {
             _ if self.is_joined() => None,
             Some(stream) => Some(Absence {
                 removed_life: stream.id_and_life().1,

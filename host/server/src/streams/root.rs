@@ -92,14 +92,11 @@ impl RootPolicy {
                 .is_some_and(|now| Some(now) != self.seen.1);
         let checkpoint = match (self.checkpoint.take()).filter(|it| it.next <= next && !was_cut) {
             Some(checkpoint) => checkpoint,
-            None => Checkpoint::load(engine, home, NO_HEADERS, Vec::new())?,
+            None => Checkpoint::load(engine, home, NO_HEADERS, &[])?,
         };
         let checkpoint = self.checkpoint.insert(checkpoint);
-        checkpoint.follow(engine, home, NO_HEADERS)?;
-        self.seen = (
-            checkpoint.next,
-            fingerprint_before(engine, checkpoint.next)?,
-        );
+        checkpoint.follow(engine, home)?;
+        self.seen = seen_at(engine, checkpoint.next)?;
         Ok(checkpoint)
     }
 
@@ -133,12 +130,9 @@ impl Policy for RootPolicy {
         // a producer needs no metadata, and any other meets them again.
         let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
         if self.is_needed || has_file {
-            let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, Vec::new())?;
+            let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, &[])?;
             (self.settings.state_bytes_max).fetch_max(checkpoint.state_bytes(), Relaxed);
-            self.seen = (
-                checkpoint.next,
-                fingerprint_before(engine, checkpoint.next)?,
-            );
+            self.seen = seen_at(engine, checkpoint.next)?;
             self.checkpoint = Some(checkpoint);
         }
         Ok(())
@@ -147,7 +141,7 @@ impl Policy for RootPolicy {
     fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
         match &mut self.checkpoint {
             Some(it) => Ok(it
-                .follow(engine, &self.settings.home, NO_HEADERS)?
+                .follow(engine, &self.settings.home)?
                 .is_some()),
             None => Ok(!self.is_needed),
         }
@@ -179,7 +173,7 @@ impl Policy for RootPolicy {
             .as_mut()
             .filter(|it| it.next == offsets.start)
         {
-            checkpoint.apply(append, NO_HEADERS, offsets.clone());
+            checkpoint.apply(append, offsets.clone());
             if let Some(last) = append.records.last().filter(|it| it.producer.is_some()) {
                 self.appended = Some(Effect::of_new(last, Offset(offsets.end.0 - 1), NO_HEADERS));
             }
@@ -204,7 +198,7 @@ impl Policy for RootPolicy {
         let must_store = match change {
             Change::RemoveBefore(offset) if offset <= engine.lowest_offset()? => false,
             Change::RemoveBefore(_) | Change::Redact(_) | Change::Compact => {
-                (self.current(engine)?).note_change(engine, NO_HEADERS, change)?
+                (self.current(engine)?).note_change(engine, change)?
             }
             _ => matches!(change, Change::ReplaceState) || self.must_store(),
         };
@@ -243,3 +237,5 @@ impl Policy for RootPolicy {
         }
     }
 }
+
+fn seen_at(engine: &dyn Engine, end: Offset) -> Outcome<(Offset, Option<String>)> { Ok((end, fingerprint_before(engine, end)?)) }

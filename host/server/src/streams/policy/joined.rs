@@ -23,7 +23,7 @@ pub(super) struct Following {
 
 impl StreamPolicy {
     pub(super) fn follow_records(&mut self, engine: &dyn Engine) -> Outcome<bool> {
-        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home, Offset(0))? else {
+        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home)? else {
             return Ok(false);
         };
         self.count(bytes);
@@ -61,7 +61,7 @@ impl StreamPolicy {
         match change {
             Change::CutAfter(offset) => return Ok(offset.next() < self.end().offset),
             Change::RemoveBefore(_) => {
-                let noted = (self.checkpoint).note_change(engine, self.config.own_start(), change);
+                let noted = self.checkpoint.note_change(engine, change);
                 if noted.map_err(|it| as_race(it.into()))? {
                     self.store_checkpoint(engine)?;
                 }
