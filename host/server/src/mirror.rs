@@ -88,6 +88,9 @@ pub struct Mirrored {
     pub lag: u64,
 }
 
+/// Is called with the progress, and decides whether copying continues.
+type GoOn<'a> = dyn FnMut(Mirrored) -> ControlFlow<()> + 'a;
+
 /// The names and contents of metadata files. A withdrawn summary has no content.
 type ChangedFiles = Vec<(&'static str, Vec<u8>)>;
 
@@ -102,8 +105,10 @@ struct Pair {
     source: Box<dyn Engine>,
     /// `None` until the copy exists.
     target: Option<Box<dyn Engine>>,
-    /// Set while `target` is open for reading only.
-    options_to_write: Option<Options>,
+    /// The options of the copy.
+options: Options,
+/// Whether `target` is open for reading only.
+is_read_only: bool,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
@@ -170,7 +175,7 @@ impl Mirror {
     fn copy_acknowledged(
         &mut self,
         mark: &mut Mark,
-        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+        go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         let Some(backlog) = self.backlog()? else {
             return self.copy_all(mark, go_on);
@@ -242,7 +247,7 @@ impl Mirror {
     fn copy_all(
         &mut self,
         mark: &mut Mark,
-        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+        go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         self.find_logs(mark)?;
         self.progress.logs = self.pairs.len() as u64;
@@ -250,9 +255,8 @@ impl Mirror {
             mark.set()?;
             if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
                 // Leave no mark on a name where the cluster has refused to create a log.
-                own.target = Some(own.open_copy(&own.to, &self.options).inspect_err(|error| {
-                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
-                })?);
+                own.open_copy().inspect_err(|error| {
+                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove()); })?;
             }
         }
         self.copy(None, mark, go_on)
@@ -263,7 +267,7 @@ impl Mirror {
         &mut self,
         due: Option<&Due>,
         mark: &mut Mark,
-        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+        go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         let (mut polled, mut lag) = (Vec::new(), 0_u64);
         for pair in self.pairs.values_mut() {
@@ -278,7 +282,7 @@ impl Mirror {
         let new = polled.iter_mut().filter(|it| it.0.target.is_none());
         let new = new.filter_map(|(pair, files)| Some((pair.id?, &mut **pair, files)));
         let mut new: Vec<_> = new.collect();
-        if batch::create_small(&self.to, &mut new, &self.options, &mut self.progress, go_on)?
+        if batch::create_small(&self.to, &mut new, &mut self.progress, go_on)?
             .is_break()
         {
             return Ok(ControlFlow::Break(()));
@@ -291,9 +295,9 @@ impl Mirror {
             let copied = match (pair.id, &pair.target) {
                 (_, Some(_)) => fill(pair, Some(mark)),
                 (Some(id), None) if !mark.is_set() => {
-                    pair.create_whole(id, &self.options, |it| fill(it, None))
+                    pair.create_whole(id, |it| fill(it, None))
                 }
-                (_, None) => (pair.create(&self.options)).and_then(|()| fill(pair, Some(mark))),
+                (_, None) => pair.create().and_then(|()| fill(pair, Some(mark))),
             };
             if unless_removed(copied, &pair.from, pair.id)? == Some(ControlFlow::Break(())) {
                 return Ok(ControlFlow::Break(()));
@@ -373,7 +377,8 @@ impl Pair {
             to,
             source,
             target: None,
-            options_to_write: None,
+            options: for_full_batches(options),
+is_read_only: false,
             files: BTreeMap::new(),
             summary: None,
         };
@@ -392,7 +397,7 @@ impl Pair {
             },
         };
         if exists {
-            pair.target = Some(pair.open_copy(&pair.to, options)?);
+            pair.open_copy()?;
             pair.summary = summary::describe(&pair.to)?;
             pair.pass_summarized(Some(mark))?;
             pair.check_is_copy()?;
@@ -437,14 +442,13 @@ impl Pair {
         files: ChangedFiles,
         mark: Option<&mut Mark>,
         progress: &mut Mirrored,
-        go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+        go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         let end = self.source.next_offset()?;
-        if let Some(options) = &self.options_to_write
+        if self.is_read_only
             && self.next()? < end
         {
-            self.target = Some(self.open_copy(&self.to, options)?);
-            self.options_to_write = None;
+            self.open_copy()?;
         }
         self.pass_summarized(mark)?;
         self.check_is_copy()?;
@@ -496,53 +500,55 @@ impl Pair {
         Ok(())
     }
 
-    fn open_copy(&self, home: &Home, options: &Options) -> Result<Box<dyn Engine>> {
-        let lowest = self.source.lowest_offset()?;
-        home.open(
-            Mode::Write,
-            for_full_batches(options).initial_offset(lowest),
-        )
-    }
+/// Opens the copy for writing.
+fn open_copy(&mut self) -> Result<()> {
+self.target = Some(self.to.open(Mode::Write, self.copy_options()?)?);
+self.is_read_only = false;
+Ok(())
+}
+
+fn copy_options(&self) -> Result<Options> {
+let lowest = self.source.lowest_offset()?;
+Ok(self.options.clone().initial_offset(lowest))
+}
 
     /// Creates an empty copy.
-    fn create(&mut self, options: &Options) -> Result<()> {
+    fn create(&mut self) -> Result<()> {
         if let Some(id) = self.id {
             let config = self.config_of(id)?;
             let unfinished = Home::of(self.to.backend.begin(id)?);
-            self.open_copy(&unfinished, options)?.close()?;
+            unfinished.open(Mode::Write, self.copy_options()?)?.close()?;
             config.write(&unfinished)?;
             self.to.backend.finish(id)?;
         }
-        self.target = Some(self.open_copy(&self.to, options)?);
-        Ok(())
+        self.open_copy()
     }
 
     /// Creates the copy of a stream, which appears only when `fill` has copied its records and then its `stream.json`.
     fn create_whole(
         &mut self,
         id: u64,
-        options: &Options,
         fill: impl FnOnce(&mut Self) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         self.config_of(id)?;
         let unfinished = Home::of(self.to.backend.begin(id)?);
         let place = mem::replace(&mut self.to, unfinished);
-        let filled = self.resume(options).and_then(|()| fill(self));
+        let filled = self.resume().and_then(|()| fill(self));
         let closed = self.target.take().map_or(Ok(()), |it| it.close());
         self.to = place;
         let (files, summary) = (mem::take(&mut self.files), self.summary.take());
         let flow = filled.and_then(|flow| closed.map(|()| flow))?;
         if flow.is_continue() {
             self.to.backend.finish(id)?;
-            self.target = Some(self.open_copy(&self.to, options)?);
+            self.open_copy()?;
             (self.files, self.summary) = (files, summary);
         }
         Ok(flow)
     }
 
     /// Opens a stream's copy that has not appeared yet. Begins again if the original has changed too much.
-    fn resume(&mut self, options: &Options) -> Result<()> {
-        self.target = Some(self.open_copy(&self.to, options)?);
+    fn resume(&mut self) -> Result<()> {
+        self.open_copy()?;
         let has_summary = summary::describe(&self.to)?.is_some();
         if has_summary
             || self
@@ -551,7 +557,7 @@ impl Pair {
         {
             self.target = None;
             self.to.backend.delete()?;
-            self.target = Some(self.open_copy(&self.to, options)?);
+            self.open_copy()?;
         }
         Ok(())
     }

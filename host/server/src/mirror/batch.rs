@@ -10,16 +10,8 @@ use std::{
 use proglog::{Backend, Log, MemoryBackend, Options};
 use proglog_engine::home::STREAMS;
 
-use super::{ChangedFiles, Mirrored, Pair};
-use crate::{
-    Engine, Home, Mode, Result,
-    copy::copy_portion,
-    home::{
-        CONFIG_FILE, UNFINISHED,
-        disk::{Disk, failed},
-    },
-    streams::{for_full_batches, snapshot::SYNCED_SINGLY_MAX, summary},
-};
+use super::{ChangedFiles, Mirrored, Pair, GoOn};
+use crate::{Engine, Home, Mode, Result, copy::copy_portion, home::{CONFIG_FILE, UNFINISHED, disk::{Disk, failed}}, streams::{snapshot::SYNCED_SINGLY_MAX, summary}};
 
 /// How many streams share a sync. An interrupted mirror copies these again.
 const STREAMS_PER_SYNC: usize = 4096;
@@ -32,9 +24,8 @@ pub(super) type NewStream<'a> = (u64, &'a mut Pair, &'a mut ChangedFiles);
 pub(super) fn create_small(
     server: &Home,
     streams: &mut [NewStream<'_>],
-    options: &Options,
     progress: &mut Mirrored,
-    go_on: &mut dyn FnMut(Mirrored) -> ControlFlow<()>,
+    go_on: &mut GoOn<'_>,
 ) -> Result<ControlFlow<()>> {
     let place = server.disk.as_deref().zip(server.backend.path());
     let Some((disk, path)) = place.filter(|_| streams.len() > SYNCED_SINGLY_MAX) else {
@@ -55,7 +46,7 @@ pub(super) fn create_small(
             }
             // Never the name that `Pair::create_whole` continues: these files may not be durable.
             let hidden = all.join(format!("{UNFINISHED}{:016x}", !stream.0));
-            match write(disk, &hidden, stream, options) {
+            match write(disk, &hidden, stream) {
                 Ok(Some(records)) => written.push((stream, hidden, records)),
                 _ => drop(disk.remove_directory(&hidden)),
             }
@@ -67,7 +58,7 @@ pub(super) fn create_small(
         disk.sync_directory(&all).map_err(sync_failed)?;
         for ((_, pair, files), _, records) in written {
             let before = pair.next()?;
-            pair.adopt_copy(std::mem::take(files), options)?;
+            pair.adopt_copy(std::mem::take(files))?;
             progress.records += records;
             progress.lag = progress.lag.saturating_sub(pair.next()?.since(before));
         }
@@ -84,14 +75,13 @@ fn write(
     disk: &dyn Disk,
     directory: &Path,
     (id, pair, files): &NewStream<'_>,
-    options: &Options,
 ) -> Result<Option<u64>> {
     pair.config_of(*id)?;
     let (lowest, end) = (pair.source.lowest_offset()?, pair.source.next_offset()?);
     let memory = MemoryBackend::new();
     let log = Log::open_on(
         memory.clone(),
-        for_full_batches(options).initial_offset(lowest),
+        pair.copy_options()?,
     )?;
     let records = match lowest < end {
         true => copy_portion(&*pair.source, &log as &dyn Engine, end)?,
@@ -123,9 +113,9 @@ fn write(
 
 impl Pair {
     /// Opens a copy that has these files, read-only, because opening it for writing takes syncs.
-    fn adopt_copy(&mut self, files: ChangedFiles, options: &Options) -> Result<()> {
+    fn adopt_copy(&mut self, files: ChangedFiles) -> Result<()> {
         self.target = Some(self.to.open(Mode::Read, Options::new())?);
-        self.options_to_write = Some(options.clone());
+        self.is_read_only = true;
         self.summary = summary::describe(&self.to)?;
         (self.files).extend(files.into_iter().filter(|it| it.0 != summary::FILE));
         Ok(())

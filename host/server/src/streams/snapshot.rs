@@ -4,19 +4,13 @@
 
 mod log;
 
-use std::{
-    path::{Path, PathBuf},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering::SeqCst},
-    },
-};
+use std::{path::{Path, PathBuf}, sync::{Arc, atomic::{AtomicU64, Ordering::SeqCst}}};
 
 use proglog::{CopyOwner, Offset, Options, Unfinished};
 use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
-use self::log::{LogCopy, Metadata};
+use self::log::{LogCopy, Metadata, Full};
 use super::{METADATA_FILES, backlog::{Backlog, check_server, created_streams, wait_for_stream}, remains::complete_trace};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
@@ -158,7 +152,7 @@ impl DirectoryCopy {
     ///
     /// [`ErrorKind::Io`]; [`ErrorKind::Conflict`] if a stream is truncated or summarized during every attempt.
     pub fn copy_log(&mut self) -> Result<()> {
-        self.own_log(&OnceLock::new()).copy()
+        self.log(&self.from, &self.to, true, &Full::new()).copy()
     }
 
     /// Copies only the metadata files, durably, for a log that the caller has written to [`DirectoryCopy::path`].
@@ -172,7 +166,7 @@ impl DirectoryCopy {
             log => log?.next_offset()?,
         };
         let metadata = Metadata::read(&self.home(&self.from))?;
-        self.own_log(&OnceLock::new()).write_metadata(metadata, end)
+        self.log(&self.from, &self.to, true, &Full::new()).write_metadata(metadata, end)
     }
 
     /// Copies a server's streams, durably. First waits for the records in its [journal](crate::journal). Calls
@@ -248,16 +242,7 @@ impl DirectoryCopy {
         Home::on_disk(Arc::clone(&self.disk), path.to_owned())
     }
 
-    fn own_log<'a>(&'a self, full: &'a OnceLock<Error>) -> LogCopy<'a> {
-        LogCopy {
-            disk: &*self.disk,
-            home: self.home(&self.from),
-            from: &self.from,
-            to: self.to.clone(),
-            syncs: true,
-            full,
-        }
-    }
+fn log<'a>(&'a self, from: &'a Path, to: &Path, syncs: bool, full: &'a Full) -> LogCopy<'a> { LogCopy { disk: &*self.disk, home: self.home(from), from, to: to.to_owned(), syncs, full } }
 
     /// Returns the streams to copy, and an error for each one whose newest records stay in the journal.
     fn list_streams(&self) -> Result<(Vec<Home>, Vec<Error>)> {
@@ -295,17 +280,10 @@ impl DirectoryCopy {
         } else {
             THREADS_SHARING
         };
-        let (all, done, full) = (streams.len() as u64, AtomicU64::new(0), OnceLock::new());
+        let (all, done, full) = (streams.len() as u64, AtomicU64::new(0), Full::new());
         let outcomes = blocking::map(streams, threads, |home| {
             let from = home.backend.path().filter(|_| full.get().is_none())?;
-            let copy = LogCopy {
-                disk: &*self.disk,
-                home: home.clone(),
-                from,
-                to: to.join(from.file_name()?),
-                syncs,
-                full: &full,
-            };
+            let copy = self.log(from, &to.join(from.file_name()?), syncs, &full);
             let outcome = copy.copy_stream().transpose();
             progress(done.fetch_add(1, SeqCst) + 1, all);
             outcome

@@ -23,6 +23,9 @@ use crate::{
 /// How often a log is copied if it is truncated, summarized or replaced meanwhile.
 const ATTEMPTS: usize = 10;
 
+/// Gets the error that has shown the copy's disk to be full. Other logs would then fail too.
+pub(super) type Full = OnceLock<Error>;
+
 /// A log, and the directory of its copy.
 pub(super) struct LogCopy<'a> {
     pub(super) disk: &'a dyn Disk,
@@ -32,8 +35,7 @@ pub(super) struct LogCopy<'a> {
     pub(super) to: PathBuf,
     /// Whether the files are synced at once. Otherwise the caller syncs the whole file system.
     pub(super) syncs: bool,
-    /// Gets the error that has shown the copy's disk to be full. Other logs would then fail too.
-    pub(super) full: &'a OnceLock<Error>,
+    pub(super) full: &'a Full,
 }
 
 /// The files that are read before the records, so that they name no offset beyond the copy's end. `state.json` is read
