@@ -25,7 +25,7 @@ use wasi_common::{
     sync::{Dir, ambient_authority, dir::Dir as Files, file::File},
 };
 
-use super::files::OpenFile;
+use super::files::{OpenFile, for_guest};
 use crate::{ErrorKind, Mode, Result};
 
 /// The directory exposed to a guest. The guest can access regular files by bare file name, but not links or
@@ -343,16 +343,6 @@ fn require_plain(path: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Converts an error to an errno. Returning an error that is not an errno would trap the guest.
-pub(super) fn for_guest(error: impl Into<Error>) -> Error {
-    match error.into().downcast() {
-        Ok(errno) => errno.into(),
-        Err(other) => match other.downcast_ref::<io::Error>().map(io::Error::kind) {
-            Some(io::ErrorKind::ReadOnlyFilesystem) => Errno::Rofs.into(),
-            _ => Errno::Io.into(),
-        },
-    }
-}
 
 #[cfg(test)]
 mod tests {

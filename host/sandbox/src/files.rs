@@ -16,9 +16,8 @@ use std::{
 
 use proglog::{BackendFile, FsFile};
 use proglog_wasm::abi::Span;
-use wasi_common::snapshots::preview_1::types::Errno;
+use wasi_common::{snapshots::preview_1::types::Errno, Error};
 
-use super::{directory::for_guest, wasi::range_of};
 
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(super) struct OpenFile {
@@ -111,6 +110,23 @@ impl Transfer {
         let (ptr, len) = (u32::from_le_bytes(ptr), u32::from_le_bytes(len));
         let part = range_of(Span { ptr, len })?;
         (len > 0 && part.end <= memory.len()).then_some((part, place(self.done, 4)?))
+    }
+}
+
+/// Returns the addresses of a span, or `None` if they exceed the address space.
+pub(super) fn range_of(span: Span) -> Option<Range<usize>> {
+    let start = usize::try_from(span.ptr).ok()?;
+    Some(start..start.checked_add(usize::try_from(span.len).ok()?)?)
+}
+
+/// Converts an error to an errno. Returning an error that is not an errno would trap the guest.
+pub(super) fn for_guest(error: impl Into<Error>) -> Error {
+    match error.into().downcast() {
+        Ok(errno) => errno.into(),
+        Err(other) => match other.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(io::ErrorKind::ReadOnlyFilesystem) => Errno::Rofs.into(),
+            _ => Errno::Io.into(),
+        },
     }
 }
 

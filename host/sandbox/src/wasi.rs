@@ -4,7 +4,6 @@
 //! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
 //! writes bypass wasi-common.
 
-use std::ops::Range;
 
 use proglog_wasm::abi::Span;
 use wasi_common::{
@@ -16,6 +15,7 @@ use wasi_common::{
 use wasmtime::{Caller, Linker, Memory, StoreLimits};
 use wiggle::{GuestMemory, run_in_dummy_executor};
 
+pub(super) use super::files::range_of;
 use super::{
     directory::GuestDir,
     files::{OpenFiles, Transfer},
@@ -225,8 +225,3 @@ pub(super) fn bytes_of(memory: &[u8], span: Span) -> Option<&[u8]> {
     memory.get(range_of(span)?)
 }
 
-/// Returns the addresses of a span, or `None` if they exceed the address space.
-pub(super) fn range_of(span: Span) -> Option<Range<usize>> {
-    let start = usize::try_from(span.ptr).ok()?;
-    Some(start..start.checked_add(usize::try_from(span.len).ok()?)?)
-}

@@ -7,6 +7,7 @@
 mod blocking_permit;
 mod body;
 mod chunk;
+mod closing;
 mod commit;
 mod joined;
 mod journal;

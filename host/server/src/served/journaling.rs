@@ -10,38 +10,13 @@ mod storing;
 
 use std::{ops::Range, path::Path, sync::Arc};
 
-use proglog::{Extension, LogEnd, Offset};
+use proglog::Offset;
 
-use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::Writer};
+use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::{Writer, Journaling, Files}};
 use crate::{Error, Home, Outcome, Result, ServerError, blocking, lock};
 
-/// The end of a log whose policy's state includes the tail. All records before the tail are durable.
-pub(super) struct Journaling {
-    pub(super) lowest: Offset,
-    pub(super) next: Offset,
-    latest_ms: u64,
-    files: Files,
-    /// The journal's opening in which `files` was found.
-    pub(super) opening: u64,
-    /// Whether the journal has the tail's description.
-    is_described: bool,
-    /// Set between the two steps of a checkpoint: the store is written, and the index is not.
-    written: Option<Box<Written>>,
-}
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Files {
-    /// The engine has them open.
-    Open,
-    Closed(LogEnd),
-    /// The log exists only in the journal.
-    Missing,
-}
 
-struct Written {
-    extension: Extension,
-    description: Option<Arc<[u8]>>,
-}
 
 impl Writer {
     /// Returns whether appends can go to the tail without any preparation.

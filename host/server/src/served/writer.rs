@@ -2,9 +2,9 @@
 
 use std::sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst};
 
-use proglog::{Durability, Offset, ProducerLast};
+use proglog::{Durability, Offset, ProducerLast, Extension, LogEnd};
 
-use super::{Change, Policy, ServedLog, journaling::Journaling, open_logs::OpenLog};
+use super::{Change, Policy, ServedLog, open_logs::OpenLog};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     home::{Racing, until_won},
@@ -25,6 +25,34 @@ pub(super) struct Writer {
     pub(super) failure: Option<Error>,
     /// Set while appends can go to the tail.
     pub(super) journaling: Option<Journaling>,
+}
+
+/// The end of a log whose policy's state includes the tail. All records before the tail are durable.
+pub(super) struct Journaling {
+    pub(super) lowest: Offset,
+    pub(super) next: Offset,
+    pub(super) latest_ms: u64,
+    pub(super) files: Files,
+    /// The journal's opening in which `files` was found.
+    pub(super) opening: u64,
+    /// Whether the journal has the tail's description.
+    pub(super) is_described: bool,
+    /// Set between the two steps of a checkpoint: the store is written, and the index is not.
+    pub(super) written: Option<Box<Written>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Files {
+    /// The engine has them open.
+    Open,
+    Closed(LogEnd),
+    /// The log exists only in the journal.
+    Missing,
+}
+
+pub(super) struct Written {
+    pub(super) extension: Extension,
+    pub(super) description: Option<Arc<[u8]>>,
 }
 
 impl Writer {

@@ -8,8 +8,7 @@ use std::{
 use proglog::LogEnd;
 use proglog_engine::home::CONFIG_FILE;
 
-use super::{Files, Written};
-use crate::{Engine, Error, ErrorKind, Outcome, Result, ServerError, home::disk::{failed, Disk}, lock, served::{ServedLog, policy::NoPolicy, writer::Writer}};
+use crate::{Engine, Error, ErrorKind, Outcome, Result, ServerError, home::disk::{failed, Disk}, lock, served::{ServedLog, policy::NoPolicy, writer::{Writer, Files, Written}}};
 
 
 impl ServedLog {
