@@ -290,9 +290,8 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
                 })?;
                 None
             }
-            (None, None, Some(offset)) => log.mutate(Change::Redact(offset), |engine| {
-                engine.redact_and_list(offset)
-            })?,
+            (None, None, Some(offset)) => { let redact = |engine: &dyn Engine| engine.redact_and_list(offset);
+until_won(|| log.mutate(Change::Redact(offset), redact))? }
             _ => {
                 return Err(ServerError::invalid(
                     "give exactly one of before=OFFSET, after=OFFSET, or offset=OFFSET for one record",
@@ -320,7 +319,7 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
     };
     let compacted = log.call_alone(move |log| match stream {
         Some(stream) => stream.compact(compaction),
-        None => log.mutate(Change::Compact, |engine| engine.compact(&compaction)),
+        None => until_won(|| log.mutate(Change::Compact, |engine| engine.compact(&compaction))),
     });
     json(&compacted.await?)
 }
