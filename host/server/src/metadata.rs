@@ -6,23 +6,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use proglog_engine::home::STREAMS;
 use percent_encoding::percent_decode_str;
 use proglog::{FsBackend, Offset, Options};
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
 pub use crate::streams::offline::{Removal, remove_records};
-use crate::{
-    EngineKind, Error, ErrorKind, Home, Mode, Result,
-    access::SIGNING_KEY_FILE,
-    home::{CONFIG_FILE, corrected, disk::failed},
-    journal,
-    sound::sound_records,
-    streams::{
-        Config, GAPS_FILE, METADATA_FILES,
-        backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},
-        directory_name, summary,
-    },
-};
+use crate::{EngineKind, Error, ErrorKind, Home, Mode, Result, access::SIGNING_KEY_FILE, home::{CONFIG_FILE, corrected, disk::failed}, journal, sound::sound_records, streams::{Config, GAPS_FILE, METADATA_FILES, backlog::{Backlog, created_streams, wait_for_files, wait_for_stream}, directory_name, summary}, served::Observer};
 
 /// A metadata file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -46,7 +36,7 @@ const JOURNAL: &str = "streams/.journal";
 /// [`ErrorKind::Io`] if they cannot be listed, and the errors of [`wait_for_stream`].
 pub fn stream_directories(server: &Path) -> Result<Vec<PathBuf>> {
     let mut directories = Vec::new();
-    if server.join(proglog_engine::home::STREAMS).is_dir() {
+    if server.join(STREAMS).is_dir() {
         Backlog::of_server(server)?.map_or(Ok(()), |it| it.wait())?;
         for home in created_streams(&home_at(server))? {
             if !home.backend.is_discarded()? && !matches!(Config::of_log(&home), Ok(None)) {
@@ -98,7 +88,8 @@ pub fn unless_removed<T, E: From<Error>>(
 /// create, the errors of [`wait_for_stream`].
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     wait_for_files(directory)?;
-    let mut damaged = Vec::from_iter(journal::unreadable(directory).map(|error| DamagedFile {
+    let journal = Observer::new(&directory.join(STREAMS));
+let mut damaged = Vec::from_iter(journal.unreadable(directory).map(|error| DamagedFile {
         file: JOURNAL,
         reason: error.to_string(),
         loses: "the appends in the bytes that the disk cannot read",
@@ -192,7 +183,7 @@ fn salvage(directory: &Path, damaged: &[u8]) -> Result<Config> {
         .unwrap_or_else(|_| directory.to_owned());
     let encoded = path.file_name().unwrap_or_default().to_string_lossy();
     // The copy of a single stream may have any name.
-    let is_alone = !(path.parent()).is_some_and(|it| it.ends_with(proglog_engine::home::STREAMS));
+    let is_alone = !(path.parent()).is_some_and(|it| it.ends_with(STREAMS));
     let name = member::<String>(damaged, "name")
         .filter(|it| directory_name(it).is_some_and(|it| is_alone || it == encoded));
     let name = name.unwrap_or_else(|| {

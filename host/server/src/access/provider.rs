@@ -46,7 +46,7 @@ pub struct IdentityProvider {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum ProviderKeys {
-    /// The URL of a JSON Web ProviderKey Set with RSA, P-256, P-384 or Ed25519 keys.
+    /// The URL of a JSON Web Key Set with RSA, P-256, P-384 or Ed25519 keys.
     JwksUrl(String),
     /// A file with such a set.
     JwksFile(PathBuf),

@@ -75,7 +75,7 @@ type Stamp = (u64, SystemTime);
 struct Pace {
     /// When the last read began.
     began: Option<Instant>,
-    /// When an unknown token may cause the next read, not counting a burst.
+    /// The earliest time at which an unknown token may trigger another read, not counting a burst.
     next: Instant,
 }
 

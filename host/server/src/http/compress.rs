@@ -13,6 +13,7 @@ use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tokio::sync::Semaphore;
 
 use super::cors::add_vary;
+pub(super) use super::unpack::Coding;
 use crate::{
     blocking,
     budget::{BUDGET, Charged},
@@ -29,11 +30,6 @@ const ENCODER_BYTES: usize = 1 << 20;
 static THREADS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(4 * available_parallelism().map_or(1, usize::from)));
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Coding {
-    Gzip,
-    Zstd,
-}
 
 impl Coding {
     /// Chooses the coding for a body, and adds `Vary` to the answer's headers.
@@ -73,10 +69,7 @@ impl Coding {
         let Some(compressed) = self.compress(body.clone()).await else {
             return body;
         };
-        let name = HeaderValue::from_static(match self {
-            Self::Gzip => "gzip",
-            Self::Zstd => "zstd",
-        });
+        let name = HeaderValue::from_static(self.name());
         answer.insert(header::CONTENT_ENCODING, name);
         compressed
     }

@@ -86,7 +86,7 @@ fn answer(health: &Health, is_ok: bool) -> Outcome<Response> {
 }
 
 pub(super) async fn metrics(call: Call) -> Outcome<Response> {
-    // Anyone may be a user, and the metrics show what the others do.
+    // Metrics reveal other tenants' activity, so a user needs `read` on `/`.
     if call.caller.as_ref().is_some_and(|it| it.is_user()) {
         call.require(Right::Read, LogName::Root)?;
     }

@@ -14,10 +14,9 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let now_ms = call.server.streams()?.wall_ms();
     let body = call.records_body().await?;
     let parse = |body: Vec<u8>| {
-        let body = &*body;
         // Serde would also take the fields as an array.
         let parsed = match body.trim_ascii_start().starts_with(b"{") {
-            true => serde_json::from_slice(body).map_err(|error| error.to_string()),
+            true => serde_json::from_slice(&body).map_err(|error| error.to_string()),
             false => Err("the body is not an object".to_owned()),
         };
         parsed.map_err(|error| {

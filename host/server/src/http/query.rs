@@ -14,21 +14,16 @@ pub(super) struct Query {
 impl Query {
     /// Parses a query. Fails if a parameter is repeated.
     pub(super) fn parse(query: &str) -> Outcome<Self> {
-        Self::of(form_urlencoded::parse(query.as_bytes()).into_owned())
+        Self::of(query, |_| true)
     }
 
     /// Parses only the parameters in `names`. The Durable Streams protocol requires ignoring unknown parameters.
-    pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> {
-        Self::of(
-            form_urlencoded::parse(query.as_bytes())
-                .into_owned()
-                .filter(|(name, _)| names.contains(&&**name)),
-        )
-    }
+pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> { Self::of(query, |name| names.contains(&name)) }
 
-    fn of(parameters: impl Iterator<Item = (String, String)>) -> Outcome<Self> {
+    fn of(query: &str, is_wanted: impl Fn(&str) -> bool) -> Outcome<Self> {
+let parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
         let mut left: Vec<(String, String)> = Vec::new();
-        for (name, value) in parameters {
+        for (name, value) in parameters.filter(|it| is_wanted(&it.0)) {
             if left.iter().any(|(known, _)| *known == name) {
                 return Err(ServerError::invalid(format!(
                     "the query has more than one `{name}`; give only one"

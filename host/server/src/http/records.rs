@@ -380,14 +380,13 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
 pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
     let (body, (log, stream)) = (call.records_body().await?, call.log()?);
     let parse = |body: Vec<u8>| {
-        let body = &*body;
         let invalid = |error: &dyn Display| {
             ServerError::invalid(format!(
                 "{error}; send the array that GET /v1/effects returns"
             ))
         };
         let mut all: Vec<Remnant> =
-            serde_json::from_slice(without_bom(body)).map_err(|it| invalid(&it))?;
+            serde_json::from_slice(without_bom(&body)).map_err(|it| invalid(&it))?;
         let summary = all
             .iter_mut()
             .rev()

@@ -30,13 +30,15 @@ const PART_BYTES: usize = 64 << 10;
 /// The threads that unpack. They are few, because the budget does not count the decoders.
 static THREADS: LazyLock<Arc<Semaphore>> = LazyLock::new(|| Arc::new(Semaphore::new(4)));
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Coding {
     Gzip,
     Zstd,
 }
 
 impl Coding {
+pub(super) fn name(self) -> &'static str { match self { Self::Gzip => "gzip", Self::Zstd => "zstd", } }
+
     /// Returns the coding of a request's body, or `None` if the body is plain.
     pub(super) fn of(headers: &HeaderMap) -> Outcome<Option<Self>> {
         let lists = headers.get_all(header::CONTENT_ENCODING).iter();
@@ -79,10 +81,7 @@ impl Coding {
     }
 
     fn damaged(self, why: &dyn std::fmt::Display) -> ServerError {
-        let name = match self {
-            Self::Gzip => "gzip",
-            Self::Zstd => "zstd",
-        };
+        let name = self.name();
         ServerError::invalid(format!(
             "the body is not valid {name}: {why}; compress it as Content-Encoding says"
         ))

@@ -18,7 +18,7 @@ pub(crate) struct Replay<'a, F> {
     /// The first record of that batch, if it announces an effect.
     announcing: Option<Record>,
     /// The base offsets of the log's segments. A cut begins a segment, so a batch ends at each.
-    bases: OnceCell<Vec<Offset>>,
+    bases: OnceCell<Option<Vec<Offset>>>,
     /// The offset after the latest record.
     pub(crate) next: Offset,
     pub(crate) found: Replayed,
@@ -67,7 +67,7 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
         let is_continued = |(last, _): &(Record, _)| {
             last.offset().next() == offset
                 && last.batch_last() == batch_last
-                && self.bases().binary_search(&offset).is_err()
+                && (self.bases()).is_none_or(|it| it.binary_search(&offset).is_err())
                 && !(last.headers()).any(|(name, _)| is_reserved(name) && name != ANNOUNCED)
         };
         let is_continued = self.unfinished.as_ref().is_some_and(is_continued);
@@ -88,18 +88,10 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
         self.unfinished = Some((record.clone(), batch));
     }
 
-    fn bases(&self) -> &[Offset] {
-        let find = || {
-            Vec::from_iter(
-                self.engine
-                    .segments()
-                    .into_iter()
-                    .flatten()
-                    .map(|it| it.base),
-            )
-        };
-        self.bases.get_or_init(find)
-    }
+/// Returns `None` if the segments cannot be listed.
+fn bases(&self) -> Option<&[Offset]> {
+let find = || Some(self.engine.segments().ok()?.iter().map(|it| it.base).collect());
+self.bases.get_or_init(find).as_deref() }
 
     /// Notes that no further record lies below `end`.
     fn pass(&mut self, end: Offset) {
@@ -126,12 +118,8 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
     fn announced_by(&self, first: &Record) -> Option<Effect> {
         let (_, json) = first.headers().find(|it| it.0 == ANNOUNCED)?;
         let effect: Effect = serde_json::from_slice(json).ok()?;
-        let (later, segments) = (
-            first.offset().next()..=first.batch_last(),
-            self.engine.segments(),
-        );
-        let is_whole = effect.offset.0 == u64::from(first.batch_remaining())
-            && !segments.ok()?.iter().any(|it| later.contains(&it.base));
+        let later = first.offset().next()..=first.batch_last();
+let is_whole = effect.offset.0 == u64::from(first.batch_remaining()) && !self.bases()?.iter().any(|it| later.contains(it));
         is_whole.then(|| Effect {
             offset: first.batch_last(),
             ..effect

@@ -50,7 +50,7 @@ pub(super) struct StreamPolicy {
     /// Whether the disk was full when the current commit began.
     is_disk_full: bool,
     /// Set on a joined server, once the state is loaded.
-    following: Option<Box<Following>>,
+    following: Option<Following>,
 }
 
 impl StreamPolicy {
@@ -272,12 +272,7 @@ impl Policy for StreamPolicy {
         }
         let (home, lowest) = (&self.file.home, engine.lowest_offset()?);
         self.checkpoint = Checkpoint::load(engine, home, self.config.own_start(), &[])?;
-        self.following = home.is_joined().then(|| {
-            Box::new(Following {
-                lowest,
-                ..Following::default()
-            })
-        });
+        self.following = home.is_joined().then(|| Following { lowest, ..Following::default() });
         if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
         {
             let message = format!(
@@ -584,13 +579,9 @@ impl StreamFiles for StreamPolicy {
 
     fn close(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let is_due = self.checkpoint.end != self.checkpoint.next || self.checkpoint.is_stale;
-        let stored = if is_due {
-            self.store_checkpoint(engine)
-        } else {
-            Ok(())
-        };
+        let stored = is_due.then(|| self.store_checkpoint(engine));
         self.checkpoint = Checkpoint::default();
-        Ok(stored?)
+        Ok(stored.unwrap_or(Ok(()))?)
     }
 }
 

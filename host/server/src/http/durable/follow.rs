@@ -154,8 +154,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         return Err(ServerError::protocol(413, "too_large", message));
     }
     let parse = |body: Vec<u8>| {
-        let body = &*body;
-        serde_json::from_slice::<Listed>(body).map_err(|error| {
+        serde_json::from_slice::<Listed>(&body).map_err(|error| {
             ServerError::invalid(format!(
                 r#"{error}; send names and offsets like {{"streams": {{"a": "-1", "b": "now"}}}}"#
             ))
@@ -175,8 +174,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         token: None,
     });
     let followed = |item: Item| {
-        Ok(Followed {
-            token: item.token,
+        Ok(Followed { token: item.token,
             ..Followed::new(item.stream, parse_start(&item.offset)?)
         })
     };
@@ -358,6 +356,7 @@ async fn confirm_all(
 }
 
 /// One stream of a request.
+#[derive(Default)]
 struct Followed {
     name: String,
     /// Where the next read begins. `None` once the stream has ended.
@@ -378,11 +377,7 @@ impl Followed {
         Self {
             name,
             start: Some(start),
-            source: None,
-            is_retrying: false,
-            token: None,
-            caller: None,
-            is_counted: false,
+            ..Self::default()
         }
     }
 

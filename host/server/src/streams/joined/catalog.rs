@@ -34,7 +34,7 @@ struct Scan {
 }
 
 impl Catalog {
-    /// Joins the servers of a home. Returns `None` for the home of a single server.
+    /// Registers this server as one of several that share the storage. Returns `None` for the home of a single server.
     pub(in crate::streams) fn join(server: &Home) -> Result<Option<Self>> {
         let joined = server
             .joined()

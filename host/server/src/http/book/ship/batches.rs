@@ -11,8 +11,6 @@ const RECORDS_MAX: usize = 1 << 20;
 /// Records that were appended together.
 pub(super) struct Batch {
     pub(super) records: Vec<Record>,
-    /// The last offset of the batch, even if its record was removed.
-    last: Offset,
     /// Whether the batch is known to be complete.
     pub(super) is_whole: bool,
 }
@@ -21,7 +19,7 @@ pub(super) struct Batch {
 pub(super) struct Batches {
     rest: Frames,
     /// The first record of the next batch, if it was read already.
-    first: Option<Record>,
+first: Option<Frame>,
     /// The lowest offset that the next frame may have.
     next: Offset,
 }
@@ -35,51 +33,27 @@ impl Batches {
         }
     }
 
-    pub(super) fn next(&mut self) -> Outcome<Option<Batch>> {
-        let mut batch: Option<Batch> = None;
-        loop {
-            let frame = match self.first.take() {
-                Some(record) => Frame::Record(record),
-                None => match self.frame()? {
-                    Some(frame) => frame,
-                    None => return Ok(batch),
-                },
-            };
-            match (frame, &mut batch) {
-                (Frame::Record(record), None) => {
-                    let last = record.batch_last();
-                    batch = Some(Batch {
-                        is_whole: record.offset() == last,
-                        records: vec![record],
-                        last,
-                    });
-                }
-                (Frame::Record(record), Some(before)) if record.offset() <= before.last => {
-                    if before.records.len() == RECORDS_MAX {
-                        let message = format!(
-                            "a batch has more than {RECORDS_MAX} records; append smaller batches"
-                        );
-                        return Err(ServerError::protocol(413, "too_large", message));
-                    }
-                    before.is_whole = record.offset() == before.last;
-                    before.records.push(record);
-                }
-                (Frame::Record(record), Some(before)) => {
-                    before.is_whole = true;
-                    self.first = Some(record);
-                    return Ok(batch);
-                }
-                (Frame::Gap(_), None) => {}
-                (Frame::Gap(gap), Some(before)) => before.is_whole |= gap.last >= before.last,
-            }
-            if batch.as_ref().is_some_and(|batch| batch.is_whole) {
-                return Ok(batch);
-            }
-        }
-    }
+pub(super) fn next(&mut self) -> Outcome<Option<Batch>> {
+let (mut records, mut is_whole) = (Vec::<Record>::new(), false);
+while !is_whole && let Some(frame) = self.frame()? {
+// The batch ends at this offset, even if that record was removed.
+let last = records.first().map(Record::batch_last);
+match frame {
+Frame::Gap(gap) => is_whole = last.is_some_and(|last| gap.last >= last),
+Frame::Record(_) if last.is_some_and(|last| frame.offsets().start > last) => (self.first, is_whole) = (Some(frame), true),
+Frame::Record(_) if records.len() == RECORDS_MAX => {
+let message = format!("a batch has more than {RECORDS_MAX} records; append smaller batches");
+return Err(ServerError::protocol(413, "too_large", message));
+}
+Frame::Record(record) => { is_whole = record.offset() == last.unwrap_or(record.batch_last()); records.push(record); }
+}
+}
+Ok((!records.is_empty()).then_some(Batch { records, is_whole }))
+}
 
     fn frame(&mut self) -> Outcome<Option<Frame>> {
-        let Some(frame) = self.rest.next_frame() else {
+        if self.first.is_some() { return Ok(self.first.take()); }
+let Some(frame) = self.rest.next_frame() else {
             return Ok(None);
         };
         let bad = |what: String| {
