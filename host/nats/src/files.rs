@@ -75,6 +75,12 @@ impl Files {
         Ok(self.stream.get())
     }
 
+/// Repeats a question to the stream until it is answered. Returns the default if no file was written yet.
+fn ask<T: Default>(&self, ask: impl Fn(&JetStream) -> Result<T, Fault>) -> Result<T> {
+let answer = self.stream()?.map(|it| self.cluster.retry(|| ask(it)));
+answer.unwrap_or_else(|| Ok(T::default()))
+}
+
     pub(super) fn read(&self, log: &str, file: &str) -> Result<Option<Vec<u8>>> {
         self.read_start(log, file, usize::MAX)
     }
@@ -86,11 +92,7 @@ impl Files {
         file: &str,
         bytes: usize,
     ) -> Result<Option<Vec<u8>>> {
-        let Some(stream) = self.stream()? else {
-            return Ok(None);
-        };
-        self.cluster.retry(|| {
-            let Some(first) = self.only(stream, &subject(log, file, 0))? else {
+        self.ask(|stream| { let Some(first) = self.only(stream, &subject(log, file, 0))? else {
                 return Ok(None);
             };
             let mut content = first.payload.to_vec();
@@ -179,7 +181,8 @@ impl Files {
             let old = stream.only(&subject(log, file, 0))?;
             let old = old.map_or(0, |it| it.sequence);
             self.check_in_charge()?;
-            match stream.publish(&messages, ("Nats-Expected-Last-Subject-Sequence", old)) {
+            let condition = ("Nats-Expected-Last-Subject-Sequence", &*old.to_string());
+match stream.publish_if(&messages, &[condition]) {
                 Err(fault) if fault.is(WRONG_SEQUENCE) => Err(changing(file)),
                 published => published.map(drop),
             }
@@ -190,10 +193,7 @@ impl Files {
 
     /// Returns the sequence of the last message of any file of a log, or 0.
     pub(super) fn version(&self, log: &str) -> Result<u64> {
-        let Some(stream) = self.stream()? else {
-            return Ok(0);
-        };
-        let last = self.cluster.retry(|| stream.last(&all_of(log)))?;
+        let last = self.ask(|stream| stream.last(&all_of(log)))?;
         Ok(last.map_or(0, |it| it.sequence))
     }
 
@@ -204,12 +204,8 @@ impl Files {
         file: &str,
         sequence: u64,
     ) -> Result<Option<u64>> {
-        let Some(stream) = self.stream()? else {
-            return Ok(None);
-        };
         let subject = subject(log, file, 0);
-        self.cluster.retry(|| {
-            let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
+        self.ask(|stream| { let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
             let later = later.map(|it| it.sequence);
             match self.confirm(stream, term, &subject, later.unwrap_or(sequence)) {
                 // The file may also be older than `sequence`.
@@ -262,21 +258,15 @@ impl Files {
         sequence: u64,
         file: &str,
     ) -> Result<Option<(u64, String, Vec<u8>)>> {
-        let Some(stream) = self.stream()? else {
-            return Ok(None);
-        };
         let filter = format!("*.{}.0", token(file));
-        let found = self.cluster.retry(|| stream.next(sequence + 1, &filter))?;
+        let found = self.ask(|stream| stream.next(sequence + 1, &filter))?;
         Ok(found.map(|it| (it.sequence, log_in(&it.subject), it.payload.into())))
     }
 
     /// Returns the logs that have a file of this name.
     pub(super) fn logs_with(&self, file: &str) -> Result<Vec<String>> {
-        let Some(stream) = self.stream()? else {
-            return Ok(Vec::new());
-        };
         let filter = format!("*.{}.0", token(file));
-        let subjects = self.cluster.retry(|| stream.subjects(&filter))?;
+        let subjects = self.ask(|stream| stream.subjects(&filter))?;
         Ok(subjects.iter().map(|it| log_in(it)).collect())
     }
 

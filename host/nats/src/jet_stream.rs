@@ -432,17 +432,12 @@ impl JetStream {
         })
     }
 
-    /// Publishes messages atomically and conditionally. `condition` names a JetStream precondition header, and
-    /// `expected` is its value. Returns the sequence of the last message.
-    pub(super) fn publish(
-        &self,
-        messages: &[Message],
-        (condition, expected): (&'static str, u64),
-    ) -> Result<u64, Fault> {
-        self.publish_if(messages, &[(condition, &expected.to_string())])
-    }
+/// Publishes messages if the stream ends at this sequence.
+pub(super) fn publish_after(&self, messages: &[Message], last: u64) -> Result<u64, Fault> {
+let last = last.to_string();
+self.publish_if(messages, &[("Nats-Expected-Last-Sequence", &last)]) }
 
-    /// Like [`JetStream::publish`], for a condition of several headers.
+    /// Publishes messages atomically, with JetStream's precondition headers. Returns the sequence of the last message.
     pub(super) fn publish_if(
         &self,
         messages: &[Message],

@@ -119,11 +119,10 @@ impl NatsHome {
         }
     }
 
-    /// Opens the log in this stream. It finds its metadata files through `home`.
+    /// Opens the log in this stream.
     fn open_stream(
         &self,
         stream: JetStream,
-        home: Arc<dyn HomeBackend>,
         mode: Mode,
         options: Options,
         report: OutageReporter,
@@ -143,7 +142,8 @@ impl NatsHome {
             ];
             self.check_settings(&stream, &status.config, None, &needed)?;
         }
-        let log = NatsLog::open(Reader::new(stream, home), mode, options, syncs, report)?;
+        let reader = Reader::new(stream, Box::new(self.clone()));
+let log = NatsLog::open(reader, mode, options, syncs, report)?;
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 
@@ -263,7 +263,7 @@ impl HomeBackend for NatsHome {
         }
         let mut stream = self.find_or_create(mode, &options)?;
         stream.is_served = self.files.is_taken_over();
-        self.open_stream(stream, Arc::new(self.clone()), mode, options, report)
+        self.open_stream(stream, mode, options, report)
     }
 
     fn take_over(&self) -> Result<()> {

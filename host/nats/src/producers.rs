@@ -66,7 +66,7 @@ impl Producers {
         let mut first = reader.bounds().first;
         if start > first.first {
             // The search also passes over blocks that were removed without this reader's knowledge.
-            first = reader.stream.cluster.retry(|| reader.refresh())?.first;
+            first = reader.refreshed()?.first;
         }
         let removed = match start <= first.first && first.position() > 0 {
             true => Removed::read(reader)?,
@@ -102,16 +102,10 @@ impl Producers {
 }
 
 impl Removed {
-    fn read(reader: &Reader) -> Result<Self> {
-        let content = reader.home.read(FILE)?.unwrap_or_default();
-        let this: Self = serde_json::from_slice(&content).unwrap_or_default();
-        if this.end <= reader.bounds().last.next {
-            return Ok(this);
-        }
-        // A file beyond the log's end is that of an earlier log with this name.
-        let bounds = reader.stream.cluster.retry(|| reader.refresh())?;
-        Ok(Some(this)
-            .filter(|it| it.end <= bounds.last.next)
-            .unwrap_or_default())
-    }
-}
+fn read(reader: &Reader) -> Result<Self> {
+let content = reader.home.read(FILE)?.unwrap_or_default();
+let this: Self = serde_json::from_slice(&content).unwrap_or_default();
+// A file beyond the log's end is that of an earlier log with this name.
+let is_own = this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;
+Ok(if is_own { this } else { Self::default() })
+} }

@@ -279,7 +279,7 @@ impl Writer {
 
     fn publish(&mut self) -> Result<(), Fault> {
         let (stream, after) = (&self.reader.stream, self.published.sequence);
-        let answer = stream.publish(&self.sent, ("Nats-Expected-Last-Sequence", after));
+        let answer = stream.publish_after(&self.sent, after);
         let is_refused = answer.as_ref().is_err_and(|it| it.is(WRONG_SEQUENCE));
         let refused_in = self.race.as_mut().and_then(|race| {
             race.refused_in.take_if(|_| !is_refused);

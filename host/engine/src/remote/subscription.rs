@@ -90,10 +90,7 @@ impl Subscription for RemoteSubscription {
     }
 
     fn seek(&mut self, to: Offset) {
-        self.next = to;
-        self.frames = Frames::default();
-        self.pending = None;
-        self.ended = false;
+        *self = Self::new(self.connection.clone(), to);
     }
 }
 

@@ -52,10 +52,9 @@ impl NatsLog {
             // Purge first: a full stream has no space for the marker block.
             stream.purge(last.start(), None)?;
             let marker = Vec::from_iter(Block::after(last).to_messages());
-            let condition = ("Nats-Expected-Last-Sequence", last.sequence);
             stream
                 .cluster
-                .retry(|| match stream.publish(&marker, condition) {
+                .retry(|| match stream.publish_after(&marker, last.sequence) {
                     // Any later block does as well.
                     Err(fault) if !fault.is(WRONG_SEQUENCE) => Err(fault),
                     _ => Ok(()),
