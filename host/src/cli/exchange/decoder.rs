@@ -1,5 +1,6 @@
 //! Reads an export.
 
+use proglog_engine::wire::without_bom;
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
 
@@ -9,6 +10,7 @@ use super::{
 };
 
 /// Splits the bytes of an export into records and gaps.
+#[derive(Default)]
 pub(crate) struct Decoder {
     format: Format,
     record_bytes_max: u64,
@@ -39,13 +41,7 @@ impl Decoder {
         Self {
             format,
             record_bytes_max,
-            buffer: Vec::new(),
-            start: 0,
-            searched: 0,
-            taken: 0,
-            end: Offset(0),
-            ended: false,
-            effects: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -73,32 +69,20 @@ impl Decoder {
     /// Returns the next item, or `None` if more input is needed or the input has ended.
     pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
         match self.format {
-            Format::Ndjson => loop {
-                let line = match self.next_line()? {
-                    Ok(line) => line,
-                    Err(bad) => return Some(Err(bad)),
-                };
-                if line.trim_ascii().is_empty() {
-                    continue;
-                }
-                let mut effects = Vec::new();
-                let (item, end) = match read_line(line, &mut effects) {
-                    Ok(read) => read,
-                    Err(what) => {
-                        let what = other_form(line).map_or(what, str::to_owned);
-                        return Some(Err(Rejection::Malformed(what)));
-                    }
-                };
-                self.effects.append(&mut effects);
-                // Keep the highest end, because the input may be several concatenated exports.
-                self.end = self.end.max(end.unwrap_or(Offset(0)));
-                if let Some(item) = item {
-                    return Some(Ok(item));
-                }
-            },
-            Format::Binary => self.next_frame(),
-        }
-    }
+            Format::Ndjson => self.next_of_lines().transpose(),
+Format::Binary => self.next_frame(), } }
+
+fn next_of_lines(&mut self) -> Result<Option<Item>, Rejection> {
+while let Some(line) = self.next_line().transpose()? {
+if line.trim_ascii().is_empty() { continue; }
+let mut effects = Vec::new();
+let (item, end) = read_line(line, &mut effects).map_err(|what| Rejection::Malformed(other_form(line).map_or(what, str::to_owned)))?;
+self.effects.append(&mut effects);
+// Keep the highest end, because the input may be several concatenated exports.
+self.end = self.end.max(end.unwrap_or(Offset(0)));
+if item.is_some() { return Ok(item); }
+}
+Ok(None) }
 
     fn next_line(&mut self) -> Option<Result<&[u8], Rejection>> {
         let rest = &self.buffer[self.start..];
@@ -122,9 +106,8 @@ impl Decoder {
         self.taken += 1;
         let line = &self.buffer[line];
         // Some editors write a byte-order mark before the first line.
-        let mark = "\u{feff}".as_bytes();
-        let text = line.strip_prefix(mark).filter(|_| self.taken == 1);
-        Some(Ok(text.unwrap_or(line)))
+        let is_first = self.taken == 1;
+Some(Ok(if is_first { without_bom(line) } else { line }))
     }
 
     fn next_frame(&mut self) -> Option<Result<Item, Rejection>> {

@@ -8,12 +8,7 @@ mod producer_history;
 
 use self::appender::{Appender, not_acknowledged};
 pub(super) use self::args::Append;
-use crate::cli::{
-    failure::{Done, Failure},
-    input::Input,
-    offsets::{Appended, Stretch},
-    open::{Rollback, open_to_append, open_to_read},
-};
+use crate::cli::{failure::{Done, Failure}, input::Input, offsets::{Appended, Stretch}, open::Rollback};
 
 impl Append {
     pub(crate) fn run(&self) -> Done {
@@ -27,7 +22,7 @@ impl Append {
         }
         let input = Input::open(&self.files, self.decompress, &self.dir)?;
         let rollback = Rollback::before(&self.dir);
-        let (to, is_json) = open_to_append(&self.engine, &self.dir, self.storage.options())?;
+        let (to, is_json) = self.engine.open_to_append(&self.dir, self.storage.options())?;
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let mut appender = Appender::new(self, &*to.log, is_json, &input, &stopped);
@@ -55,7 +50,7 @@ impl Append {
     /// Corrects the summary after a failure, so that it counts only records that reached the log. With
     /// `--durability buffered`, acknowledged records may not have been written.
     fn subtract_lost(&self, appended: &mut Appended) {
-        let log = open_to_read(&self.engine, &self.dir).ok();
+        let log = self.engine.open_to_read(&self.dir).ok();
         // If the log cannot be read, leave the summary unchanged. The error message asks the user to check the log.
         if let Some(next) = log.and_then(|log| log.next_offset().ok())
             && let Some(Stretch { first, last }) = appended.offsets

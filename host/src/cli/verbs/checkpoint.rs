@@ -7,13 +7,7 @@ use proglog::JournalOwner;
 use proglog_host::journal::{Checkpointed, checkpoint};
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
-use crate::cli::{
-    failure::{Done, Failure, exit_code},
-    open::{engine::EngineArgs, require_directory, require_files},
-    options::SizeArgs,
-    output::print_result,
-    text::count,
-};
+use crate::cli::{failure::{Done, Failure, exit_code}, open::{engine::EngineArgs, require_directory}, options::SizeArgs, output::print_result, text::count};
 
 /// Write the records in a stopped server's journal to their streams
 ///
@@ -49,7 +43,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
+        self.engine.require_files(&self.dir)?;
         require_directory(&self.dir).map_err(|failure| failure.needing_log(&self.dir))?;
         // A journal that cannot be looked for must not count as absent.
         let journal = self.dir.join("streams").join(JournalOwner::DIRECTORY);

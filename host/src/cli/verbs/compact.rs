@@ -6,13 +6,7 @@ use clap::Args;
 use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
 use proglog_host::metadata::{Removal, has_summary, remove_records};
 
-use crate::cli::{
-    failure::{Done, Failure, exit},
-    open::{engine::EngineArgs, open_to_remove, require_log},
-    options::{parse_bytes, parse_duration},
-    output::{findings::verify_advice, note, print_json, print_report, progress::Progress},
-    text::{bytes, count},
-};
+use crate::cli::{failure::{Done, Failure, exit}, open::engine::EngineArgs, options::{parse_bytes, parse_duration}, output::{findings::verify_advice, note, print_json, print_report, progress::Progress}, text::{bytes, count}};
 
 /// Keep only the latest record of each key
 ///
@@ -61,10 +55,10 @@ pub(crate) struct Compact {
 
 impl Compact {
     pub(crate) fn run(&self) -> Done {
-        require_log(&self.engine, &self.dir)?;
+        self.engine.require_log(&self.dir)?;
         let log = match self.engine.is_remote(&self.dir) {
-            true => open_to_remove(&self.engine, &self.dir)?,
-            false => open_to_remove(&EngineArgs::native(), &self.dir)?,
+            true => self.engine.open_to_remove(&self.dir)?,
+            false => EngineArgs::native().open_to_remove(&self.dir)?,
         };
         // A stream's summary may have the key that a tombstone deletes.
         let tombstones_kept = match has_summary(&self.dir) {

@@ -14,16 +14,7 @@ use proglog_host::{Engine, ErrorKind};
 use serde::Serialize;
 
 use self::index_file::{Entry, IndexFile, IndexSummary};
-use crate::cli::{
-    failure::{Done, Failure, exit_code},
-    open::{engine::EngineArgs, open_without_waiting, require_files, while_in_place},
-    options::{parse_number, parse_offset},
-    output::{
-        findings::{damage_note, tail_note},
-        write_json,
-    },
-    text::{count, offsets, preview, time},
-};
+use crate::cli::{failure::{Done, Failure, exit_code}, open::engine::EngineArgs, options::{parse_number, parse_offset}, output::{findings::{damage_note, tail_note}, write_json}, text::{count, offsets, preview, time}};
 
 /// How many bytes are read from the log at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -99,12 +90,12 @@ enum Item<'a> {
 
 impl Dump {
     pub(crate) fn run(&self) -> Done {
-        while_in_place(&self.engine, &self.dir, || self.dump())
+        self.engine.while_in_place(&self.dir, || self.dump())
     }
 
     fn dump(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
-        let log = open_without_waiting(&self.engine, &self.dir)?;
+        self.engine.require_files(&self.dir)?;
+        let log = self.engine.open_without_waiting(&self.dir)?;
         let index = self.segment.map(|base| self.index_of(&*log, base));
         let index = index.transpose()?;
         let from = self.from.or(self.segment);

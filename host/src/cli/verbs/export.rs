@@ -14,17 +14,7 @@ use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
 use self::output::Output;
-use crate::cli::{
-    exchange::{Encoder, Format, Marker},
-    failure::{Done, Failure},
-    offsets::Stretch,
-    open::{engine::EngineArgs, open_without_waiting, while_in_place},
-    options::parse_offset,
-    output::{note, progress::Progress, records::with_advice},
-    read_ahead::ReadAhead,
-    signals::Stopped,
-    text::count,
-};
+use crate::cli::{exchange::{Encoder, Format, Marker}, failure::{Done, Failure}, offsets::Stretch, open::engine::EngineArgs, options::parse_offset, output::{note, progress::Progress, records::with_advice}, read_ahead::ReadAhead, signals::Stopped, text::count};
 
 /// Write the records of a log to a file or to standard output, for `proglog import`
 ///
@@ -91,11 +81,11 @@ pub(crate) struct Export {
 
 impl Export {
     pub(crate) fn run(&self) -> Done {
-        while_in_place(&self.engine, &self.dir, || self.export())
+        self.engine.while_in_place(&self.dir, || self.export())
     }
 
     fn export(&self) -> Done {
-        let log = open_without_waiting(&self.engine, &self.dir)?;
+        let log = self.engine.open_without_waiting(&self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let from = self.from.unwrap_or(lowest);
         // Read the missing offset to get the log's error message.

@@ -16,16 +16,7 @@ use self::{
     overlap::{Mismatch, Overlap},
     state::{Importer, Summary},
 };
-use crate::cli::{
-    exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch},
-    failure::{Done, Failure},
-    input::{Input, Piece},
-    offsets::Stretch,
-    open::{Rollback, open_to_read},
-    output::note,
-    signals::Stopped,
-    text::count,
-};
+use crate::cli::{exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch}, failure::{Done, Failure}, input::{Input, Piece}, offsets::Stretch, open::Rollback, output::note, signals::Stopped, text::count};
 
 /// How many bytes are appended between two syncs.
 const SYNC_BYTES: u64 = 8 << 20;
@@ -463,7 +454,7 @@ impl Importer<'_> {
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at
     /// the last sync, and adds the later records found in the log.
     fn recount(&mut self) -> Result<(), Failure> {
-        let log = open_to_read(&self.import.engine, &self.import.dir)?;
+        let log = self.import.engine.open_to_read(&self.import.dir)?;
         let (next, buffered_next) = (log.next_offset()?, self.next);
         if next >= buffered_next {
             return Ok(());

@@ -12,13 +12,7 @@ use proglog::{Offset, Report, SegmentSummary};
 use proglog_host::Engine;
 use serde::Serialize;
 
-use crate::cli::{
-    failure::Done,
-    offsets::Stretch,
-    open::{engine::EngineArgs, open_without_waiting, while_in_place},
-    output::{findings::print_findings, write_json},
-    text::{bytes, offsets, visible, without_secrets},
-};
+use crate::cli::{failure::Done, offsets::Stretch, open::engine::EngineArgs, output::{findings::print_findings, write_json}, text::{bytes, offsets, visible, without_secrets}};
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
 ///
@@ -66,11 +60,11 @@ struct Summary<'a> {
 
 impl Info {
     pub(crate) fn run(&self) -> Done {
-        while_in_place(&self.engine, &self.dir, || self.summarize())
+        self.engine.while_in_place(&self.dir, || self.summarize())
     }
 
     fn summarize(&self) -> Done {
-        let log = open_without_waiting(&self.engine, &self.dir)?;
+        let log = self.engine.open_without_waiting(&self.dir)?;
         let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);
         let (segments, scanned) = (log.segments()?, log.recovery_report()?);
         let missing = missing(&*log, &segments);

@@ -12,18 +12,7 @@ use clap::{ArgGroup, Args};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
 
 use super::serve::set_file_limit;
-use crate::cli::{
-    failure::{Done, Failure},
-    open::{
-        engine::EngineArgs,
-        nats::{NatsArgs, split_url},
-        require_files, require_log,
-    },
-    options::SizeArgs,
-    output::{note, print_result},
-    signals::Stopped,
-    text::count,
-};
+use crate::cli::{failure::{Done, Failure}, open::{engine::EngineArgs, nats::{NatsArgs, split_url}}, options::SizeArgs, output::{note, print_result}, signals::Stopped, text::count};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -126,9 +115,9 @@ impl Mirror {
         let (servers, name) = url.and_then(split_url).or(named).ok_or_else(|| {
             Failure::usage("--to and --from take a log on NATS; give nats://HOST:PORT/NAME, or a name with --nats-url")
         })?;
-        require_files(&EngineArgs::native(), &self.dir)?;
+        EngineArgs::native().require_files(&self.dir)?;
         if self.to.is_some() {
-            require_log(&EngineArgs::native(), &self.dir)?;
+            EngineArgs::native().require_log(&self.dir)?;
         }
         let here = Home::directory(EngineKind::Native, &self.dir);
         let there = self.nats.home(servers, name)?;

@@ -6,12 +6,7 @@ use clap::Args;
 use proglog::Offset;
 use proglog_host::ErrorKind;
 
-use crate::cli::{
-    failure::{Done, Failure},
-    open::{engine::EngineArgs, open_without_waiting, while_in_place},
-    options::{parse_number, parse_offset, parse_time},
-    output::records::{OutputArgs, RecordWriter, with_advice},
-};
+use crate::cli::{failure::{Done, Failure}, open::engine::EngineArgs, options::{parse_number, parse_offset, parse_time}, output::records::{OutputArgs, RecordWriter, with_advice}};
 
 /// Print the record at an offset, or several records starting there
 ///
@@ -46,11 +41,11 @@ pub(crate) struct Read {
 
 impl Read {
     pub(crate) fn run(&self) -> Done {
-        while_in_place(&self.engine, &self.dir, || self.print())
+        self.engine.while_in_place(&self.dir, || self.print())
     }
 
     fn print(&self) -> Done {
-        let log = open_without_waiting(&self.engine, &self.dir)?;
+        let log = self.engine.open_without_waiting(&self.dir)?;
         let mut next = match (self.offset, self.since) {
             (Some(offset), _) => offset,
             (None, since) => log.first_since(since.unwrap_or_default())?,

@@ -10,12 +10,7 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use crate::cli::{
-    failure::Done,
-    open::{engine::EngineArgs, open_to_remove, require_log},
-    options::parse_offset,
-    output::{note, print_json, print_report},
-};
+use crate::cli::{failure::Done, open::engine::EngineArgs, options::parse_offset, output::{note, print_result}};
 
 /// Permanently remove one record, such as one with personal data
 ///
@@ -50,8 +45,8 @@ pub(crate) struct Redact {
 
 impl Redact {
     pub(crate) fn run(&self) -> Done {
-        require_log(&self.engine, &self.dir)?;
-        let log = open_to_remove(&self.engine, &self.dir)?;
+        self.engine.require_log(&self.dir)?;
+        let log = self.engine.open_to_remove(&self.dir)?;
         let record = log.read(self.offset).ok();
         let last = record.and_then(|it| log.producer_last(it.producer()?.id).ok()?);
         let had_summary = has_summary(&self.dir);
@@ -100,13 +95,9 @@ impl Redact {
                  too",
             );
         }
-        if self.json {
-            let mut summary = json!(copies);
-            summary["redacted"] = json!(self.offset);
-            print_json(&summary)?;
-        } else {
-            print_report(&format!("redacted {}\n", self.offset))?;
-        }
+        let mut summary = json!(copies);
+summary["redacted"] = json!(self.offset);
+print_result(self.json, &summary, &format!("redacted {}", self.offset))?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -11,14 +11,7 @@ use proglog_host::{
 };
 use serde::Serialize;
 
-use crate::cli::{
-    failure::{Done, Failure, exit_code},
-    open::{
-        begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
-    },
-    output::{print_json, print_report, progress::Progress},
-    text::{count, visible},
-};
+use crate::cli::{failure::{Done, Failure, exit_code}, open::{begin_copy, copy_streams, engine::EngineArgs}, output::{print_json, print_report, progress::Progress}, text::{count, visible}};
 
 /// Replace damaged records with gaps, so that the log is sound again
 ///
@@ -85,8 +78,8 @@ struct Outcome {
 
 impl Repair {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
-        require_log(&self.engine, &self.dir)?;
+        self.engine.require_files(&self.dir)?;
+        self.engine.require_log(&self.dir)?;
         let dir = self.to.as_ref().unwrap_or(&self.dir);
         let copy = self
             .to
@@ -112,7 +105,7 @@ impl Repair {
         };
         finished?;
         for outcome in logs().filter(|_| !self.dry_run) {
-            let log = open_to_read(&self.engine, &outcome.dir)?;
+            let log = self.engine.open_to_read(&outcome.dir)?;
             let report = Progress::of_work(|| log.verify())?;
             log.close()?;
             if !report.is_sound() {

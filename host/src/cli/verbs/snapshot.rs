@@ -6,14 +6,7 @@ use clap::Args;
 use proglog_host::CopiedStreams;
 use serde_json::json;
 
-use crate::cli::{
-    failure::{Done, Failure},
-    open::{
-        begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files, require_log,
-    },
-    output::{print_result, progress::Progress},
-    text::{bytes, count, offsets},
-};
+use crate::cli::{failure::{Done, Failure}, open::{begin_copy, copy_streams, engine::EngineArgs}, output::{print_result, progress::Progress}, text::{bytes, count, offsets}};
 
 /// Make a point-in-time copy of a log in another directory
 ///
@@ -51,16 +44,16 @@ pub(crate) struct Snapshot {
 
 impl Snapshot {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
-        require_files(&self.engine, &self.dest)?;
-        require_log(&self.engine, &self.dir)?;
+        self.engine.require_files(&self.dir)?;
+        self.engine.require_files(&self.dest)?;
+        self.engine.require_log(&self.dir)?;
         let mut copy = begin_copy(&self.dir, &self.dest)?;
         Progress::of_work(|| copy.copy_log())?;
         let CopiedStreams {
             streams, damaged, ..
         } = copy_streams(&mut copy)?;
         copy.finish()?;
-        let copy = open_to_read(&self.engine, &self.dest)?;
+        let copy = self.engine.open_to_read(&self.dest)?;
         let (lowest, next) = (copy.lowest_offset()?, copy.next_offset()?);
         let segments = copy.segments()?;
         copy.close()?;

@@ -7,17 +7,7 @@ use proglog::{Next, Offset, Record};
 use proglog_follow::{Identity, identity};
 use proglog_host::{Engine, ErrorKind};
 
-use crate::cli::{
-    failure::{Done, Failure},
-    open::{engine::EngineArgs, open_without_waiting, removed, while_in_place},
-    options::{parse_number, parse_offset, parse_time},
-    output::{
-        note,
-        records::{OutputArgs, RecordWriter, note_removed, with_advice},
-    },
-    signals::Stopped,
-    url::url_in,
-};
+use crate::cli::{failure::{Done, Failure}, open::{engine::EngineArgs, removed}, options::{parse_number, parse_offset, parse_time}, output::{note, records::{OutputArgs, RecordWriter, note_removed, with_advice}}, signals::Stopped, url::url_in};
 
 /// How often `--follow` checks whether the output is still open and the directory still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -82,12 +72,12 @@ pub(crate) struct Tail {
 
 impl Tail {
     pub(crate) fn run(&self) -> Done {
-        while_in_place(&self.engine, &self.dir, || self.print())
+        self.engine.while_in_place(&self.dir, || self.print())
     }
 
     fn print(&self) -> Done {
         let directory = fs::metadata(&self.dir).ok().as_ref().map(identity);
-        let log = open_without_waiting(&self.engine, &self.dir)?;
+        let log = self.engine.open_without_waiting(&self.dir)?;
         let from = match (self.from, self.since) {
             (Some(offset), _) => offset,
             (None, Some(time_ms)) => log.first_since(time_ms)?,

@@ -9,14 +9,7 @@ use proglog_host::{
     metadata::{Removal, remove_records},
 };
 
-use crate::cli::{
-    failure::{Done, Failure},
-    offsets::Stretch,
-    open::{engine::EngineArgs, open_to_read, open_to_remove, require_log},
-    options::{parse_bytes, parse_duration, parse_offset},
-    output::{print_json, print_report},
-    text::{count, offsets},
-};
+use crate::cli::{failure::{Done, Failure}, offsets::Stretch, open::engine::EngineArgs, options::{parse_bytes, parse_duration, parse_offset}, text::{count, offsets}, output::print_result};
 
 /// Remove records from the beginning or the end of a log
 ///
@@ -88,9 +81,9 @@ enum Cut {
 
 impl Truncate {
     pub(crate) fn run(&self) -> Done {
-        require_log(&self.engine, &self.dir)?;
+        self.engine.require_log(&self.dir)?;
         if self.dry_run {
-            let read = open_to_read(&self.engine, &self.dir)?;
+            let read = self.engine.open_to_read(&self.dir)?;
             let (before, segments) = (bounds(&*read)?, read.segments()?);
             let cut = self.limit.cut(&*read)?;
             let mut after = bounds_after(&*read, cut, &before, &segments)?;
@@ -107,7 +100,7 @@ impl Truncate {
             read.close()?;
             return self.print(before, after, &segments);
         }
-        let log = open_to_remove(&self.engine, &self.dir)?;
+        let log = self.engine.open_to_remove(&self.dir)?;
         let (before, segments) = (bounds(&*log)?, log.segments()?);
         match self.limit.cut(&*log)? {
             Cut::Before(offset) => {
@@ -142,13 +135,10 @@ impl Truncate {
         };
         let bases: Vec<Offset> = segments.iter().map(|segment| segment.base).collect();
         let segments = segments.iter().filter(is_gone).count() as u64;
-        if self.json {
-            print_json(&serde_json::json!({
+        let summary = serde_json::json!({
                 "removed": removed, "segments": segments,
                 "lowest_offset": after.start, "next_offset": after.end, "dry_run": self.dry_run,
-            }))?;
-            return Ok(ExitCode::SUCCESS);
-        }
+            });
         let would = match self.dry_run {
             true => "would remove",
             false => "removed",
@@ -170,7 +160,8 @@ impl Truncate {
             ),
         };
         let left = offsets(after.start, after.end);
-        print_report(&format!("{would} {removed}\nleft: {left}\n"))?;
+        let text = format!("{would} {removed}\nleft: {left}");
+print_result(self.json, &summary, &text)?;
         Ok(ExitCode::SUCCESS)
     }
 }

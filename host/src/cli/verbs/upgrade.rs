@@ -14,16 +14,7 @@ use proglog_host::DirectoryCopy;
 use serde::Serialize;
 
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
-use crate::cli::{
-    exchange::{CopiedRecord, continues_batch, is_whole_batch},
-    failure::{Done, Failure, exit_code},
-    open::{
-        base_in_name, begin_copy, copy_streams, engine::EngineArgs, open_to_read, require_files,
-    },
-    output::{findings::damage_note, print_json, print_report, progress::Progress},
-    signals::Stopped,
-    text::{count, offsets},
-};
+use crate::cli::{exchange::{CopiedRecord, continues_batch, is_whole_batch}, failure::{Done, Failure, exit_code}, open::{base_in_name, begin_copy, copy_streams, engine::EngineArgs}, output::{findings::damage_note, print_json, print_report, progress::Progress}, signals::Stopped, text::{count, offsets}};
 
 /// The maximum record size and index size of the copy, in bytes. High enough for any batch of the source.
 const BYTES_MAX: u64 = 1 << 30;
@@ -104,7 +95,7 @@ impl Outcome<'_> {
 
 impl Upgrade {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
+        self.engine.require_files(&self.dir)?;
         proglog_host::journal::wait_for_stream(&self.dir)?;
         let source = BookLog::open(&self.dir)?;
         let found = &source.found;
@@ -162,7 +153,7 @@ impl Upgrade {
 
     /// Verifies the copy with the chosen engine, and checks that all records have a checksum.
     fn check(&self, copy: &DirectoryCopy) -> Result<(), Failure> {
-        let log = open_to_read(&self.engine, copy.path())?;
+        let log = self.engine.open_to_read(copy.path())?;
         let report = log.verify()?;
         log.close()?;
         let mut segments = report.segments.iter();

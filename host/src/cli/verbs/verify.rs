@@ -12,19 +12,7 @@ use proglog::{Report, TornTail};
 use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
-use crate::cli::{
-    failure::{Done, Failure, exit_code},
-    open::{
-        engine::EngineArgs, indexes_without_store, open_without_waiting, require_files,
-        while_in_place,
-    },
-    output::{
-        findings::{print_findings, tail_note},
-        progress::Progress,
-        unless_closed, write_json,
-    },
-    text::{bytes, count, visible},
-};
+use crate::cli::{failure::{Done, Failure, exit_code}, open::{engine::EngineArgs, indexes_without_store}, output::{findings::{print_findings, tail_note}, progress::Progress, unless_closed, write_json}, text::{bytes, count, visible}};
 
 /// Check every byte of a log; exit with 1 if it is damaged
 ///
@@ -79,8 +67,8 @@ struct Verdict {
 
 impl Verify {
     pub(crate) fn run(&self) -> Done {
-        require_files(&self.engine, &self.dir)?;
-        while_in_place(&self.engine, &self.dir, || self.verify_all())
+        self.engine.require_files(&self.dir)?;
+        self.engine.while_in_place(&self.dir, || self.verify_all())
     }
 
     fn verify_all(&self) -> Done {
@@ -113,7 +101,7 @@ impl Verify {
     }
 
     fn verify(&self, dir: &Path, is_stream: bool) -> Result<Verdict, Failure> {
-        let log = open_without_waiting(&self.engine, dir)?;
+        let log = self.engine.open_without_waiting(dir)?;
         let threads = self
             .threads
             .or_else(|| thread::available_parallelism().ok())

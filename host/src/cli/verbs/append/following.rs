@@ -7,13 +7,7 @@ use proglog_follow::{Caller, Destination, Session, Settings};
 use proglog_host::{ErrorKind, metadata::is_json_stream};
 
 use super::args::Append;
-use crate::cli::{
-    failure::{Done, Failure},
-    offsets::Appended,
-    open::{Rollback, note_if_new, open_to_append},
-    output::{files::printed_files, note},
-    signals::Stopped,
-};
+use crate::cli::{failure::{Done, Failure}, offsets::Appended, open::{Rollback, note_if_new}, output::{files::printed_files, note}, signals::Stopped};
 
 /// How long to wait before trying again after a failure of the log.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -120,7 +114,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn open(&mut self) -> Result<Destination, Failure> {
         let Append { engine, dir, .. } = self.append;
-        let (to, _) = open_to_append(engine, dir, self.append.storage.options())?;
+        let (to, _) = engine.open_to_append(dir, self.append.storage.options())?;
         self.has_begun = true;
         if self.append.follow && !self.is_failing {
             note_if_new(&*to.log, dir);

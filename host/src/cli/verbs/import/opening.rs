@@ -4,11 +4,7 @@ use proglog::{GapCause, Offset};
 use proglog_engine::remote::check_import;
 
 use super::{overlap::Overlap, state::Importer};
-use crate::cli::{
-    failure::Failure,
-    open::{open_to_read, open_to_write, remote_access},
-    url::url_in,
-};
+use crate::cli::{failure::Failure, open::remote_access, url::url_in};
 
 impl Importer<'_> {
     /// Opens the target log if it exists. Fails if that log cannot take an input that starts at offset `first`. Later
@@ -29,7 +25,7 @@ impl Importer<'_> {
             let message = format!("there is already a log in {dir}; {advice}");
             return Err(Failure::new("exists", message));
         }
-        let log = open_to_write(&import.engine, &import.dir, import.options(first))?;
+        let log = import.engine.open_to_write(&import.dir, import.options(first))?;
         // If the target is empty, such as a newly created stream, advance it to the input's first offset.
         if import.keep_gaps && first > Offset(0) && log.next_offset()? == Offset(0) {
             log.skip_to_because(first, GapCause::Skipped)?;
@@ -61,7 +57,7 @@ impl Importer<'_> {
                 check_import(url, &remote_access()?)?;
             }
             let options = import.options(self.next);
-            let log = open_to_write(&import.engine, &import.dir, options)?;
+            let log = import.engine.open_to_write(&import.dir, options)?;
             let next = log.next_offset()?;
             if next != self.next {
                 let expected = self.next;
@@ -77,7 +73,7 @@ impl Importer<'_> {
 
     /// Returns the log's next offset, or `None` if there is no log yet.
     pub(super) fn next_of_log(&self) -> Result<Option<Offset>, Failure> {
-        match open_to_read(&self.import.engine, &self.import.dir) {
+        match self.import.engine.open_to_read(&self.import.dir) {
             Ok(log) => Ok(Some(log.next_offset()?)),
             Err(failure) if failure.is_not_found() => Ok(None),
             Err(failure) => Err(failure),
