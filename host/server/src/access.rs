@@ -33,7 +33,7 @@ pub(crate) use self::{
     signing_key::FILE as SIGNING_KEY_FILE,
     verifier::Verifier,
 };
-use self::{file::Lines, source::Source};
+use self::{file::Lines, source::Reloaded};
 pub use self::{
     file::Token,
     provider::{IdentityProvider, ProviderKeys},
@@ -44,7 +44,7 @@ pub use self::{
 /// [`IdentityProvider`], and the short-lived ones that either kind makes.
 #[derive(Debug)]
 pub struct Tokens {
-    file: Option<Arc<Source<Lines>>>,
+    file: Option<Arc<Reloaded<Lines>>>,
     provider: Option<Arc<IdentityProvider>>,
 }
 
@@ -87,7 +87,7 @@ impl Tokens {
     /// If a file has changed, returns a message for the operator. Invalid lines give no rights. If a file cannot be read
     /// at all, the earlier tokens stay valid, because an editor may be replacing the file.
     pub fn reload(&self) -> Option<String> {
-        let of_file = self.file.as_ref().and_then(Source::reload);
+        let of_file = self.file.as_ref().and_then(Reloaded::reload);
         let of_keys = self.provider.as_ref().and_then(|it| it.keys.reload());
         let messages = of_file.into_iter().chain(of_keys);
         messages.reduce(|first, second| format!("{first}; {second}"))

@@ -11,7 +11,7 @@ mod closing;
 mod commit;
 mod joined;
 mod journal;
-mod journaling;
+mod staging;
 mod last;
 mod live;
 mod open_logs;
@@ -44,7 +44,7 @@ pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     commit::Commit,
     joined::Need,
-    journal::{Journal, JournalLimits, Member, Observer, Replayed, Unreadable},
+    journal::{Journal, JournalLimits, Member, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},
@@ -56,7 +56,7 @@ pub(crate) use self::{
     tail::Tail,
     writer::flush,
 };
-use self::{joined::Joined, live::Rounds, open_logs::OpenLog, writer::Writer};
+use self::{joined::Peers, live::Rounds, open_logs::OpenLog, writer::Writer};
 pub(crate) use crate::lives::{Cursor, Lives};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random, error::LeavingLog};
 
@@ -76,7 +76,7 @@ home: Option<Home>,
     /// `None` for the log at `/`, and on NATS.
     member: Option<Member>,
     /// Set if other servers append to the log too.
-    joined: Option<Box<Joined>>,
+    joined: Option<Box<Peers>>,
     queue: Queue<commit::Job>,
     /// Held during a commit, and while the log is opened, recovered or closed.
     writer: Mutex<Writer>,
@@ -208,7 +208,7 @@ let (mut view, is_shared) = (View::default(), writer.open.is_some());
             STREAM_CALLS_MAX
         };
         let joined = home.as_ref().is_some_and(Home::is_joined);
-        let joined = joined.then(|| Joined::new(use_step));
+        let joined = joined.then(|| Peers::new(use_step));
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             label,

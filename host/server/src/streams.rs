@@ -18,7 +18,7 @@ pub(crate) mod offline;
 mod policy;
 mod redact;
 mod remains;
-mod remnants;
+mod removed_effects;
 mod removal;
 mod replay;
 mod review;
@@ -52,7 +52,7 @@ pub(crate) use self::{
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,
     gaps::{FILE as GAPS_FILE, Gap},
-    remnants::{adopt_effects, removed_effects},
+    removed_effects::{adopt_effects, removed_effects},
     settings::for_full_batches,
     stream::Stream,
     summarize::Summarize,

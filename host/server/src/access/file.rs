@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::{
     Caller, Right, Rights,
     caller::Anchor,
-    source::{Parsed, Place, Source, read_file},
+    source::{Parsed, Address, Reloaded, read_file},
 };
 use crate::{quota::TENANT_PREFIX, sha256};
 
@@ -69,9 +69,9 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    pub(super) fn open(file: PathBuf) -> Result<Arc<Source<Self>>, String> {
+    pub(super) fn open(file: PathBuf) -> Result<Arc<Reloaded<Self>>, String> {
         let parse = |bytes: &[u8], before: &Self| Ok(before.replaced_by(bytes));
-        Source::open(Place::File(file), "tokens", parse)
+        Reloaded::open(Address::File(file), "tokens", parse)
     }
 
     pub(super) fn find(&self, token: &[u8]) -> Option<Arc<Caller>> {

@@ -11,7 +11,7 @@ use super::{
     keys::{KeyParser, ProviderKey},
     owner::user_key,
     rules::{Claims, Rules, text},
-    source::{Place, Source},
+    source::{Address, Reloaded},
 };
 use crate::{Outcome, ServerError};
 
@@ -36,7 +36,7 @@ pub(super) const SUBJECT_BYTES_MAX: usize = 255;
 /// ```
 #[derive(Debug)]
 pub struct IdentityProvider {
-    pub(super) keys: Arc<Source<Vec<ProviderKey>>>,
+    pub(super) keys: Arc<Reloaded<Vec<ProviderKey>>>,
     issuer: String,
     audience: String,
     rules: Rules,
@@ -75,16 +75,16 @@ impl IdentityProvider {
             settings: fingerprint(&[settings.as_bytes()]),
         };
         let (place, is_secret) = match keys {
-            ProviderKeys::JwksUrl(url) => (Place::url(url)?, false),
-            ProviderKeys::JwksFile(file) => (Place::File(file), false),
-            ProviderKeys::SecretFile(file) => (Place::File(file), true),
+            ProviderKeys::JwksUrl(url) => (Address::url(url)?, false),
+            ProviderKeys::JwksFile(file) => (Address::File(file), false),
+            ProviderKeys::SecretFile(file) => (Address::File(file), true),
         };
         let parse = move |bytes: &[u8], before: &Vec<ProviderKey>| match is_secret {
             true => Ok(parser.secrets(bytes, before)),
             false => parser.jwks(bytes, before),
         };
         Ok(Self {
-            keys: Source::open(place, "keys", parse)?,
+            keys: Reloaded::open(place, "keys", parse)?,
             issuer: issuer.to_owned(),
             audience: audience.to_owned(),
             rules,

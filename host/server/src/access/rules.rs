@@ -12,10 +12,10 @@ const PATTERNS_MAX: usize = 10_000;
 pub(super) type Claims = Map<String, Value>;
 
 #[derive(Debug)]
-pub(super) struct Rules(Vec<(Right, Vec<Part>)>);
+pub(super) struct Rules(Vec<(Right, Vec<Term>)>);
 
 #[derive(Debug)]
-enum Part {
+enum Term {
     Text(String),
     Claim(String),
 }
@@ -38,8 +38,8 @@ impl Rules {
             let mut patterns = vec![String::new()];
             for part in parts {
                 let values = match part {
-                    Part::Text(text) => vec![text.into()],
-                    Part::Claim(name) => values(claims, name),
+                    Term::Text(text) => vec![text.into()],
+                    Term::Claim(name) => values(claims, name),
                 };
                 left.checked_sub(patterns.len() * values.len())?;
                 let longer = |start| values.iter().map(move |it| format!("{start}{it}"));
@@ -52,7 +52,7 @@ impl Rules {
     }
 }
 
-fn parse(rule: &str) -> Result<Vec<Part>, &'static str> {
+fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     let (mut parts, mut rest) = (Vec::new(), rule);
     while let Some((text, after)) = rest.split_once('{') {
         let (claim, after) = after.split_once('}').ok_or("lacks a `}`")?;
@@ -63,13 +63,13 @@ fn parse(rule: &str) -> Result<Vec<Part>, &'static str> {
         if (after.split('/').next()).is_some_and(|it| it.contains(['*', '{'])) {
             return Err("needs a `/` between a claim and the next claim or `*`");
         }
-        parts.extend([Part::Text(text.to_owned()), Part::Claim(claim.to_owned())]);
+        parts.extend([Term::Text(text.to_owned()), Term::Claim(claim.to_owned())]);
         rest = after;
     }
     if rest.contains('}') {
         return Err("lacks a `{`");
     }
-    parts.push(Part::Text(rest.to_owned()));
+    parts.push(Term::Text(rest.to_owned()));
     Ok(parts)
 }
 

@@ -32,8 +32,8 @@ const URL_PERIOD: Duration = Duration::from_secs(30);
 const URL_PAUSE: Duration = Duration::from_secs(5);
 const URL_BURST: u32 = 3;
 
-pub(super) struct Source<T> {
-    place: Place,
+pub(super) struct Reloaded<T> {
+    place: Address,
     /// What the source has, for messages: "tokens" or "keys".
     noun: &'static str,
     parse: Box<Parse<T>>,
@@ -55,7 +55,7 @@ pub(super) struct Parsed<T> {
     pub(super) flaw: Option<String>,
 }
 
-pub(super) enum Place {
+pub(super) enum Address {
     File(PathBuf),
     Url(String, ureq::Agent),
 }
@@ -79,15 +79,15 @@ struct Pace {
     next: Instant,
 }
 
-impl<T: Default + Send + Sync + 'static> Source<T> {
+impl<T: Default + Send + Sync + 'static> Reloaded<T> {
     /// Reads a file at once, and fails if nothing in it is valid. Reads a URL only later, because it may be down.
     pub(super) fn open(
-        place: Place,
+        place: Address,
         noun: &'static str,
         parse: impl Fn(&[u8], &T) -> Result<Parsed<T>, String> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
         let (mut content, mut last) = (T::default(), LastRead::default());
-        if let Place::File(file) = &place {
+        if let Address::File(file) = &place {
             last.stamp = stamp(file);
             let bytes = read_file(file, noun)?;
             last.outcome = Some(Ok(fingerprint(&[&bytes])));
@@ -117,12 +117,12 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
 
     /// Returns whether the source is a URL whose last fetch has failed.
     pub(super) fn is_down(&self) -> bool {
-        matches!(self.place, Place::Url(..)) && self.has_failed.load(SeqCst)
+        matches!(self.place, Address::Url(..)) && self.has_failed.load(SeqCst)
     }
 
     /// Reads a file, and returns a message if it has changed. Begins to fetch a URL if that is due.
     pub(super) fn reload(self: &Arc<Self>) -> Option<String> {
-        if let Place::File(_) = self.place {
+        if let Address::File(_) = self.place {
             return self.read();
         }
         let mut pace = Arc::clone(&self.pace).try_lock_owned().ok()?;
@@ -147,8 +147,8 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
         }
         let early = pace.next.saturating_duration_since(Instant::now());
         match self.place {
-            Place::Url(..) if early > URL_PAUSE * (URL_BURST - 1) => return,
-            Place::File(_) if !early.is_zero() => sleep(early).await,
+            Address::Url(..) if early > URL_PAUSE * (URL_BURST - 1) => return,
+            Address::File(_) if !early.is_zero() => sleep(early).await,
             _ => {}
         }
         let this = Arc::clone(self);
@@ -157,11 +157,11 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
             let began = Instant::now();
             pace.began = Some(began);
             pace.next = match &this.place {
-                Place::Url(..) => {
+                Address::Url(..) => {
                     this.read_and_log();
                     pace.next.max(began) + URL_PAUSE
                 }
-                Place::File(file) => {
+                Address::File(file) => {
                     if stamp(file).is_none_or(|it| lock(&this.last).stamp != Some(it)) {
                         this.read_and_log();
                     }
@@ -187,11 +187,11 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
     fn read(&self) -> Option<String> {
         let (Self { place, noun, .. }, last) = (self, &mut *lock(&self.last));
         let bytes = match place {
-            Place::File(file) => {
+            Address::File(file) => {
                 last.stamp = stamp(file);
                 read_file(file, noun)
             }
-            Place::Url(url, agent) => fetch(url, agent)
+            Address::Url(url, agent) => fetch(url, agent)
                 .map_err(|error| format!("could not fetch the {noun} at {place}: {error}")),
         };
         let outcome = (bytes.as_ref().map(|it| fingerprint(&[it]))).map_err(String::clone);
@@ -225,20 +225,20 @@ impl<T: Default + Send + Sync + 'static> Source<T> {
     }
 }
 
-impl<T> fmt::Debug for Source<T> {
+impl<T> fmt::Debug for Reloaded<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the {} in {}", self.noun, self.place)
     }
 }
 
-impl Place {
+impl Address {
     pub(super) fn url(url: String) -> Result<Self, String> {
         let agent = remote::agent(&url, &RemoteAccess::default());
         Ok(Self::Url(url, agent.map_err(|error| error.to_string())?))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Address {
     /// Leaves out the login and the query of a URL, which may be secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = match self {
@@ -318,7 +318,7 @@ mod tests {
                 flaw: None,
             })
         };
-        let source = Source::open(Place::File(file.clone()), "tokens", parse).unwrap();
+        let source = Reloaded::open(Address::File(file.clone()), "tokens", parse).unwrap();
         write("two", long_ago);
         source.refresh().await;
         assert_eq!(*source.get(), b"one");
@@ -344,7 +344,7 @@ mod tests {
 
     #[test]
     fn a_url_is_shown_without_its_secrets() {
-        let place = Place::url("http://me:secret@127.0.0.1:1/keys?key=secret".to_owned());
+        let place = Address::url("http://me:secret@127.0.0.1:1/keys?key=secret".to_owned());
         assert_eq!(place.unwrap().to_string(), "http://127.0.0.1:1/keys");
     }
 }

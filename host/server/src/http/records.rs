@@ -326,7 +326,7 @@ pub(super) async fn compact(mut call: Call) -> Outcome<Response> {
 
 /// Something that a stream keeps of its removed records: the effect of one, a range of redacted ones, or its summary.
 #[derive(Default, Serialize, Deserialize)]
-struct Remnant {
+struct EffectJson {
     #[serde(flatten)]
     effect: Effect,
     /// The bytes of the summary that ends at the effect's offset, in base64.
@@ -337,7 +337,7 @@ struct Remnant {
     redacted_from: Option<u64>,
 }
 
-impl Remnant {
+impl EffectJson {
     fn at(offset: Offset) -> Self {
         let mut remnant = Self::default();
         remnant.effect.offset = offset;
@@ -354,22 +354,22 @@ pub(super) async fn effects(call: Call) -> Outcome<Response> {
     log.call(move |log| {
         let effects = removed_effects(log, stream.as_deref())?.into_iter();
         let mut all: Vec<_> = effects
-            .map(|effect| Remnant {
+            .map(|effect| EffectJson {
                 effect,
-                ..Remnant::default()
+                ..EffectJson::default()
             })
             .collect();
-        all.extend(redacted.ranges().iter().map(|&(first, last)| Remnant {
+        all.extend(redacted.ranges().iter().map(|&(first, last)| EffectJson {
             redacted_from: Some(first),
-            ..Remnant::at(Offset(last))
+            ..EffectJson::at(Offset(last))
         }));
         if let Some(stream) = stream
             && let Some((bounds, bytes)) = stream.read_summary()?
             && let Some(summary) = bounds.summary
         {
-            all.push(Remnant {
+            all.push(EffectJson {
                 summary: Some(BASE64_STANDARD.encode(bytes)),
-                ..Remnant::at(stream.summary_offset(&summary)?)
+                ..EffectJson::at(stream.summary_offset(&summary)?)
             });
         }
         json(&all)
@@ -385,7 +385,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
                 "{error}; send the array that GET /v1/effects returns"
             ))
         };
-        let mut all: Vec<Remnant> =
+        let mut all: Vec<EffectJson> =
             serde_json::from_slice(without_bom(&body)).map_err(|it| invalid(&it))?;
         let summary = all
             .iter_mut()
@@ -393,7 +393,7 @@ pub(super) async fn adopt(mut call: Call) -> Outcome<Response> {
             .find_map(|it| Some((it.effect.offset, it.summary.take()?)));
         let summary =
             summary.map(|(offset, text)| BASE64_STANDARD.decode(text).map(|it| (offset, it)));
-        let range = |it: &Remnant| Some((it.redacted_from?, it.effect.offset.0));
+        let range = |it: &EffectJson| Some((it.redacted_from?, it.effect.offset.0));
         let redacted = Redacted::from(Vec::from_iter(all.iter().filter_map(range)));
         let effects: Vec<_> = all.into_iter().map(|it| it.effect).collect();
         Ok((

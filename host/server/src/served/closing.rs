@@ -11,7 +11,7 @@ impl ServedLog {
         let Ok(mut writer) = self.writer.try_lock() else {
             return;
         };
-        if writer.journaling.is_some()
+        if writer.staging.is_some()
             && (writer.open.is_some() || writer.policy.files().is_ok_and(|it| it.is_slow_to_load()))
         {
             // Closing the engine stores the policy's state, which must not be ahead of the files.
@@ -36,7 +36,7 @@ is_unused });
             let _ = self.ready(writer);
         }
         let closed = self.close_engine(writer);
-        writer.journaling = None;
+        writer.staging = None;
         writer.policy = Box::new(NoPolicy);
         self.readers.close();
         closed
@@ -84,7 +84,7 @@ pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
             return Ok(());
         };
         lock(&OPEN).remove(&self.this.as_ptr().addr());
-        writer.journaling = None;
+        writer.staging = None;
         let is_recovered = writer.generation.take() == Some(open.engine().generation());
         if is_recovered && !writer.is_deleted {
             // Ignore errors: without a checkpoint, the next opening only takes longer.

@@ -36,7 +36,7 @@ const RECORDS: u8 = 1;
 const METADATA: u8 = 2;
 
 #[derive(Default)]
-pub(super) struct Joined {
+pub(super) struct Peers {
     /// When the last look at the leader began, and its result. Held during a look.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
@@ -86,7 +86,7 @@ struct News {
     arrived: Notify,
 }
 
-impl Joined {
+impl Peers {
 pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
 let joined = Box::new(Self { use_step, ..Self::default() });
 joined.news.unread.store(RECORDS, SeqCst);

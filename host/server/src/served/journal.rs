@@ -35,8 +35,8 @@ use proglog_engine::home::STREAMS;
 use tokio::time::Instant;
 
 pub(super) use self::entry::Entries;
-use self::{checkpoint::Progress, crowd::Crowd};
-pub(crate) use self::{entry::Replayed, observer::Observer, replay::Unreadable};
+use self::{checkpoint::Steps, crowd::Crowd};
+pub(crate) use self::{entry::ReplayedLog, observer::Observer, replay::Unreadable};
 use super::{ServedLog, Tail, commit::Job, queue::Queue};
 use crate::{
     Engine, Error, ErrorKind, Home, Mode, Result, blocking,
@@ -116,7 +116,7 @@ pub(crate) struct Journal {
     members: AtomicU64,
     /// Held during a checkpoint. Take it before any log's `writer`.
     checkpointing: Mutex<()>,
-    progress: Progress,
+    progress: Steps,
     /// Held during a commit. Its holder never waits for a log's `writer`.
     parts: Mutex<Parts>,
     /// A number that identifies this existence of the directory, or 0 if there is no directory. What is known about a
@@ -212,7 +212,7 @@ impl Journal {
             crowd: Crowd::new(limits.few_logs, limits.window_ms),
             members: AtomicU64::new(0),
             checkpointing: Mutex::default(),
-            progress: Progress::default(),
+            progress: Steps::default(),
             parts: Mutex::default(),
             opening: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),

@@ -24,11 +24,11 @@ pub(super) struct Writer {
     /// The error of the last append, if the log itself failed.
     pub(super) failure: Option<Error>,
     /// Set while appends can go to the tail.
-    pub(super) journaling: Option<Journaling>,
+    pub(super) staging: Option<Staging>,
 }
 
 /// The end of a log whose policy's state includes the tail. All records before the tail are durable.
-pub(super) struct Journaling {
+pub(super) struct Staging {
     pub(super) lowest: Offset,
     pub(super) next: Offset,
     pub(super) latest_ms: u64,
@@ -68,7 +68,7 @@ impl Writer {
             is_settled,
             is_deleted: false,
             failure: None,
-            journaling: None,
+            staging: None,
         }
     }
 
@@ -83,7 +83,7 @@ impl Writer {
 
     /// Stores an error. Until an append succeeds, the log is used only through its engine.
     pub(super) fn fail(&mut self, error: &Error) {
-        (self.generation, self.journaling, self.failure) = (None, None, Some(error.clone()));
+        (self.generation, self.staging, self.failure) = (None, None, Some(error.clone()));
     }
 }
 
@@ -266,7 +266,7 @@ if is_cut && let Some(member) = &self.member { member.journal.void(&[member.name
     /// Returns the open log. If necessary, first opens the log, stores its tail, and rebuilds the policy's state from
     /// the records.
     pub(super) fn ready(&self, writer: &mut Writer) -> Outcome<Arc<OpenLog>> {
-        writer.journaling = None;
+        writer.staging = None;
         let has_tail = self.has_tail();
         let open = match &writer.open {
             Some(open) if writer.generation == Some(open.engine().generation()) => {
@@ -325,8 +325,8 @@ if is_cut && let Some(member) = &self.member { member.journal.void(&[member.name
 
     /// Publishes the log's current bounds, and wakes waiting readers.
     pub(super) fn publish(&self, writer: &Writer) -> Result<()> {
-        let (lowest, next) = match (&writer.journaling, &writer.open) {
-            (Some(journaling), _) => (journaling.lowest, journaling.next),
+        let (lowest, next) = match (&writer.staging, &writer.open) {
+            (Some(staging), _) => (staging.lowest, staging.next),
             (None, Some(open)) if self.is_shared || writer.generation.is_some() => {
                 self.visible(open.engine())?
             }
@@ -338,8 +338,8 @@ if is_cut && let Some(member) = &self.member { member.journal.void(&[member.name
             view.bounds.cuts += u64::from(next < view.bounds.next);
             (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
             writer.policy.describe(&mut view.bounds);
-            match &writer.journaling {
-                Some(journaling) => view.opening = journaling.opening,
+            match &writer.staging {
+                Some(staging) => view.opening = staging.opening,
                 None if view.open.is_none() => view.open.clone_from(&writer.open),
                 None => {}
             }

@@ -7,7 +7,7 @@ use proglog::Offset;
 use super::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin};
 use crate::{
     Error, ErrorKind, Home, Result, blocking, lock,
-    served::{Member, Replayed, ServedLog, Unreadable},
+    served::{Member, ReplayedLog, ServedLog, Unreadable},
 };
 
 impl Streams {
@@ -35,7 +35,7 @@ impl Streams {
             Ok::<_, Error>((self.restore(&home, &mut replayed), name, home, replayed))
         });
         for restored in restored {
-            let (stream, name, home, Replayed { id, tail }) = restored?;
+            let (stream, name, home, ReplayedLog { id, tail }) = restored?;
             let log = match stream {
                 Ok(None) => continue,
                 Ok(Some(stream)) => self.named().entry(name).or_insert(stream).log(),
@@ -83,7 +83,7 @@ impl Streams {
     }
 
     /// Returns the stream that a replayed tail belongs to, and sets the tail's description to what its file must get.
-    fn restore(&self, home: &Home, replayed: &mut Replayed) -> Result<Option<Arc<Stream>>> {
+    fn restore(&self, home: &Home, replayed: &mut ReplayedLog) -> Result<Option<Arc<Stream>>> {
         let Some((config, origin)) = self.config_of(home, replayed)? else {
             return Ok(None);
         };
@@ -103,7 +103,7 @@ impl Streams {
     fn config_of(
         &self,
         home: &Home,
-        Replayed { id, tail }: &Replayed,
+        ReplayedLog { id, tail }: &ReplayedLog,
     ) -> Result<Option<(Config, Origin)>> {
         let described = tail.description.as_ref().map(|it| Config::parse(it, home));
         let found = match described.transpose()?.flatten() {

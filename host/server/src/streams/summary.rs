@@ -16,7 +16,7 @@ const LINE_BYTES_MAX: usize = 256;
 
 /// The first line of the file.
 #[derive(Serialize, Deserialize)]
-struct Line {
+struct Heading {
     version: u32,
     id: u64,
     offset: Offset,
@@ -28,7 +28,7 @@ struct Line {
 /// Splits the file, or its beginning, into the summary, the hash that its bytes should have, and those bytes.
 pub(super) fn parse<'a>(home: &Home, content: &'a [u8]) -> Result<(Summary, String, &'a [u8])> {
 let mut parts = content.splitn(2, |&it| it == b'\n');
-let line: Line = home.parse_json(FILE, parts.next().unwrap_or_default())?;
+let line: Heading = home.parse_json(FILE, parts.next().unwrap_or_default())?;
 let summary = Summary { id: line.id, offset: Some(line.offset), bytes: line.bytes };
 match line.version {
 VERSION => Ok((summary, line.sha256, parts.next().unwrap_or_default())),
@@ -64,7 +64,7 @@ pub(crate) fn read(home: &Home) -> Result<Option<(Summary, Vec<u8>)>> {
 
 /// Returns a new summary, and the content of its file.
 pub(super) fn encode(home: &Home, offset: Offset, bytes: &[u8]) -> Result<(Summary, Vec<u8>)> {
-    let line = Line {
+    let line = Heading {
         version: VERSION,
         id: random(),
         offset,

@@ -21,7 +21,7 @@ pub(in crate::http) use self::uploads::Uploads;
 use self::{
     batches::Batches,
     source::{Receipt, Source},
-    uploads::{Part, Upload},
+    uploads::{Part, Assembled},
 };
 use crate::{
     Outcome, ServerError,
@@ -86,8 +86,8 @@ pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
     let parts = match part {
         None => vec![body],
         Some(part) => match call.server.uploads.add(&call, &source, part, body)? {
-            Upload::Complete(parts) => parts,
-            Upload::Incomplete(received) => {
+            Assembled::Complete(parts) => parts,
+            Assembled::Incomplete(received) => {
                 let joined = log.is_joined();
                 let mut response = json(&Received { received, joined })?;
                 *response.status_mut() = StatusCode::ACCEPTED;

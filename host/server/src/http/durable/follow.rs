@@ -132,7 +132,7 @@ pub(in crate::http) async fn follow(call: Call) -> Outcome<Response> {
 pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields, rename_all = "camelCase")]
-    struct Listed {
+    struct FollowJson {
         #[serde(default)]
         streams: BTreeMap<String, String>,
         #[serde(default)]
@@ -154,7 +154,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         return Err(ServerError::protocol(413, "too_large", message));
     }
     let parse = |body: Vec<u8>| {
-        serde_json::from_slice::<Listed>(&body).map_err(|error| {
+        serde_json::from_slice::<FollowJson>(&body).map_err(|error| {
             ServerError::invalid(format!(
                 r#"{error}; send names and offsets like {{"streams": {{"a": "-1", "b": "now"}}}}"#
             ))

@@ -26,7 +26,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 /// How far the running checkpoint is.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct Steps {
     /// The steps of all checkpoints so far. Each log takes two.
     steps: AtomicU64,
     /// The values of `steps` at the beginning and the end of the running checkpoint. Equal if none runs.
@@ -36,7 +36,7 @@ pub(super) struct Progress {
     is_stuck: AtomicBool,
 }
 
-impl Progress {
+impl Steps {
     pub(super) fn advance(&self, steps: usize) {
         self.steps.fetch_add(steps as u64, SeqCst);
     }

@@ -125,7 +125,7 @@ pub(super) struct Entry<'a> {
 }
 
 /// One log's entries in the journal, after a replay.
-pub(crate) struct Replayed {
+pub(crate) struct ReplayedLog {
     pub(crate) id: u64,
     pub(crate) tail: Tail,
 }
@@ -184,10 +184,10 @@ impl<'a> Entry<'a> {
     }
 
     /// Applies the entry to the logs that the entries before it have given.
-    pub(super) fn replay(&self, logs: &mut HashMap<String, Replayed>) {
+    pub(super) fn replay(&self, logs: &mut HashMap<String, ReplayedLog>) {
         let name = &*self.name;
         // An uncertain entry may only add records to a log whose id it has.
-        let is_other = |log: &Replayed| log.id != self.id;
+        let is_other = |log: &ReplayedLog| log.id != self.id;
         if !self.is_certain && (self.kind != FRAMES || logs.get(name).is_some_and(is_other)) {
             return;
         }
@@ -195,7 +195,7 @@ impl<'a> Entry<'a> {
             logs.remove(name);
             return;
         }
-        let new = Replayed {
+        let new = ReplayedLog {
             id: self.id,
             tail: Tail::default(),
         };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::{
-    Journal, REMOVED, Replayed,
+    Journal, REMOVED, ReplayedLog,
     entry::Entry,
     part::{Findings, read_part},
 };
@@ -29,9 +29,9 @@ pub(crate) enum Unreadable {
 
 /// What an earlier server has left in the journal.
 #[derive(Default)]
-pub(crate) struct Replay {
+pub(crate) struct ReplayedJournal {
     /// The tail of each log, by name. Pass each served log with such a tail to [`Journal::resume`].
-    pub(crate) logs: HashMap<String, Replayed>,
+    pub(crate) logs: HashMap<String, ReplayedLog>,
     /// The names and ids of the logs that [`Journal::delete`] has deleted. Remove their directories before resuming.
     pub(crate) deleted: BTreeMap<String, u64>,
 }
@@ -52,8 +52,8 @@ impl Journal {
     }
 
     /// Reads the parts that an earlier server has left.
-    pub(crate) fn replay(&self, unreadable: Unreadable) -> Result<Replay> {
-        let mut replay = Replay::default();
+    pub(crate) fn replay(&self, unreadable: Unreadable) -> Result<ReplayedJournal> {
+        let mut replay = ReplayedJournal::default();
         let Some(listed) = list_parts(&*self.disk, &self.path)? else {
             return Ok(replay);
         };

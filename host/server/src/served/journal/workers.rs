@@ -22,7 +22,7 @@ const FAST_STEPS: usize = 30;
 /// The most threads, unless they all hang.
 const THREADS_MAX: usize = 8;
 
-struct Work<T, S> {
+struct Pass<T, S> {
     logs: Vec<Arc<ServedLog>>,
     step: S,
     /// The index of the first log that no thread has taken.
@@ -39,7 +39,7 @@ impl Journal {
         logs: &[Arc<ServedLog>],
         step: impl Fn(&ServedLog) -> T + Send + Sync + 'static,
     ) -> Vec<Option<T>> {
-        let work = Arc::new(Work {
+        let work = Arc::new(Pass {
             logs: logs.to_vec(),
             step,
             next: AtomicUsize::new(0),
@@ -78,7 +78,7 @@ impl Journal {
     }
 }
 
-impl<T, S: Fn(&ServedLog) -> T> Work<T, S> {
+impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
     fn run(&self) {
         loop {
             let at = self.next.fetch_add(1, SeqCst);

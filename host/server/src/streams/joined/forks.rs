@@ -13,7 +13,7 @@ use crate::{
 const FILE: &str = "forks.json";
 
 #[derive(Default, Serialize, Deserialize)]
-struct Listed {
+struct ForkList {
     /// The name and the id of each fork.
     forks: Vec<(String, u64)>,
 }
@@ -31,7 +31,7 @@ fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
     let source = home_of(server, &fork.from)?.pinned(fork.id);
     until_won(|| {
         let version = source.version()?;
-        let mut listed: Listed = source.read_json(FILE)?.unwrap_or_default();
+        let mut listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
         listed.forks.retain(|it| it.1 != config.id);
         (listed.forks).extend(is_listed.then(|| (config.name.clone(), config.id)));
         source.write_json_if(FILE, &listed, version).map(drop)
@@ -40,7 +40,7 @@ fn set_listed(server: &Home, config: &Config, is_listed: bool) -> Result<()> {
 
 /// Returns whether the stream in `source` has a fork, or may be about to get one.
 pub(super) fn has_forks(server: &Home, source: &Home) -> Result<bool> {
-    let listed: Listed = source.read_json(FILE)?.unwrap_or_default();
+    let listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
     for (name, id) in listed.forks {
         let home = home_of(server, &name)?;
         // In this order, a creation that finishes meanwhile is seen by one of the two.

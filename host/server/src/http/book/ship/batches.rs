@@ -9,7 +9,7 @@ use crate::{Outcome, ServerError};
 const RECORDS_MAX: usize = 1 << 20;
 
 /// Records that were appended together.
-pub(super) struct Batch {
+pub(super) struct SourceBatch {
     pub(super) records: Vec<Record>,
     /// Whether the batch is known to be complete.
     pub(super) is_whole: bool,
@@ -33,7 +33,7 @@ impl Batches {
         }
     }
 
-pub(super) fn next(&mut self) -> Outcome<Option<Batch>> {
+pub(super) fn next(&mut self) -> Outcome<Option<SourceBatch>> {
 let (mut records, mut is_whole) = (Vec::<Record>::new(), false);
 while !is_whole && let Some(frame) = self.frame()? {
 // The batch ends at this offset, even if that record was removed.
@@ -48,7 +48,7 @@ return Err(ServerError::protocol(413, "too_large", message));
 Frame::Record(record) => { is_whole = record.offset() == last.unwrap_or(record.batch_last()); records.push(record); }
 }
 }
-Ok((!records.is_empty()).then_some(Batch { records, is_whole }))
+Ok((!records.is_empty()).then_some(SourceBatch { records, is_whole }))
 }
 
     fn frame(&mut self) -> Outcome<Option<Frame>> {

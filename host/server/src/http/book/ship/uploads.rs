@@ -26,9 +26,9 @@ const PART_BYTES_MIN: usize = 1024;
 
 /// The incomplete uploads of a server: at most one for each log, tenant and source.
 #[derive(Default)]
-pub(in crate::http) struct Uploads(Arc<Mutex<HashMap<Key, Parts>>>);
+pub(in crate::http) struct Uploads(Arc<Mutex<HashMap<UploadKey, Assembly>>>);
 
-type Key = (String, Option<Arc<str>>, Source);
+type UploadKey = (String, Option<Arc<str>>, Source);
 
 /// The place of a request's body in the frames.
 #[derive(Clone, Copy)]
@@ -39,13 +39,13 @@ pub(super) struct Part {
     bytes: usize,
 }
 
-pub(super) enum Upload {
+pub(super) enum Assembled {
     Complete(Vec<Charged>),
     /// Holds the position of the next part.
     Incomplete(usize),
 }
 
-struct Parts {
+struct Assembly {
     next: Part,
     bodies: Vec<Charged>,
     /// Counts all of `bodies`: a small body may have no share of its own.
@@ -55,7 +55,7 @@ struct Parts {
     expiry: tokio::task::AbortHandle,
 }
 
-impl Drop for Parts {
+impl Drop for Assembly {
     fn drop(&mut self) {
         self.expiry.abort();
     }
@@ -102,15 +102,15 @@ impl Uploads {
         source: &Source,
         part: Part,
         mut body: Charged,
-    ) -> Outcome<Upload> {
+    ) -> Outcome<Assembled> {
         let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| it.tenant()));
         let key = (call.name().into(), tenant.cloned(), source.clone());
         body.0.shrink_to_fit();
         let (mut uploads, expires) = (lock(&self.0), Instant::now() + PAUSE_MAX);
-        let is_same = |it: &Parts| (it.next.last, it.next.bytes) == (part.last, part.bytes);
+        let is_same = |it: &Assembly| (it.next.last, it.next.bytes) == (part.last, part.bytes);
         if part.position == 0 && !uploads.get(&key).is_some_and(is_same) {
             let expiry = tokio::spawn(expire(Arc::downgrade(&self.0), key.clone(), expires));
-            let parts = Parts {
+            let parts = Assembly {
                 next: part,
                 bodies: Vec::new(),
                 memory: None,
@@ -120,7 +120,7 @@ impl Uploads {
             uploads.insert(key.clone(), parts);
         }
         let Some(parts) = uploads.get_mut(&key).filter(|it| is_same(it)) else {
-            return Ok(Upload::Incomplete(0));
+            return Ok(Assembled::Incomplete(0));
         };
         if part.position == parts.next.position {
             body.1 = None;
@@ -134,17 +134,17 @@ impl Uploads {
             (parts.next.position, parts.expires) = (end, expires);
         }
         if parts.next.position < part.bytes {
-            return Ok(Upload::Incomplete(parts.next.position));
+            return Ok(Assembled::Incomplete(parts.next.position));
         }
         let mut bodies = std::mem::take(&mut parts.bodies);
         // The share lasts until the bodies are joined.
         bodies.push(Charged(Vec::new(), parts.memory.take()));
         uploads.remove(&key);
-        Ok(Upload::Complete(bodies))
+        Ok(Assembled::Complete(bodies))
     }
 }
 
-async fn expire(uploads: Weak<Mutex<HashMap<Key, Parts>>>, key: Key, mut expires: Instant) {
+async fn expire(uploads: Weak<Mutex<HashMap<UploadKey, Assembly>>>, key: UploadKey, mut expires: Instant) {
     loop {
         sleep_until(expires).await;
         let Some(uploads) = uploads.upgrade() else {

@@ -4,7 +4,7 @@ use std::{num::NonZero, path::Path, sync::atomic::Ordering::Relaxed};
 
 use proglog::{Log, MemoryBackend, Offset, Options};
 
-use super::{Files, Journaling};
+use super::{Files, Staging};
 use crate::{Engine, Mode, Outcome, Result, home::disk::failed, lock, served::{Bounds, Member, ServedLog, flush, open_logs::{READING_DESCRIPTORS, take_descriptors}, writer::Writer}, Home};
 
 /// How many records are searched for the latest timestamp, as in the core.
@@ -34,7 +34,7 @@ impl ServedLog {
             };
             return Ok(self.load(writer, opening)? && self.settle_in_memory(writer)?);
         }
-        if writer.journaling.is_none() && !self.is_apart(member, path) {
+        if writer.staging.is_none() && !self.is_apart(member, path) {
             let open = self.ready(writer)?;
             let (engine, generation) = (open.engine(), open.engine().generation());
             self.settle(writer, engine)?;
@@ -43,10 +43,10 @@ impl ServedLog {
                 flush(engine)?;
             }
             let latest_ms = latest_ms(engine)?.filter(|_| engine.generation() == generation);
-            writer.journaling =
-                latest_ms.map(|it| Journaling::new(lowest..next, it, Files::Open, 0));
+            writer.staging =
+                latest_ms.map(|it| Staging::new(lowest..next, it, Files::Open, 0));
         }
-        Ok(writer.journaling.is_some())
+        Ok(writer.staging.is_some())
     }
 
     fn is_apart(&self, member: &Member, path: &Path) -> bool {
@@ -57,14 +57,14 @@ impl ServedLog {
 
     /// Like [`ServedLog::settle`], but the new life becomes durable in the journal.
     fn settle_in_memory(&self, writer: &mut Writer) -> Outcome<bool> {
-        if let Some(journaling) = writer.journaling.as_mut().filter(|_| !writer.is_settled) {
-            self.readers.move_back_to(journaling.next)?;
+        if let Some(staging) = writer.staging.as_mut().filter(|_| !writer.is_settled) {
+            self.readers.move_back_to(staging.next)?;
             let description = writer
                 .policy
                 .files()?
-                .begin_life_in_memory(journaling.next)?;
+                .begin_life_in_memory(staging.next)?;
             self.change_tail(|tail| tail.description = Some(description));
-            (journaling.is_described, writer.is_settled) = (false, true);
+            (staging.is_described, writer.is_settled) = (false, true);
         }
         Ok(writer.is_settled)
     }
@@ -72,10 +72,10 @@ impl ServedLog {
     /// Finds the end of a closed log, and builds the policy's state and the readers' view from its files and its tail.
     /// Returns `false` if that needs the log to be opened for writing.
     pub(in crate::served) fn load(&self, writer: &mut Writer, opening: u64) -> Outcome<bool> {
-        (writer.journaling).take_if(|it| it.opening != opening && it.files != Files::Missing);
-        let Some((member, _, path)) = self.journaled().filter(|_| writer.journaling.is_none())
+        (writer.staging).take_if(|it| it.opening != opening && it.files != Files::Missing);
+        let Some((member, _, path)) = self.journaled().filter(|_| writer.staging.is_none())
         else {
-            return Ok(writer.journaling.is_some());
+            return Ok(writer.staging.is_some());
         };
         if writer.failure.is_some() || self.is_apart(member, path) {
             return Ok(false);
@@ -120,11 +120,11 @@ impl ServedLog {
         if !writer.policy.files()?.load(&*engine, &tail)? {
             return Ok(false);
         }
-        let mut journaling = Journaling::new(lowest..next, latest_ms, files, opening);
+        let mut staging = Staging::new(lowest..next, latest_ms, files, opening);
         // Only a description from a replay is known to be in the journal, and no life has begun since then.
-        journaling.is_described = !writer.is_settled || tail.description.is_none();
+        staging.is_described = !writer.is_settled || tail.description.is_none();
         writer.is_settled &= next >= self.view.borrow().bounds.next;
-        writer.journaling = Some(journaling);
+        writer.staging = Some(staging);
         // Readers that have seen a higher end must start again before they can use the new tail.
         self.view.send_modify(|view| {
             view.bounds.cuts += u64::from(next < view.bounds.next);

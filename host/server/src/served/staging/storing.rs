@@ -46,17 +46,17 @@ impl ServedLog {
         };
         let (disk, opening) = (&*member.journal.disk, member.journal.opening());
         self.load(writer, opening)?;
-        let Some(journaling) = &mut writer.journaling else {
+        let Some(staging) = &mut writer.staging else {
             return Ok(false);
         };
-        if journaling.written.is_some() {
+        if staging.written.is_some() {
             return Err(Error::new(ErrorKind::Io, "a write took too long").into());
         }
         let (frames, description) = {
             let view = self.view.borrow();
             (view.tail.joined(), view.tail.description.clone())
         };
-        let end = match journaling.files {
+        let end = match staging.files {
             Files::Closed(end) => end,
             _ => LogEnd::default(),
         };
@@ -64,12 +64,12 @@ impl ServedLog {
         let files = writer.policy.files()?;
         let extension = end.extension(&frames, &files.options());
         let Some(extension) =
-            extension.filter(|_| journaling.is_described || description.is_none())
+            extension.filter(|_| staging.is_described || description.is_none())
         else {
             return Ok(false);
         };
         let (store, config) = (path.join(end.store_name()), path.join(CONFIG_FILE));
-        let is_new = journaling.files == Files::Missing;
+        let is_new = staging.files == Files::Missing;
         let mut changed = Vec::new();
         let mut write = || {
             if is_new {
@@ -95,8 +95,8 @@ false => disk.write_unsynced(&new, description).and_then(|()| disk.rename(&new, 
         write().map_err(|error| failed("write to", path, &error))?;
         changed.insert(0, store);
         sync_each(disk, &changed, syncs)?;
-        (journaling.files, journaling.opening) = (Files::Closed(end), opening);
-        journaling.written = Some(Box::new(Written {
+        (staging.files, staging.opening) = (Files::Closed(end), opening);
+        staging.written = Some(Box::new(Written {
             extension,
             description,
         }));
@@ -121,12 +121,12 @@ false => Ok(()),
     }
 
     fn try_to_confirm(&self, writer: &mut Writer, syncs: bool) -> Result<bool> {
-        let (Some((member, _, path)), Some(journaling)) =
-            (self.journaled(), &mut writer.journaling)
+        let (Some((member, _, path)), Some(staging)) =
+            (self.journaled(), &mut writer.staging)
         else {
             return Ok(false);
         };
-        let (Some(written), Files::Closed(end)) = (journaling.written.take(), journaling.files)
+        let (Some(written), Files::Closed(end)) = (staging.written.take(), staging.files)
         else {
             return Ok(false);
         };
@@ -139,10 +139,10 @@ let appended = disk
             appended.map_err(|error| failed("write to", &index, &error))?;
             sync_each(disk, &[index], syncs)?;
         }
-        journaling.files = Files::Closed(extension.end);
+        staging.files = Files::Closed(extension.end);
         // The stored frames are freed outside the view's lock.
 let (_stored, described) = self.change_view(|view| {
-view.opening = journaling.opening;
+view.opening = staging.opening;
 let stored = view.tail.take_below(extension.end.next_offset());
 let is_written = view.tail.description == written.description;
 (stored, view.tail.description.take_if(|_| is_written))
@@ -193,7 +193,7 @@ if described.is_some() && let Ok(files) = writer.policy.files() {
         // The tail could take all the space that is set aside for the removal.
         if member.journal.is_out_of_space() || self.ready(writer).is_err() {
             member.journal.delete(self, member)?;
-            writer.journaling = None;
+            writer.staging = None;
             // Readers must not take the files for the whole log.
             self.drop_engine(writer);
             writer.policy = Box::new(NoPolicy);

@@ -12,7 +12,7 @@ use std::{ops::Range, path::Path, sync::Arc};
 
 use proglog::Offset;
 
-use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::{Writer, Journaling, Files}};
+use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::{Writer, Staging, Files}};
 use crate::{Error, Home, Outcome, Result, ServerError, blocking, lock};
 
 
@@ -22,8 +22,8 @@ impl Writer {
     /// Returns whether appends can go to the tail without any preparation.
     pub(super) fn can_stage(&self, opening: u64) -> bool {
         let is_current =
-            |it: &Journaling| !matches!(it.files, Files::Closed(_)) || it.opening == opening;
-        self.is_settled && !self.is_deleted && self.journaling.as_ref().is_some_and(is_current)
+            |it: &Staging| !matches!(it.files, Files::Closed(_)) || it.opening == opening;
+        self.is_settled && !self.is_deleted && self.staging.as_ref().is_some_and(is_current)
     }
 }
 
@@ -40,9 +40,9 @@ pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T
     /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
     pub(super) fn describe_new(&self, description: Arc<[u8]>) {
         let writer = &mut *lock(&self.writer);
-        let mut journaling = Journaling::new(Offset(0)..Offset(0), 0, Files::Missing, 0);
-        journaling.is_described = false;
-        writer.journaling = Some(journaling);
+        let mut staging = Staging::new(Offset(0)..Offset(0), 0, Files::Missing, 0);
+        staging.is_described = false;
+        writer.staging = Some(staging);
         self.change_tail(|tail| tail.description = Some(description));
     }
 
@@ -53,13 +53,13 @@ pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T
         append: &Append<'_>,
         entries: &mut Entries,
     ) -> Outcome<Range<Offset>> {
-        let both = self.member.as_ref().zip(writer.journaling.as_mut());
-        let (member, journaling) = both.ok_or(ServerError::Busy)?;
-        let (sequencer, next) = (&member.journal.sequencer, journaling.next);
-        let encoded = sequencer.encode(append.records, append.options, next, journaling.latest_ms);
+        let both = self.member.as_ref().zip(writer.staging.as_mut());
+        let (member, staging) = both.ok_or(ServerError::Busy)?;
+        let (sequencer, next) = (&member.journal.sequencer, staging.next);
+        let encoded = sequencer.encode(append.records, append.options, next, staging.latest_ms);
         let (offsets, frames) = encoded.map_err(Error::from)?;
-        let is_creation = !journaling.is_described && journaling.files == Files::Missing;
-        if !std::mem::replace(&mut journaling.is_described, true) {
+        let is_creation = !staging.is_described && staging.files == Files::Missing;
+        if !std::mem::replace(&mut staging.is_described, true) {
             (self.view.borrow().tail.description.iter())
                 .for_each(|it| entries.description(member, it));
         }
@@ -71,8 +71,8 @@ pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T
             };
             self.change_tail(|tail| tail.insert(piece));
             let times = frames.flatten().filter_map(|it| it.latest_ms());
-            (journaling.next, journaling.latest_ms) =
-                (offsets.end, times.last().unwrap_or(journaling.latest_ms));
+            (staging.next, staging.latest_ms) =
+                (offsets.end, times.last().unwrap_or(staging.latest_ms));
         }
         Ok(offsets)
     }
@@ -92,7 +92,7 @@ pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T
     }
 }
 
-impl Journaling {
+impl Staging {
     fn new(offsets: Range<Offset>, latest_ms: u64, files: Files, opening: u64) -> Self {
         Self {
             lowest: offsets.start,

@@ -61,7 +61,7 @@ opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),
             return Ok(None);
         }
         if !is_current {
-            (writer.generation, writer.journaling) = (None, None);
+            (writer.generation, writer.staging) = (None, None);
             writer.policy.recover(&overlay)?;
             self.view.send_modify(|view| {
                 (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
