@@ -30,6 +30,7 @@ mod readers;
 mod records;
 mod routes;
 mod serve;
+mod ship;
 mod socket;
 mod summaries;
 #[cfg(feature = "tls")]
@@ -154,7 +155,7 @@ struct Server {
     cache_seconds: AtomicU32,
     /// See [`App::with_catch_up_bytes_max`].
     catch_up_bytes_max: AtomicUsize,
-    uploads: book::Uploads,
+    uploads: ship::Uploads,
     stopping: watch::Receiver<bool>,
 }
 
@@ -187,7 +188,7 @@ impl Server {
             groups: durable::Groups::default(),
             cache_seconds: AtomicU32::new(0),
             catch_up_bytes_max: AtomicUsize::new(16 << 20),
-            uploads: book::Uploads::default(),
+            uploads: ship::Uploads::default(),
         })
     }
 

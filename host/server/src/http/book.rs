@@ -2,7 +2,6 @@
 //! producers.
 
 mod request;
-mod ship;
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,10 +10,7 @@ use proglog::{Offset, ProducerLast, Record};
 use serde::Serialize;
 
 use self::request::{AppendRequest, parse_offset};
-pub(super) use self::{
-    request::parse_producer_id,
-    ship::{Uploads, ship},
-};
+pub(super) use self::request::parse_producer_id;
 use super::{RecordJson, call::Call, json, json_line, json_response};
 use crate::{Engine, Outcome, ServerError, blocking::{self, Abandoned}, served::{Bounds, Format, Posted, Read, Scope, Start}, tenant::Work, Result, sound::walk};
 

@@ -12,13 +12,7 @@ use percent_encoding::percent_decode_str;
 
 #[cfg(feature = "grpc")]
 use super::grpc;
-use super::{
-    access, admission, book,
-    call::{Call, Params},
-    durable, health,
-    joined::{self, Fresh},
-    openapi, page, positions, readers, records, summaries, tokens,
-};
+use super::{access, admission, book, call::{Call, Params}, durable, health, joined::{self, Fresh}, openapi, page, positions, readers, records, summaries, tokens, ship};
 use crate::{Outcome, ServerError, access::Right};
 
 pub(super) struct Route {
@@ -64,7 +58,7 @@ pub(super) const REST: &[Route] = routes! {
     POST   "/"                               APPEND         Any      book::append,      "Append a record";
     GET    "/records"                        READ           Log      records::frames,   "Read records as they are stored";
     GET    "/producers/{id}"                 APPEND_OR_READ Log      book::producer,    "Find the last record of a producer";
-    POST   "/producers/{id}/records"         APPEND         Any      book::ship,        "Append the records of another log";
+    POST   "/producers/{id}/records"         APPEND         Any      ship::ship,        "Append the records of another log";
     GET    "/healthz"                        PUBLIC         Any      health::health,    "Check whether the log takes appends";
     GET    "/readyz"                         PUBLIC         Any      health::readiness, "Check whether to send requests here";
     GET    "/metrics"                        ANY_TOKEN      Any      health::metrics,   "Get metrics for Prometheus";
@@ -83,7 +77,7 @@ pub(super) const REST: &[Route] = routes! {
     POST   "/v1/records[/{*name}]"           APPEND         Stream   records::append,   "Append records, all or none";
     DELETE "/v1/records[/{*name}]"           ADMIN          Log      records::remove,   "Remove the records before, after or at an offset";
     POST   "/v1/compact[/{*name}]"           ADMIN          Stream   records::compact,  "Keep only the latest record of each key";
-    POST   "/v1/producers/{id}/{*name}"      APPEND         Stream   book::ship,        "Append the records of another log to a stream";
+    POST   "/v1/producers/{id}/{*name}"      APPEND         Stream   ship::ship,        "Append the records of another log to a stream";
     GET    "/v1/removals/{*name}"            READ           Metadata summaries::removals, "Get a stream's revision, gaps and summary";
     GET    "/v1/summary/{*name}"             READ           Metadata summaries::read,   "Get a stream's summary";
     PUT    "/v1/summary/{*name}"             SUMMARIZE      Metadata summaries::store,  "Replace a stream's first records by a summary";

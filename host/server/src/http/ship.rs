@@ -17,7 +17,7 @@ use axum::{
 use proglog::{Clock, Durability, Header, NewRecord, Offset, ProducerLast, Record};
 use serde::Serialize;
 
-pub(in crate::http) use self::uploads::Uploads;
+pub(super) use self::uploads::Uploads;
 use self::{
     batches::Batches,
     source::{Receipt, Source},
@@ -76,7 +76,7 @@ struct Received {
     joined: bool,
 }
 
-pub(in crate::http) async fn ship(mut call: Call) -> Outcome<Response> {
+pub(super) async fn ship(mut call: Call) -> Outcome<Response> {
     // Read the body first: refusing a request with an unread body would close the connection.
     let body = call.records_body().await?;
     let source = Source::new(&call, &call.params.other)?;
