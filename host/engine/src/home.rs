@@ -161,4 +161,3 @@ pub trait JoinedHome {
     /// Returns the oldest configuration of the server's streams that has a higher version.
     fn configured_after(&self, version: u64) -> Result<Option<Configured>>;
 }
-

@@ -73,5 +73,3 @@ pub trait JoinedLog {
     /// Erases the log, but not its files. Unlike [`Mark::End`], this needs no room and has no condition.
     fn erase(&self) -> Result<()>;
 }
-
-

@@ -296,15 +296,20 @@ impl Engine for RemoteLog {
         self.connection.json(Method::DELETE, "records", &query, &[])
     }
 
-fn removed_effects(&self) -> Result<Option<String>> {
-let effects = self.connection.json(Method::GET, "effects", "", &[]);
-let effects: Vec<Value> = if_routed(effects)?.unwrap_or_default();
-Ok((!effects.is_empty()).then(|| json!(effects).to_string())) }
+    fn removed_effects(&self) -> Result<Option<String>> {
+        let effects = self.connection.json(Method::GET, "effects", "", &[]);
+        let effects: Vec<Value> = if_routed(effects)?.unwrap_or_default();
+        Ok((!effects.is_empty()).then(|| json!(effects).to_string()))
+    }
 
-fn adopt_effects(&self, effects: &str) -> Result<()> {
-let adopted = (self.connection).change(Method::POST, "effects", effects.as_bytes());
-// Older servers have the route only for streams.
-match self.connection.is_for_stream() { true => adopted, false => if_routed(adopted).map(drop), } }
+    fn adopt_effects(&self, effects: &str) -> Result<()> {
+        let adopted = (self.connection).change(Method::POST, "effects", effects.as_bytes());
+        // Older servers have the route only for streams.
+        match self.connection.is_for_stream() {
+            true => adopted,
+            false => if_routed(adopted).map(drop),
+        }
+    }
 
     fn exchange_positions(&self, request: &Value) -> Result<Option<Value>> {
         let body = request.to_string().into_bytes();
@@ -392,7 +397,12 @@ match self.connection.is_for_stream() { true => adopted, false => if_routed(adop
 }
 
 /// Returns `None` if the server is too old to have the route.
-fn if_routed<T>(answer: Result<T>) -> Result<Option<T>> { match answer { Err(error) if error.server_kind() == Some("not_found") => Ok(None), answer => answer.map(Some), } }
+fn if_routed<T>(answer: Result<T>) -> Result<Option<T>> {
+    match answer {
+        Err(error) if error.server_kind() == Some("not_found") => Ok(None),
+        answer => answer.map(Some),
+    }
+}
 
 fn lacking(what: &str) -> Error {
     let message = format!("the server's response has no {what}");

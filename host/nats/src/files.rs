@@ -75,11 +75,11 @@ impl Files {
         Ok(self.stream.get())
     }
 
-/// Repeats a question to the stream until it is answered. Returns the default if no file was written yet.
-fn ask<T: Default>(&self, ask: impl Fn(&JetStream) -> Result<T, Fault>) -> Result<T> {
-let answer = self.stream()?.map(|it| self.cluster.retry(|| ask(it)));
-answer.unwrap_or_else(|| Ok(T::default()))
-}
+    /// Repeats a question to the stream until it is answered. Returns the default if no file was written yet.
+    fn ask<T: Default>(&self, ask: impl Fn(&JetStream) -> Result<T, Fault>) -> Result<T> {
+        let answer = self.stream()?.map(|it| self.cluster.retry(|| ask(it)));
+        answer.unwrap_or_else(|| Ok(T::default()))
+    }
 
     pub(super) fn read(&self, log: &str, file: &str) -> Result<Option<Vec<u8>>> {
         self.read_start(log, file, usize::MAX)
@@ -92,7 +92,8 @@ answer.unwrap_or_else(|| Ok(T::default()))
         file: &str,
         bytes: usize,
     ) -> Result<Option<Vec<u8>>> {
-        self.ask(|stream| { let Some(first) = self.only(stream, &subject(log, file, 0))? else {
+        self.ask(|stream| {
+            let Some(first) = self.only(stream, &subject(log, file, 0))? else {
                 return Ok(None);
             };
             let mut content = first.payload.to_vec();
@@ -182,7 +183,7 @@ answer.unwrap_or_else(|| Ok(T::default()))
             let old = old.map_or(0, |it| it.sequence);
             self.check_in_charge()?;
             let condition = ("Nats-Expected-Last-Subject-Sequence", &*old.to_string());
-match stream.publish_if(&messages, &[condition]) {
+            match stream.publish_if(&messages, &[condition]) {
                 Err(fault) if fault.is(WRONG_SEQUENCE) => Err(changing(file)),
                 published => published.map(drop),
             }
@@ -205,7 +206,8 @@ match stream.publish_if(&messages, &[condition]) {
         sequence: u64,
     ) -> Result<Option<u64>> {
         let subject = subject(log, file, 0);
-        self.ask(|stream| { let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
+        self.ask(|stream| {
+            let (term, later) = (stream.settled_term(), stream.next(sequence + 1, &subject)?);
             let later = later.map(|it| it.sequence);
             match self.confirm(stream, term, &subject, later.unwrap_or(sequence)) {
                 // The file may also be older than `sequence`.

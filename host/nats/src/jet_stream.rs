@@ -432,10 +432,11 @@ impl JetStream {
         })
     }
 
-/// Publishes messages if the stream ends at this sequence.
-pub(super) fn publish_after(&self, messages: &[Message], last: u64) -> Result<u64, Fault> {
-let last = last.to_string();
-self.publish_if(messages, &[("Nats-Expected-Last-Sequence", &last)]) }
+    /// Publishes messages if the stream ends at this sequence.
+    pub(super) fn publish_after(&self, messages: &[Message], last: u64) -> Result<u64, Fault> {
+        let last = last.to_string();
+        self.publish_if(messages, &[("Nats-Expected-Last-Sequence", &last)])
+    }
 
     /// Publishes messages atomically, with JetStream's precondition headers. Returns the sequence of the last message.
     pub(super) fn publish_if(

@@ -13,7 +13,10 @@ use std::{
 };
 
 use proglog::{Durability, Frame, Options};
-use proglog_engine::{home::{Wake, Watching, Configured, JoinedHome}, joined::{is_lost_race, lost_race}};
+use proglog_engine::{
+    home::{Configured, JoinedHome, Wake, Watching},
+    joined::{is_lost_race, lost_race},
+};
 use serde::Deserialize;
 
 use crate::{

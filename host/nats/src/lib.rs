@@ -143,7 +143,7 @@ impl NatsHome {
             self.check_settings(&stream, &status.config, None, &needed)?;
         }
         let reader = Reader::new(stream, Box::new(self.clone()));
-let log = NatsLog::open(reader, mode, options, syncs, report)?;
+        let log = NatsLog::open(reader, mode, options, syncs, report)?;
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
 

@@ -102,10 +102,12 @@ impl Producers {
 }
 
 impl Removed {
-fn read(reader: &Reader) -> Result<Self> {
-let content = reader.home.read(FILE)?.unwrap_or_default();
-let this: Self = serde_json::from_slice(&content).unwrap_or_default();
-// A file beyond the log's end is that of an earlier log with this name.
-let is_own = this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;
-Ok(if is_own { this } else { Self::default() })
-} }
+    fn read(reader: &Reader) -> Result<Self> {
+        let content = reader.home.read(FILE)?.unwrap_or_default();
+        let this: Self = serde_json::from_slice(&content).unwrap_or_default();
+        // A file beyond the log's end is that of an earlier log with this name.
+        let is_own =
+            this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;
+        Ok(if is_own { this } else { Self::default() })
+    }
+}

@@ -343,7 +343,6 @@ fn require_plain(path: &str) -> Result<(), Error> {
     Ok(())
 }
 
-
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -16,8 +16,7 @@ use std::{
 
 use proglog::{BackendFile, FsFile};
 use proglog_wasm::abi::Span;
-use wasi_common::{snapshots::preview_1::types::Errno, Error};
-
+use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(super) struct OpenFile {

@@ -4,7 +4,6 @@
 //! functions; this file selects them, and limits the memory that they allocate. Syncs and simple positioned reads and
 //! writes bypass wasi-common.
 
-
 use proglog_wasm::abi::Span;
 use wasi_common::{
     Table, WasiClocks, WasiCtx,
@@ -224,4 +223,3 @@ fn fd_sync(mut caller: Caller<'_, State>, fd: i32) -> anyhow::Result<i32> {
 pub(super) fn bytes_of(memory: &[u8], span: Span) -> Option<&[u8]> {
     memory.get(range_of(span)?)
 }
-

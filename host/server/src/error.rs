@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Weak};
 
 use proglog::Offset;
 
-use crate::{Error, ErrorKind, home::Racing, Home, lives::Cursor};
+use crate::{Error, ErrorKind, Home, home::Racing, lives::Cursor};
 
 /// The result of a request.
 pub(crate) type Outcome<T> = Result<T, ServerError>;
@@ -96,8 +96,8 @@ pub(crate) enum ServerError {
 
 /// A log whose removal a request has met. The answer waits for the outcome of that removal.
 pub(crate) trait LeavingLog: Send + Sync {
-fn home(&self) -> Option<&Home>;
-fn is_deleted(&self) -> bool;
+    fn home(&self) -> Option<&Home>;
+    fn is_deleted(&self) -> bool;
 }
 
 impl ServerError {

@@ -25,7 +25,12 @@ use proglog_engine::home::STREAMS;
 use serde::Serialize;
 
 pub use crate::streams::backlog::{WAIT_MAX, check_server, report_waits_to, wait_for_stream};
-use crate::{EngineKind, Error, ErrorKind, Home, Result, Streams, metrics::METRICS, served::Unreadable, streams::backlog::{Backlog, has_index}};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Result, Streams,
+    metrics::METRICS,
+    served::Unreadable,
+    streams::backlog::{Backlog, has_index},
+};
 
 /// The result of [`checkpoint`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -93,7 +98,6 @@ pub fn checkpoint(server: &Path, kind: EngineKind, options: Options) -> Result<C
     }
     Ok(done)
 }
-
 
 /// Like [`checkpoint`], but gives up the appends that the disk cannot read.
 pub(crate) fn repair(server: &Path) -> Result<()> {

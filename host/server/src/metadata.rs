@@ -6,13 +6,25 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use proglog_engine::home::STREAMS;
 use percent_encoding::percent_decode_str;
 use proglog::{FsBackend, Offset, Options};
+use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
 pub use crate::streams::offline::{Removal, remove_records};
-use crate::{EngineKind, Error, ErrorKind, Home, Mode, Result, access::SIGNING_KEY_FILE, home::{CONFIG_FILE, corrected, disk::failed}, journal, sound::sound_records, streams::{Config, GAPS_FILE, METADATA_FILES, backlog::{Backlog, created_streams, wait_for_files, wait_for_stream}, directory_name, summary}, served::Observer};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Mode, Result,
+    access::SIGNING_KEY_FILE,
+    home::{CONFIG_FILE, corrected, disk::failed},
+    journal,
+    served::Observer,
+    sound::sound_records,
+    streams::{
+        Config, GAPS_FILE, METADATA_FILES,
+        backlog::{Backlog, created_streams, wait_for_files, wait_for_stream},
+        directory_name, summary,
+    },
+};
 
 /// A metadata file that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -89,7 +101,7 @@ pub fn unless_removed<T, E: From<Error>>(
 pub fn verify(directory: &Path, is_stream: bool) -> Result<Vec<DamagedFile>> {
     wait_for_files(directory)?;
     let journal = Observer::new(&directory.join(STREAMS));
-let mut damaged = Vec::from_iter(journal.unreadable(directory).map(|error| DamagedFile {
+    let mut damaged = Vec::from_iter(journal.unreadable(directory).map(|error| DamagedFile {
         file: JOURNAL,
         reason: error.to_string(),
         loses: "the appends in the bytes that the disk cannot read",

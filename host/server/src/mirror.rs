@@ -106,9 +106,9 @@ struct Pair {
     /// `None` until the copy exists.
     target: Option<Box<dyn Engine>>,
     /// The options of the copy.
-options: Options,
-/// Whether `target` is open for reading only.
-is_read_only: bool,
+    options: Options,
+    /// Whether `target` is open for reading only.
+    is_read_only: bool,
     /// The metadata files as they were last copied.
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
@@ -244,11 +244,7 @@ impl Mirror {
     }
 
     /// Copies the records that the originals' files have now.
-    fn copy_all(
-        &mut self,
-        mark: &mut Mark,
-        go_on: &mut GoOn<'_>,
-    ) -> Result<ControlFlow<()>> {
+    fn copy_all(&mut self, mark: &mut Mark, go_on: &mut GoOn<'_>) -> Result<ControlFlow<()>> {
         self.find_logs(mark)?;
         self.progress.logs = self.pairs.len() as u64;
         if !self.has_caught_up && !mark.is_set() && self.pairs.values().all(Pair::is_new) {
@@ -256,7 +252,8 @@ impl Mirror {
             if let Some(own) = self.pairs.get_mut(&None).filter(|it| it.target.is_none()) {
                 // Leave no mark on a name where the cluster has refused to create a log.
                 own.open_copy().inspect_err(|error| {
-                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove()); })?;
+                    let _ = (!error.kind().leaves_outcome_unknown()).then(|| mark.remove());
+                })?;
             }
         }
         self.copy(None, mark, go_on)
@@ -282,9 +279,7 @@ impl Mirror {
         let new = polled.iter_mut().filter(|it| it.0.target.is_none());
         let new = new.filter_map(|(pair, files)| Some((pair.id?, &mut **pair, files)));
         let mut new: Vec<_> = new.collect();
-        if batch::create_small(&self.to, &mut new, &mut self.progress, go_on)?
-            .is_break()
-        {
+        if batch::create_small(&self.to, &mut new, &mut self.progress, go_on)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
         for (pair, files) in polled {
@@ -294,9 +289,7 @@ impl Mirror {
             };
             let copied = match (pair.id, &pair.target) {
                 (_, Some(_)) => fill(pair, Some(mark)),
-                (Some(id), None) if !mark.is_set() => {
-                    pair.create_whole(id, |it| fill(it, None))
-                }
+                (Some(id), None) if !mark.is_set() => pair.create_whole(id, |it| fill(it, None)),
                 (_, None) => pair.create().and_then(|()| fill(pair, Some(mark))),
             };
             if unless_removed(copied, &pair.from, pair.id)? == Some(ControlFlow::Break(())) {
@@ -378,7 +371,7 @@ impl Pair {
             source,
             target: None,
             options: for_full_batches(options),
-is_read_only: false,
+            is_read_only: false,
             files: BTreeMap::new(),
             summary: None,
         };
@@ -445,9 +438,7 @@ is_read_only: false,
         go_on: &mut GoOn<'_>,
     ) -> Result<ControlFlow<()>> {
         let end = self.source.next_offset()?;
-        if self.is_read_only
-            && self.next()? < end
-        {
+        if self.is_read_only && self.next()? < end {
             self.open_copy()?;
         }
         self.pass_summarized(mark)?;
@@ -500,24 +491,26 @@ is_read_only: false,
         Ok(())
     }
 
-/// Opens the copy for writing.
-fn open_copy(&mut self) -> Result<()> {
-self.target = Some(self.to.open(Mode::Write, self.copy_options()?)?);
-self.is_read_only = false;
-Ok(())
-}
+    /// Opens the copy for writing.
+    fn open_copy(&mut self) -> Result<()> {
+        self.target = Some(self.to.open(Mode::Write, self.copy_options()?)?);
+        self.is_read_only = false;
+        Ok(())
+    }
 
-fn copy_options(&self) -> Result<Options> {
-let lowest = self.source.lowest_offset()?;
-Ok(self.options.clone().initial_offset(lowest))
-}
+    fn copy_options(&self) -> Result<Options> {
+        let lowest = self.source.lowest_offset()?;
+        Ok(self.options.clone().initial_offset(lowest))
+    }
 
     /// Creates an empty copy.
     fn create(&mut self) -> Result<()> {
         if let Some(id) = self.id {
             let config = self.config_of(id)?;
             let unfinished = Home::of(self.to.backend.begin(id)?);
-            unfinished.open(Mode::Write, self.copy_options()?)?.close()?;
+            unfinished
+                .open(Mode::Write, self.copy_options()?)?
+                .close()?;
             config.write(&unfinished)?;
             self.to.backend.finish(id)?;
         }

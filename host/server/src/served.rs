@@ -11,7 +11,6 @@ mod closing;
 mod commit;
 mod joined;
 mod journal;
-mod staging;
 mod last;
 mod live;
 mod open_logs;
@@ -22,6 +21,7 @@ mod readers;
 mod redacted;
 mod request;
 mod resting;
+mod staging;
 mod tail;
 mod writer;
 
@@ -58,7 +58,7 @@ pub(crate) use self::{
 };
 use self::{joined::Peers, live::Rounds, open_logs::OpenLog, writer::Writer};
 pub(crate) use crate::lives::{Cursor, Lives};
-use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, lock, random, error::LeavingLog};
+use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, error::LeavingLog, lock, random};
 
 /// How many calls may use a stream at the same time, so that a slow disk under one stream cannot take all threads.
 const STREAM_CALLS_MAX: usize = 16;
@@ -70,8 +70,8 @@ pub(crate) struct ServedLog {
     this: Weak<Self>,
     /// The name of this log in diagnostic messages.
     label: String,
-home: Option<Home>,
-/// Whether the embedding program owns the engine, and may change the log without notifying the server.
+    home: Option<Home>,
+    /// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
     /// `None` for the log at `/`, and on NATS.
     member: Option<Member>,
@@ -171,14 +171,14 @@ impl ServedLog {
         home: Option<Home>,
     ) -> Arc<Self> {
         let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
-Self::new(label, policy, Some(engine), home, None, resting, None) }
-
+        Self::new(label, policy, Some(engine), home, None, resting, None)
+    }
 
     /// Returns a log that cannot be opened, so that the journal carries its tail forward.
     pub(crate) fn held_back(home: Home, member: Member) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
         let resting = Resting::new(false);
-let log = Self::new(label, policy, None, Some(home), Some(member), resting, None);
+        let log = Self::new(label, policy, None, Some(home), Some(member), resting, None);
         lock(&log.writer).fail(&Error::new(
             ErrorKind::Io,
             "it could not be read at the start",
@@ -187,16 +187,19 @@ let log = Self::new(label, policy, None, Some(home), Some(member), resting, None
     }
 
     /// Serves a log that `policy` opens on demand, unless it has a `shared` engine. If it expires, joined servers share its
-/// use every `use_step`.
-pub(crate) fn new(label: String, policy: Box<dyn Policy>, shared: Option<Arc<Box<dyn Engine>>>,
+    /// use every `use_step`.
+    pub(crate) fn new(
+        label: String,
+        policy: Box<dyn Policy>,
+        shared: Option<Arc<Box<dyn Engine>>>,
         home: Option<Home>,
         member: Option<Member>,
         resting: Resting,
         use_step: Option<Duration>,
     ) -> Arc<Self> {
         let open = shared.map(|engine| OpenLog::new(engine, None));
-let writer = Writer::new(policy, open, resting.is_settled);
-let (mut view, is_shared) = (View::default(), writer.open.is_some());
+        let writer = Writer::new(policy, open, resting.is_settled);
+        let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
         if let Some(bounds) = resting.bounds {
             (view.bounds, view.is_current) = (*bounds, true);
@@ -221,7 +224,7 @@ let (mut view, is_shared) = (View::default(), writer.open.is_some());
             view: watch::Sender::new(view),
             hidden_from: AtomicU64::new(u64::MAX),
             readers: Readers::new(home.clone()),
-home,
+            home,
             rounds: Rounds::default(),
             calls: Arc::new(Semaphore::new(calls_max)),
             maintenance_calls: Arc::new(Semaphore::new(STREAM_CALLS_MAX)),
@@ -294,30 +297,40 @@ home,
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
         let (open, bounds) = self.opened()?;
-call(open.engine(), bounds)
-}
+        call(open.engine(), bounds)
+    }
 
-fn opened(&self) -> Outcome<(Arc<OpenLog>, Bounds)> {
-let view = self.view.borrow();
-let open = view.open.clone().filter(|_| view.tail.is_empty());
-let found = open.map(|open| (open, view.bounds.clone()));
-drop(view);
-let (open, mut bounds) = match found {
-Some(found) => found,
-None => { let mut writer = lock(&self.writer); (self.ready(&mut writer)?, self.view.borrow().bounds.clone()) }
-};
-if self.is_shared { (bounds.lowest, bounds.next) = self.visible(open.engine())?; }
-Ok((open, bounds))
-}
+    fn opened(&self) -> Outcome<(Arc<OpenLog>, Bounds)> {
+        let view = self.view.borrow();
+        let open = view.open.clone().filter(|_| view.tail.is_empty());
+        let found = open.map(|open| (open, view.bounds.clone()));
+        drop(view);
+        let (open, mut bounds) = match found {
+            Some(found) => found,
+            None => {
+                let mut writer = lock(&self.writer);
+                (self.ready(&mut writer)?, self.view.borrow().bounds.clone())
+            }
+        };
+        if self.is_shared {
+            (bounds.lowest, bounds.next) = self.visible(open.engine())?;
+        }
+        Ok((open, bounds))
+    }
 
-/// Changes the view without waking readers.
-fn change_view<T: Default>(&self, change: impl FnOnce(&mut View) -> T) -> T {
-let mut result = T::default();
-self.view.send_if_modified(|view| { result = change(view); false });
-result
-}
+    /// Changes the view without waking readers.
+    fn change_view<T: Default>(&self, change: impl FnOnce(&mut View) -> T) -> T {
+        let mut result = T::default();
+        self.view.send_if_modified(|view| {
+            result = change(view);
+            false
+        });
+        result
+    }
 
-fn has_tail(&self) -> bool { !self.view.borrow().tail.is_empty() }
+    fn has_tail(&self) -> bool {
+        !self.view.borrow().tail.is_empty()
+    }
 
     /// Blocks truncations, redactions and compactions until the returned guard is dropped.
     pub(crate) fn pause_maintenance(&self) -> MutexGuard<'_, ()> {
@@ -363,7 +376,11 @@ fn has_tail(&self) -> bool { !self.view.borrow().tail.is_empty() }
 }
 
 impl LeavingLog for ServedLog {
-fn home(&self) -> Option<&Home> { Self::home(self) }
+    fn home(&self) -> Option<&Home> {
+        Self::home(self)
+    }
 
-fn is_deleted(&self) -> bool { Self::is_deleted(self) }
+    fn is_deleted(&self) -> bool {
+        Self::is_deleted(self)
+    }
 }

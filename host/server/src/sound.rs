@@ -27,8 +27,11 @@ pub fn sound_records(
     let offsets =
         offsets.start.max(engine.lowest_offset()?)..offsets.end.min(engine.next_offset()?);
     let mut damage = None;
-    let visit = |_, record: Result<&Record>| match record { Ok(record) => visit(record), Err(error) => drop(damage.get_or_insert(error)), };
-walk(engine, offsets, BATCH_BYTES, || true, visit)?;
+    let visit = |_, record: Result<&Record>| match record {
+        Ok(record) => visit(record),
+        Err(error) => drop(damage.get_or_insert(error)),
+    };
+    walk(engine, offsets, BATCH_BYTES, || true, visit)?;
     Ok(damage)
 }
 
@@ -84,10 +87,17 @@ pub(crate) fn read_if_present(engine: &dyn Engine, offset: Offset) -> Result<Opt
     }
 }
 
-pub(crate) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool { matches!(read_if_present(engine, offset), Ok(None)) }
+pub(crate) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
+    matches!(read_if_present(engine, offset), Ok(None))
+}
 
 /// Reads a record. Returns `None` if it is missing, removed or damaged.
-pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> { match read_if_present(engine, offset) { Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None), read => read, } }
+pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
+    match read_if_present(engine, offset) {
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
+        read => read,
+    }
+}
 
 /// Returns the hash of a sound record.
 pub(crate) fn fingerprint(engine: &dyn Engine, offset: Offset) -> Result<Option<String>> {
@@ -103,4 +113,3 @@ pub(crate) fn fingerprint_before(engine: &dyn Engine, end: Offset) -> Result<Opt
 pub(crate) fn store_bytes(log: &dyn Engine) -> Result<u64> {
     Ok(log.segments()?.iter().map(|it| it.store_bytes).sum())
 }
-

@@ -18,8 +18,8 @@ pub(crate) mod offline;
 mod policy;
 mod redact;
 mod remains;
-mod removed_effects;
 mod removal;
+mod removed_effects;
 mod replay;
 mod review;
 mod revision;
@@ -46,6 +46,10 @@ use std::{
 use proglog::{Offset, Options, Retention};
 use tokio::{sync::watch, time::Instant};
 
+use self::{
+    claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
+    removal::Deletion, settings::Settings, space::Spare, stream::Origin,
+};
 pub(crate) use self::{
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     config::{Config, Expiry, OwnerKey, StreamRetention, directory_name, home_of, media_type},
@@ -56,10 +60,6 @@ pub(crate) use self::{
     settings::for_full_batches,
     stream::Stream,
     summarize::Summarize,
-};
-use self::{
-    claims::Claims, clock::ServerClock, conditions::Conditions, joined::Catalog, remains::Remains,
-    removal::Deletion, settings::Settings, space::Spare, stream::Origin,
 };
 pub use self::{
     settings::StreamLimits,
@@ -126,8 +126,8 @@ impl Streams {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
         let mut streams = Self::unloaded(home, options, limits, JournalLimits::default());
-// A directory has no outages, and `unreadable` has the error of a journal.
-let _ = streams.load();
+        // A directory has no outages, and `unreadable` has the error of a journal.
+        let _ = streams.load();
         streams
             .unreadable
             .extend(taken.err().map(|it| it.to_string()));
@@ -152,9 +152,13 @@ let _ = streams.load();
         server.check_finished()?;
         server.backend.take_over()?;
         let catalog = Catalog::join(&server)?;
-let mut streams = Self::unloaded(server, options, limits, journal);
-match catalog { Some(_) => streams.catalog = catalog, None => streams.load()?, }
-Ok(streams) }
+        let mut streams = Self::unloaded(server, options, limits, journal);
+        match catalog {
+            Some(_) => streams.catalog = catalog,
+            None => streams.load()?,
+        }
+        Ok(streams)
+    }
 
     /// Writes the records in the journal to their streams, and touches no other stream. The caller must hold the lock
     /// of the server's directory. Returns the number of streams written.
@@ -214,42 +218,47 @@ Ok(streams) }
         }
     }
 
-/// Loads the streams. Fails only if the cluster is unavailable or the journal cannot be read.
-fn load(&mut self) -> Result<()> {
-let homes = self.home().streams();
-let replayed = self.replay(Unreadable::Refuse).inspect_err(|error| {
-self.named().clear();
-self.unreadable.push(error.to_string());
-self.journal_error = Some(error.clone());
-self.settings.journal.iter().for_each(|it| it.abandon());
-})?;
-if let count @ 1.. = replayed.len() { tracing::info!("replayed the journal for {count} of the streams"); }
-let outage = OnceLock::new();
-let note = |home: &Home, error: Error| match error.kind() {
-ErrorKind::Unavailable => outage.set(error).ok().and(None),
-_ => Some((home.to_string(), error)),
-};
-// On NATS each stream takes requests, and the first outage ends the start.
-let threads = self.settings.journal.as_ref().map_or(1, |_| READ_AT_ONCE);
-let failures = match homes {
-Ok(homes) => blocking::map(homes, threads, |home| {
-let is_due = outage.get().is_none() && !replayed.contains(&home.to_string());
-note(&home, is_due.then(|| self.adopt(&home))?.err()?)
-}),
-Err(error) => vec![note(self.home(), error)],
-};
-let mut failures: BTreeMap<_, _> = failures.into_iter().flatten().collect();
-self.unreadable.extend(failures.values().map(Error::to_string));
-lock(&self.damaged).append(&mut failures);
-outage.into_inner().map_or(Ok(()), Err)?;
-if !self.settings.clock.is_stored() {
-if self.has_any() { self.settings.clock.forget_removals(); }
-self.settings.clock.resume_from(self.last_append_ms());
-}
-self.load_expired();
-self.finish_operations(&self.all());
-Ok(())
-}
+    /// Loads the streams. Fails only if the cluster is unavailable or the journal cannot be read.
+    fn load(&mut self) -> Result<()> {
+        let homes = self.home().streams();
+        let replayed = self.replay(Unreadable::Refuse).inspect_err(|error| {
+            self.named().clear();
+            self.unreadable.push(error.to_string());
+            self.journal_error = Some(error.clone());
+            self.settings.journal.iter().for_each(|it| it.abandon());
+        })?;
+        if let count @ 1.. = replayed.len() {
+            tracing::info!("replayed the journal for {count} of the streams");
+        }
+        let outage = OnceLock::new();
+        let note = |home: &Home, error: Error| match error.kind() {
+            ErrorKind::Unavailable => outage.set(error).ok().and(None),
+            _ => Some((home.to_string(), error)),
+        };
+        // On NATS each stream takes requests, and the first outage ends the start.
+        let threads = self.settings.journal.as_ref().map_or(1, |_| READ_AT_ONCE);
+        let failures = match homes {
+            Ok(homes) => blocking::map(homes, threads, |home| {
+                let is_due = outage.get().is_none() && !replayed.contains(&home.to_string());
+                note(&home, is_due.then(|| self.adopt(&home))?.err()?)
+            }),
+            Err(error) => vec![note(self.home(), error)],
+        };
+        let mut failures: BTreeMap<_, _> = failures.into_iter().flatten().collect();
+        self.unreadable
+            .extend(failures.values().map(Error::to_string));
+        lock(&self.damaged).append(&mut failures);
+        outage.into_inner().map_or(Ok(()), Err)?;
+        if !self.settings.clock.is_stored() {
+            if self.has_any() {
+                self.settings.clock.forget_removals();
+            }
+            self.settings.clock.resume_from(self.last_append_ms());
+        }
+        self.load_expired();
+        self.finish_operations(&self.all());
+        Ok(())
+    }
 
     /// Registers the stream in `home`, and returns its configuration. If the stream was removed, schedules its files
     /// for deletion instead. Ignores a home that has no stream.
@@ -393,9 +402,9 @@ Ok(())
         };
         match (stream.is_leaving(), stream.is_expired()) {
             (false, false) => Ok(stream),
-            (true, false) if !stream.is_deleted() => {
-                Err(ServerError::Leaving(Arc::<ServedLog>::downgrade(&stream.log())))
-            }
+            (true, false) if !stream.is_deleted() => Err(ServerError::Leaving(
+                Arc::<ServedLog>::downgrade(&stream.log()),
+            )),
             // A joined server does not know all forks, but keeps a deleted stream only for them.
             _ if self.is_joined() || self.has_forks(&stream) => Err(ServerError::Deleted),
             _ => Err(ServerError::NoSuchStream),
@@ -418,32 +427,35 @@ Ok(())
         self.find(&fork.from).filter(|it| it.config.id == fork.id)
     }
 
-fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
-self.served(&self.settings.forks.latest(&source.config, usize::MAX))
-}
+    fn forks_of(&self, source: &Stream) -> Vec<Arc<Stream>> {
+        self.served(&self.settings.forks.latest(&source.config, usize::MAX))
+    }
 
-fn has_forks(&self, source: &Stream) -> bool {
-// The last fork nearly always decides.
-let last = self.settings.forks.latest(&source.config, 1);
-!self.served(&last).is_empty() || !self.forks_of(source).is_empty()
-}
+    fn has_forks(&self, source: &Stream) -> bool {
+        // The last fork nearly always decides.
+        let last = self.settings.forks.latest(&source.config, 1);
+        !self.served(&last).is_empty() || !self.forks_of(source).is_empty()
+    }
 
-/// Returns the streams that have these values as their [`Stream::config`], unless their names lead to others.
-fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
-let find = |config: &Weak<Config>| {
-let config = config.upgrade()?;
-self.find(&config.name).filter(|it| Arc::ptr_eq(&it.config, &config))
-};
-configs.iter().filter_map(find).collect()
-}
+    /// Returns the streams that have these values as their [`Stream::config`], unless their names lead to others.
+    fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
+        let find = |config: &Weak<Config>| {
+            let config = config.upgrade()?;
+            self.find(&config.name)
+                .filter(|it| Arc::ptr_eq(&it.config, &config))
+        };
+        configs.iter().filter_map(find).collect()
+    }
 
     /// Returns whether this is the stream that its name leads to.
     fn is_named(&self, stream: &Arc<Stream>) -> bool {
         (self.named().get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
     }
 
-/// Returns the stream with this name, even if it has expired or is being deleted.
-fn find(&self, name: &str) -> Option<Arc<Stream>> { self.named().get(name).cloned() }
+    /// Returns the stream with this name, even if it has expired or is being deleted.
+    fn find(&self, name: &str) -> Option<Arc<Stream>> {
+        self.named().get(name).cloned()
+    }
 
     fn all(&self) -> Vec<Arc<Stream>> {
         self.named().values().cloned().collect()

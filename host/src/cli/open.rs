@@ -27,82 +27,77 @@ use crate::cli::{
     url::url_in,
 };
 
-
 impl EngineArgs {
-/// Fails unless the log is in a local directory. Called by verbs that access the log's files directly.
-pub(crate) fn require_files(&self, directory: &Path) -> Result<(), Failure> {
-    let advice = match url_in(directory) {
-        Some(_) => "give its directory, on the server's machine",
-        None if self.is_nats(directory) => {
-            "`proglog mirror DIR --from URL` copies a log from NATS"
+    /// Fails unless the log is in a local directory. Called by verbs that access the log's files directly.
+    pub(crate) fn require_files(&self, directory: &Path) -> Result<(), Failure> {
+        let advice = match url_in(directory) {
+            Some(_) => "give its directory, on the server's machine",
+            None if self.is_nats(directory) => {
+                "`proglog mirror DIR --from URL` copies a log from NATS"
+            }
+            None => return Ok(()),
+        };
+        Err(Failure::usage(format!(
+            "this command works on the files of a log; {advice}"
+        )))
+    }
+
+    /// Fails if `directory` has no log. Called by verbs that must not create a log.
+    pub(crate) fn require_log(&self, directory: &Path) -> Result<(), Failure> {
+        match self.open_to_read(directory) {
+            Err(failure) if !self.is_remote(directory) => Err(failure.needing_log(directory)),
+            opened => Ok(opened?.close()?),
         }
-        None => return Ok(()),
-    };
-    Err(Failure::usage(format!(
-        "this command works on the files of a log; {advice}"
-    )))
-}
-
-/// Fails if `directory` has no log. Called by verbs that must not create a log.
-pub(crate) fn require_log(&self, directory: &Path) -> Result<(), Failure> {
-    match self.open_to_read(directory) {
-        Err(failure) if !self.is_remote(directory) => Err(failure.needing_log(directory)),
-        opened => Ok(opened?.close()?),
     }
-}
 
-/// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits for the records
-/// that are only in the server's journal.
-pub(crate) fn open_to_read(
-    &self,
-    directory: &Path,
-) -> Result<Box<dyn Engine>, Failure> {
-    self.wait_for_journal(directory)?;
-    self.open_without_waiting(directory)
-}
+    /// Opens a log for reading. Another process may be writing to it. For a stream's directory, first waits for the records
+    /// that are only in the server's journal.
+    pub(crate) fn open_to_read(&self, directory: &Path) -> Result<Box<dyn Engine>, Failure> {
+        self.wait_for_journal(directory)?;
+        self.open_without_waiting(directory)
+    }
 
-/// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as that of a deleted
-/// stream does, that is the verb's failure, instead of the damage or the other log's records that it may have met.
-pub(crate) fn while_in_place(
-    &self,
-    directory: &Path,
-    verb: impl FnOnce() -> Done,
-) -> Done {
-    self.wait_for_journal(directory)?;
-    // While the directory is open, no other can get its inode.
-    let held = (!self.is_remote(directory)).then(|| files_to_read(directory));
-    let done = verb();
-    let has_succeeded = done.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS);
-    match held {
-        Some(Ok(held))
-            if matches!(held.is_in_place(), Ok(false))
-                && (!has_succeeded || directory.exists()) =>
-        {
-            Err(removed(directory))
+    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as that of a deleted
+    /// stream does, that is the verb's failure, instead of the damage or the other log's records that it may have met.
+    pub(crate) fn while_in_place(&self, directory: &Path, verb: impl FnOnce() -> Done) -> Done {
+        self.wait_for_journal(directory)?;
+        // While the directory is open, no other can get its inode.
+        let held = (!self.is_remote(directory)).then(|| files_to_read(directory));
+        let done = verb();
+        let has_succeeded = done.as_ref().is_ok_and(|it| *it == ExitCode::SUCCESS);
+        match held {
+            Some(Ok(held))
+                if matches!(held.is_in_place(), Ok(false))
+                    && (!has_succeeded || directory.exists()) =>
+            {
+                Err(removed(directory))
+            }
+            _ => done,
         }
-        _ => done,
     }
-}
 
-/// If the log is a stream's directory, waits until it has all records that the server has acknowledged.
-fn wait_for_journal(&self, directory: &Path) -> Result<(), Failure> {
-        match self.is_remote(directory) { true => Ok(()), false => Ok(wait_for_stream(directory)?), }
-}
+    /// If the log is a stream's directory, waits until it has all records that the server has acknowledged.
+    fn wait_for_journal(&self, directory: &Path) -> Result<(), Failure> {
+        match self.is_remote(directory) {
+            true => Ok(()),
+            false => Ok(wait_for_stream(directory)?),
+        }
+    }
 
-/// Like [`EngineArgs::open_to_read`], for a log that the command has already waited for.
-pub(crate) fn open_without_waiting(
-    &self,
-    directory: &Path,
-) -> Result<Box<dyn Engine>, Failure> {
-    if let Some(url) = url_in(directory) {
-        return Ok(open_remote(url, Mode::Read, Options::new())?);
-    }
-    if !self.is_nats(directory) {
-        require_directory(directory)?;
-    }
-    let name = directory.display();
-    let opened = self.home(directory)?.open(Mode::Read, Options::new());
-    opened.map_err(|error| match error.kind() {
+    /// Like [`EngineArgs::open_to_read`], for a log that the command has already waited for.
+    pub(crate) fn open_without_waiting(
+        &self,
+        directory: &Path,
+    ) -> Result<Box<dyn Engine>, Failure> {
+        if let Some(url) = url_in(directory) {
+            return Ok(open_remote(url, Mode::Read, Options::new())?);
+        }
+        if !self.is_nats(directory) {
+            require_directory(directory)?;
+        }
+        let name = directory.display();
+        let opened = self.home(directory)?.open(Mode::Read, Options::new());
+        opened.map_err(|error| match error.kind() {
             // The options are valid, so this error means that the directory has no log.
             ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
                 [] => Failure::no_log(directory),
@@ -112,70 +107,68 @@ pub(crate) fn open_without_waiting(
             },
             _ => error.into(),
         })
-}
-
-/// Opens a log for appending, and creates its directory if it is missing. Warns on standard error about file system
-/// limitations, removed torn tails and damage.
-pub(crate) fn open_to_write(
-    &self,
-    directory: &Path,
-    options: Options,
-) -> Result<Box<dyn Engine>, Failure> {
-    Ok(self.open_to_append(directory, options)?.0.log)
-}
-
-/// Like [`EngineArgs::open_to_write`], but also returns the log's home, and whether it is a stream that takes only JSON.
-pub(crate) fn open_to_append(
-    &self,
-    directory: &Path,
-    options: Options,
-) -> Result<(Destination, bool), Failure> {
-    if let Some(url) = url_in(directory) { let log = open_remote(url, Mode::Write, options)?;
-        let is_json = log.is_json();
-        return Ok((Destination { log, home: None }, is_json));
     }
-    let (log, home) = self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
-    let home = Some(home);
-    Ok((Destination { log, home }, is_json_stream(directory)))
-}
 
-/// Like [`EngineArgs::open_to_write`], but for removing records. On NATS, uses `Durability::Written`, so it also works on clusters
-/// that do not sync writes.
-pub(crate) fn open_to_remove(
-    &self,
-    directory: &Path,
-) -> Result<Box<dyn Engine>, Failure> {
-    let durability = match self.is_nats(directory) {
-        true => Durability::Written,
-        false => Durability::Synced,
-    };
-    self.open_to_write(directory, Options::new().durability(durability))
-}
+    /// Opens a log for appending, and creates its directory if it is missing. Warns on standard error about file system
+    /// limitations, removed torn tails and damage.
+    pub(crate) fn open_to_write(
+        &self,
+        directory: &Path,
+        options: Options,
+    ) -> Result<Box<dyn Engine>, Failure> {
+        Ok(self.open_to_append(directory, options)?.0.log)
+    }
 
-/// Does the work of [`EngineArgs::open_to_write`] for a log in a directory or on NATS.
-fn open_in_home(
-    &self,
-    directory: &Path,
-    open: impl FnOnce(&Home) -> proglog_host::Result<Box<dyn Engine>>,
-) -> Result<(Box<dyn Engine>, Home), Failure> {
-    let mut without_store = Vec::new();
-    if !self.is_nats(directory) && directory.exists() {
-        require_directory(directory)?;
-        without_store = indexes_without_store(directory);
+    /// Like [`EngineArgs::open_to_write`], but also returns the log's home, and whether it is a stream that takes only JSON.
+    pub(crate) fn open_to_append(
+        &self,
+        directory: &Path,
+        options: Options,
+    ) -> Result<(Destination, bool), Failure> {
+        if let Some(url) = url_in(directory) {
+            let log = open_remote(url, Mode::Write, options)?;
+            let is_json = log.is_json();
+            return Ok((Destination { log, home: None }, is_json));
+        }
+        let (log, home) = self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
+        let home = Some(home);
+        Ok((Destination { log, home }, is_json_stream(directory)))
     }
-    let home = self.home(directory)?;
-    let log = open(&home).map_err(Failure::of_options)?;
-    for base in without_store {
-        note(&format!(
-            "removed {base}.index, because there is no {base}.store; if the store was lost, its records are missing"
-        ));
+
+    /// Like [`EngineArgs::open_to_write`], but for removing records. On NATS, uses `Durability::Written`, so it also works on clusters
+    /// that do not sync writes.
+    pub(crate) fn open_to_remove(&self, directory: &Path) -> Result<Box<dyn Engine>, Failure> {
+        let durability = match self.is_nats(directory) {
+            true => Durability::Written,
+            false => Durability::Synced,
+        };
+        self.open_to_write(directory, Options::new().durability(durability))
     }
-    for limitation in log.limitations() {
-        note(&limitation.to_string());
+
+    /// Does the work of [`EngineArgs::open_to_write`] for a log in a directory or on NATS.
+    fn open_in_home(
+        &self,
+        directory: &Path,
+        open: impl FnOnce(&Home) -> proglog_host::Result<Box<dyn Engine>>,
+    ) -> Result<(Box<dyn Engine>, Home), Failure> {
+        let mut without_store = Vec::new();
+        if !self.is_nats(directory) && directory.exists() {
+            require_directory(directory)?;
+            without_store = indexes_without_store(directory);
+        }
+        let home = self.home(directory)?;
+        let log = open(&home).map_err(Failure::of_options)?;
+        for base in without_store {
+            note(&format!(
+                "removed {base}.index, because there is no {base}.store; if the store was lost, its records are missing"
+            ));
+        }
+        for limitation in log.limitations() {
+            note(&limitation.to_string());
+        }
+        note_recovery(directory, &log.recovery_report()?);
+        Ok((log, home))
     }
-    note_recovery(directory, &log.recovery_report()?);
-    Ok((log, home))
-}
 }
 
 fn open_remote(url: &str, mode: Mode, options: Options) -> Result<Box<RemoteLog>, Failure> {
@@ -198,15 +191,11 @@ pub(crate) fn remote_access() -> Result<RemoteAccess, Failure> {
     })
 }
 
-
-
 pub(crate) fn removed(directory: &Path) -> Failure {
     let name = directory.display();
     let message = format!("{name} was removed or replaced; run the command again");
     Failure::new("not_found", message)
 }
-
-
 
 /// Returns the base offsets of indexes that have entries but no store. Such an index remains if a segment's removal was
 /// interrupted, or if the store was deleted or not copied.
@@ -244,10 +233,6 @@ pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-
-
-
-
 /// Opens a log for a server, like [`EngineArgs::open_to_write`]. The engine also prints a note on standard error when appends start
 /// to fail and when they work again.
 pub(crate) fn open_to_serve(
@@ -271,7 +256,6 @@ pub(crate) fn open_to_serve(
     }
     Ok((log, home))
 }
-
 
 /// Remembers a directory's state before a log is opened in it, so that a failed command can remove the empty log that
 /// it created.

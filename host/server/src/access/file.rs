@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use super::{
     Caller, Right, Rights,
     caller::Anchor,
-    source::{Parsed, Address, Reloaded, read_file},
+    source::{Address, Parsed, Reloaded, read_file},
 };
 use crate::{quota::TENANT_PREFIX, sha256};
 

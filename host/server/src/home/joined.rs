@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog_engine::{joined::is_lost_race, home::JoinedHome};
+use proglog_engine::{home::JoinedHome, joined::is_lost_race};
 use serde::Serialize;
 
 use super::Home;

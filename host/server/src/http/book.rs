@@ -9,10 +9,16 @@ use axum::{http::StatusCode, response::Response};
 use proglog::{Offset, ProducerLast, Record};
 use serde::Serialize;
 
-use self::request::{AppendRequest, parse_offset};
 pub(super) use self::request::parse_producer_id;
+use self::request::{AppendRequest, parse_offset};
 use super::{RecordJson, call::Call, json, json_line, json_response};
-use crate::{Engine, Outcome, ServerError, blocking::{self, Abandoned}, served::{Bounds, Format, Posted, Read, Scope, Start}, tenant::Work, Result, sound::walk};
+use crate::{
+    Engine, Outcome, Result, ServerError,
+    blocking::{self, Abandoned},
+    served::{Bounds, Format, Posted, Read, Scope, Start},
+    sound::walk,
+    tenant::Work,
+};
 
 pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     #[derive(Serialize)]
@@ -102,14 +108,14 @@ const SEARCH_STEP_BYTES: usize = 32 << 10;
 /// Reads the whole log, and returns a producer's last record.
 fn search(engine: &dyn Engine, id: &[u8], abandoned: &Abandoned) -> Outcome<Option<ProducerLast>> {
     let (mut last, mut damage) = (None, None);
-let visit = |offset, record: Result<&Record>| match record.map(Record::producer) {
-Ok(Some(it)) if it.id == id => last = Some(ProducerLast::new(it.sequence, offset)),
-Ok(_) => {}
-Err(error) => drop(damage.get_or_insert(error)),
-};
-let offsets = engine.lowest_offset()?..engine.next_offset()?;
-let is_wanted = || abandoned.check().is_ok();
-walk(engine, offsets, SEARCH_STEP_BYTES, is_wanted, visit)?;
+    let visit = |offset, record: Result<&Record>| match record.map(Record::producer) {
+        Ok(Some(it)) if it.id == id => last = Some(ProducerLast::new(it.sequence, offset)),
+        Ok(_) => {}
+        Err(error) => drop(damage.get_or_insert(error)),
+    };
+    let offsets = engine.lowest_offset()?..engine.next_offset()?;
+    let is_wanted = || abandoned.check().is_ok();
+    walk(engine, offsets, SEARCH_STEP_BYTES, is_wanted, visit)?;
     abandoned.check()?;
     // If no record was found, report any damage: the damaged record may belong to this producer.
     damage

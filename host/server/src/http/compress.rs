@@ -30,7 +30,6 @@ const ENCODER_BYTES: usize = 1 << 20;
 static THREADS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(4 * available_parallelism().map_or(1, usize::from)));
 
-
 impl Coding {
     /// Chooses the coding for a body, and adds `Vary` to the answer's headers.
     pub(super) fn choose(request: &HeaderMap, body: &[u8], answer: &mut HeaderMap) -> Option<Self> {

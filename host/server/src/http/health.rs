@@ -11,7 +11,14 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::{Server, call::Call, json_line, json_response};
-use crate::{Outcome, ServerError, access::{LogName, Right}, blocking, metrics::METRICS, served::ServedLog, streams::{DISK_FULL, INODES_FULL, DIRECTORY_REPLACED}};
+use crate::{
+    Outcome, ServerError,
+    access::{LogName, Right},
+    blocking,
+    metrics::METRICS,
+    served::ServedLog,
+    streams::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
+};
 
 #[derive(Serialize)]
 pub(super) struct Health {

@@ -1,6 +1,5 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
-
 use axum::response::Response;
 
 use super::{call::Call, json};
@@ -32,7 +31,7 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         let _alone = log.pause_maintenance();
         let version = log.home().map_or(Ok(0), Home::version)?;
         // The end must not be older than the file.
-log.confirm_now(false)?;
+        log.confirm_now(false)?;
         let (response, changed) = log.inspect(|engine, bounds| {
             let (end, state) = (bounds.next, log.with_state(State::clone)?);
             if engine.durable_offset()? < end {

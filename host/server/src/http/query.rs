@@ -18,10 +18,12 @@ impl Query {
     }
 
     /// Parses only the parameters in `names`. The Durable Streams protocol requires ignoring unknown parameters.
-pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> { Self::of(query, |name| names.contains(&name)) }
+    pub(super) fn parse_only(query: &str, names: &[&str]) -> Outcome<Self> {
+        Self::of(query, |name| names.contains(&name))
+    }
 
     fn of(query: &str, is_wanted: impl Fn(&str) -> bool) -> Outcome<Self> {
-let parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
+        let parameters = form_urlencoded::parse(query.as_bytes()).into_owned();
         let mut left: Vec<(String, String)> = Vec::new();
         for (name, value) in parameters.filter(|it| is_wanted(&it.0)) {
             if left.iter().any(|(known, _)| *known == name) {

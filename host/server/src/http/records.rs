@@ -290,8 +290,10 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
                 })?;
                 None
             }
-            (None, None, Some(offset)) => { let redact = |engine: &dyn Engine| engine.redact_and_list(offset);
-until_won(|| log.mutate(Change::Redact(offset), redact))? }
+            (None, None, Some(offset)) => {
+                let redact = |engine: &dyn Engine| engine.redact_and_list(offset);
+                until_won(|| log.mutate(Change::Redact(offset), redact))?
+            }
             _ => {
                 return Err(ServerError::invalid(
                     "give exactly one of before=OFFSET, after=OFFSET, or offset=OFFSET for one record",

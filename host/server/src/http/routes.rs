@@ -12,7 +12,13 @@ use percent_encoding::percent_decode_str;
 
 #[cfg(feature = "grpc")]
 use super::grpc;
-use super::{access, admission, book, call::{Call, Params}, durable, health, joined::{self, Fresh}, openapi, page, positions, readers, records, summaries, tokens, ship};
+use super::{
+    access, admission, book,
+    call::{Call, Params},
+    durable, health,
+    joined::{self, Fresh},
+    openapi, page, positions, readers, records, ship, summaries, tokens,
+};
 use crate::{Outcome, ServerError, access::Right};
 
 pub(super) struct Route {

@@ -21,7 +21,7 @@ pub(super) use self::uploads::Uploads;
 use self::{
     batches::Batches,
     source::{Receipt, Source},
-    uploads::{Part, Assembled},
+    uploads::{Assembled, Part},
 };
 use crate::{
     Outcome, ServerError,

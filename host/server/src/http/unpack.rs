@@ -37,7 +37,12 @@ pub(super) enum Coding {
 }
 
 impl Coding {
-pub(super) fn name(self) -> &'static str { match self { Self::Gzip => "gzip", Self::Zstd => "zstd", } }
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Gzip => "gzip",
+            Self::Zstd => "zstd",
+        }
+    }
 
     /// Returns the coding of a request's body, or `None` if the body is plain.
     pub(super) fn of(headers: &HeaderMap) -> Outcome<Option<Self>> {

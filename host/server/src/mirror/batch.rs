@@ -10,8 +10,16 @@ use std::{
 use proglog::{Backend, Log, MemoryBackend, Options};
 use proglog_engine::home::STREAMS;
 
-use super::{ChangedFiles, Mirrored, Pair, GoOn};
-use crate::{Engine, Home, Mode, Result, copy::copy_portion, home::{CONFIG_FILE, UNFINISHED, disk::{Disk, failed}}, streams::{snapshot::SYNCED_SINGLY_MAX, summary}};
+use super::{ChangedFiles, GoOn, Mirrored, Pair};
+use crate::{
+    Engine, Home, Mode, Result,
+    copy::copy_portion,
+    home::{
+        CONFIG_FILE, UNFINISHED,
+        disk::{Disk, failed},
+    },
+    streams::{snapshot::SYNCED_SINGLY_MAX, summary},
+};
 
 /// How many streams share a sync. An interrupted mirror copies these again.
 const STREAMS_PER_SYNC: usize = 4096;
@@ -79,10 +87,7 @@ fn write(
     pair.config_of(*id)?;
     let (lowest, end) = (pair.source.lowest_offset()?, pair.source.next_offset()?);
     let memory = MemoryBackend::new();
-    let log = Log::open_on(
-        memory.clone(),
-        pair.copy_options()?,
-    )?;
+    let log = Log::open_on(memory.clone(), pair.copy_options()?)?;
     let records = match lowest < end {
         true => copy_portion(&*pair.source, &log as &dyn Engine, end)?,
         false => 0,

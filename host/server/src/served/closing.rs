@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Cursor, ServedLog, policy::NoPolicy, writer::Writer, open_logs::OPEN};
+use super::{Cursor, ServedLog, open_logs::OPEN, policy::NoPolicy, writer::Writer};
 use crate::{Outcome, Result, ServerError, lock};
 
 impl ServedLog {
@@ -19,10 +19,11 @@ impl ServedLog {
             self.report(&mut writer, &stored);
         }
         let is_unused = self.change_view(|view| {
-let owners = 1 + usize::from(view.open.is_some());
-let is_unused = writer.open.as_ref().map(Arc::strong_count) == Some(owners);
-view.open.take_if(|_| is_unused);
-is_unused });
+            let owners = 1 + usize::from(view.open.is_some());
+            let is_unused = writer.open.as_ref().map(Arc::strong_count) == Some(owners);
+            view.open.take_if(|_| is_unused);
+            is_unused
+        });
         if is_unused && let Err(error) = self.close_engine(&mut writer) {
             tracing::warn!("{}: {error}", self.label);
         }
@@ -43,7 +44,7 @@ is_unused });
     }
 
     /// Refuses all later appends, because the log is about to be deleted. With `ends`, fails unless it ends at one of them.
-pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
+    pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         self.check_end(writer, ends)?;
         writer.is_deleted = true;
@@ -104,5 +105,4 @@ pub(crate) fn begin_deletion(&self, ends: Option<&[Cursor]>) -> Outcome<()> {
         writer.open = None;
         self.change_view(|view| view.open = None);
     }
-
 }

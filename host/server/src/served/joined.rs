@@ -22,7 +22,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{Cursor, ServedLog, writer::{Writer, reopened}, open_logs::OpenLog};
+use super::{
+    Cursor, ServedLog,
+    open_logs::OpenLog,
+    writer::{Writer, reopened},
+};
 use crate::{
     Error, ErrorKind, Outcome, Result, ServerError, blocking, home::Racing, lock, tenant::Work,
 };
@@ -87,10 +91,14 @@ struct News {
 }
 
 impl Peers {
-pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
-let joined = Box::new(Self { use_step, ..Self::default() });
-joined.news.unread.store(RECORDS, SeqCst);
-joined }
+    pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
+        let joined = Box::new(Self {
+            use_step,
+            ..Self::default()
+        });
+        joined.news.unread.store(RECORDS, SeqCst);
+        joined
+    }
 
     /// Returns an answer of the leader to a question that was sent after `since`. Concurrent callers share one.
     fn look(&self, log: &dyn JoinedLog, since: Instant) -> Result<Tip> {
@@ -101,7 +109,9 @@ joined }
 }
 
 impl OpenLog {
-fn joined(&self) -> Outcome<&dyn JoinedLog> { self.engine().joined().ok_or(ServerError::Bug) }
+    fn joined(&self) -> Outcome<&dyn JoinedLog> {
+        self.engine().joined().ok_or(ServerError::Bug)
+    }
 }
 
 impl ServedLog {
@@ -184,11 +194,11 @@ impl ServedLog {
         confirmed
     }
 
-/// Like [`ServedLog::confirm`], as of now. Returns `None` on a single server, which is always current.
-pub(crate) fn confirm_now(&self, with_metadata: bool) -> Outcome<Option<Tip>> {
-let confirm = || self.confirm(Instant::now(), with_metadata);
-self.is_joined().then(confirm).transpose()
-}
+    /// Like [`ServedLog::confirm`], as of now. Returns `None` on a single server, which is always current.
+    pub(crate) fn confirm_now(&self, with_metadata: bool) -> Outcome<Option<Tip>> {
+        let confirm = || self.confirm(Instant::now(), with_metadata);
+        self.is_joined().then(confirm).transpose()
+    }
 
     /// Turns the error of an erased stream into `NoSuchStream`.
     pub(super) fn unless_erased(&self, error: ServerError) -> ServerError {

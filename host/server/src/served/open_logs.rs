@@ -12,7 +12,13 @@ use std::{
 };
 
 use super::ServedLog;
-use crate::{Engine, Outcome, ServerError, blocking::{self, WAIT_MAX}, budget::{Share, BUDGET}, lock, metrics::METRICS};
+use crate::{
+    Engine, Outcome, ServerError,
+    blocking::{self, WAIT_MAX},
+    budget::{BUDGET, Share},
+    lock,
+    metrics::METRICS,
+};
 
 /// The file descriptors reserved for each open log. A sandbox needs the most: four each for its directory, the active
 /// segment and one sealed segment, and two for a new segment or a metadata file.
@@ -36,7 +42,13 @@ pub(super) struct OpenLog {
 }
 
 impl OpenLog {
-pub(super) fn new(engine: Arc<Box<dyn Engine>>, descriptors: Option<Share>) -> Arc<Self> { Arc::new(Self { engine, descriptors, bytes: AtomicU64::new(0) }) }
+    pub(super) fn new(engine: Arc<Box<dyn Engine>>, descriptors: Option<Share>) -> Arc<Self> {
+        Arc::new(Self {
+            engine,
+            descriptors,
+            bytes: AtomicU64::new(0),
+        })
+    }
 
     pub(super) fn open(
         log: &Weak<ServedLog>,
@@ -87,10 +99,6 @@ impl ServedLog {
         }
     }
 }
-
-
-
-
 
 /// Reserves a file descriptor for a new connection. If none is free, closes idle streams or waits.
 pub(crate) async fn descriptor_for_connection() -> Share {

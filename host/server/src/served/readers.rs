@@ -126,12 +126,20 @@ impl Readers {
 
     pub(crate) fn forget(&self, reader: String) -> Outcome<()> {
         check_name(&reader)?;
-        self.edit(Box::new(move |positions| { positions.remove(&reader); Ok(()) }))?
+        self.edit(Box::new(move |positions| {
+            positions.remove(&reader);
+            Ok(())
+        }))?
     }
 
     /// Lowers each position that is beyond `end` to `end`.
     pub(crate) fn move_back_to(&self, end: Offset) -> Result<()> {
-        let moved = self.edit(Box::new(move |positions| { for position in positions.values_mut() { position.offset = position.offset.min(end); } Ok(()) }));
+        let moved = self.edit(Box::new(move |positions| {
+            for position in positions.values_mut() {
+                position.offset = position.offset.min(end);
+            }
+            Ok(())
+        }));
         match moved {
             // Ignore a damaged file: it must not block appends, and no reader can get a position from it.
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
@@ -158,21 +166,21 @@ impl Readers {
         *lock(&self.file) = FileState::Closed;
     }
 
-/// Changes the positions durably, and returns the outcome of `apply`. Readers see the change only once it is stored.
-fn edit(&self, apply: Apply) -> Result<Outcome<()>> {
-let result = Arc::new(OnceLock::new());
-lock(&self.edits).push((apply, Arc::clone(&result)));
-let file = &mut *lock(&self.file);
-if result.get().is_none() {
-let edits = mem::take(&mut *lock(&self.edits));
-let applied = until_won(|| self.write(file, &edits));
-for (at, (_, result)) in edits.iter().enumerate() {
-result.get_or_init(|| Ok(applied.as_ref().map_err(Error::clone)?[at].clone()));
-}
-}
-let result = result.get().cloned();
-result.unwrap_or(Err(proglog::Error::Closed.into()))
-}
+    /// Changes the positions durably, and returns the outcome of `apply`. Readers see the change only once it is stored.
+    fn edit(&self, apply: Apply) -> Result<Outcome<()>> {
+        let result = Arc::new(OnceLock::new());
+        lock(&self.edits).push((apply, Arc::clone(&result)));
+        let file = &mut *lock(&self.file);
+        if result.get().is_none() {
+            let edits = mem::take(&mut *lock(&self.edits));
+            let applied = until_won(|| self.write(file, &edits));
+            for (at, (_, result)) in edits.iter().enumerate() {
+                result.get_or_init(|| Ok(applied.as_ref().map_err(Error::clone)?[at].clone()));
+            }
+        }
+        let result = result.get().cloned();
+        result.unwrap_or(Err(proglog::Error::Closed.into()))
+    }
 
     fn write(&self, file: &mut FileState, edits: &[Edit]) -> Result<Vec<Outcome<()>>> {
         if *file == FileState::Closed {
@@ -219,15 +227,19 @@ impl ServedLog {
         })?;
         let log = self.this.clone();
         self.readers.edit(Box::new(move |positions| {
-if log.upgrade().map(|log| log.view.borrow().bounds.cuts) != Some(cuts) {
-let message = "the log was truncated during this request; read the log again";
-return Err(Error::new(ErrorKind::Conflict, message).into());
-}
-let known = positions.get(&reader).map(|it| Ok(it.owner));
-let position = Position { offset: cursor.offset, stored_ms: now_ms, owner: known.unwrap_or_else(|| quota.admit(positions))? };
-positions.insert(reader.clone(), position);
-Ok(())
-}))?
+            if log.upgrade().map(|log| log.view.borrow().bounds.cuts) != Some(cuts) {
+                let message = "the log was truncated during this request; read the log again";
+                return Err(Error::new(ErrorKind::Conflict, message).into());
+            }
+            let known = positions.get(&reader).map(|it| Ok(it.owner));
+            let position = Position {
+                offset: cursor.offset,
+                stored_ms: now_ms,
+                owner: known.unwrap_or_else(|| quota.admit(positions))?,
+            };
+            positions.insert(reader.clone(), position);
+            Ok(())
+        }))?
     }
 }
 

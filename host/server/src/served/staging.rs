@@ -12,11 +12,13 @@ use std::{ops::Range, path::Path, sync::Arc};
 
 use proglog::Offset;
 
-use super::{Append, Member, ServedLog, Tail, journal::Entries, tail::Piece, writer::{Writer, Staging, Files}};
+use super::{
+    Append, Member, ServedLog, Tail,
+    journal::Entries,
+    tail::Piece,
+    writer::{Files, Staging, Writer},
+};
 use crate::{Error, Home, Outcome, Result, ServerError, blocking, lock};
-
-
-
 
 impl Writer {
     /// Returns whether appends can go to the tail without any preparation.
@@ -35,7 +37,9 @@ impl ServedLog {
     }
 
     /// Changes the tail without waking readers.
-pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T) -> T { self.change_view(|view| change(&mut view.tail)) }
+    pub(super) fn change_tail<T: Default>(&self, change: impl FnOnce(&mut Tail) -> T) -> T {
+        self.change_view(|view| change(&mut view.tail))
+    }
 
     /// Prepares a log that has no files yet for [`ServedLog::create`]. Touches no files.
     pub(super) fn describe_new(&self, description: Arc<[u8]>) {

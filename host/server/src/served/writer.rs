@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, MutexGuard, TryLockError, atomic::Ordering::SeqCst};
 
-use proglog::{Durability, Offset, ProducerLast, Extension, LogEnd};
+use proglog::{Durability, Extension, LogEnd, Offset, ProducerLast};
 
 use super::{Change, Policy, ServedLog, open_logs::OpenLog};
 use crate::{
@@ -150,7 +150,9 @@ impl ServedLog {
             self.settle(&mut writer, engine)?;
         }
         // `ready` has stored the tail, and no replay may bring it back.
-if is_cut && let Some(member) = &self.member { member.journal.void(&[member.name()])?; }
+        if is_cut && let Some(member) = &self.member {
+            member.journal.void(&[member.name()])?;
+        }
         let prepared = writer.policy.prepare(engine, change);
         writer.note(&prepared);
         // Force a new life even if the truncation fails: that clears the pending truncation from `stream.json`.

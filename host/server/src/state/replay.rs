@@ -88,10 +88,20 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
         self.unfinished = Some((record.clone(), batch));
     }
 
-/// Returns `None` if the segments cannot be listed.
-fn bases(&self) -> Option<&[Offset]> {
-let find = || Some(self.engine.segments().ok()?.iter().map(|it| it.base).collect());
-self.bases.get_or_init(find).as_deref() }
+    /// Returns `None` if the segments cannot be listed.
+    fn bases(&self) -> Option<&[Offset]> {
+        let find = || {
+            Some(
+                self.engine
+                    .segments()
+                    .ok()?
+                    .iter()
+                    .map(|it| it.base)
+                    .collect(),
+            )
+        };
+        self.bases.get_or_init(find).as_deref()
+    }
 
     /// Notes that no further record lies below `end`.
     fn pass(&mut self, end: Offset) {
@@ -119,7 +129,8 @@ self.bases.get_or_init(find).as_deref() }
         let (_, json) = first.headers().find(|it| it.0 == ANNOUNCED)?;
         let effect: Effect = serde_json::from_slice(json).ok()?;
         let later = first.offset().next()..=first.batch_last();
-let is_whole = effect.offset.0 == u64::from(first.batch_remaining()) && !self.bases()?.iter().any(|it| later.contains(it));
+        let is_whole = effect.offset.0 == u64::from(first.batch_remaining())
+            && !self.bases()?.iter().any(|it| later.contains(it));
         is_whole.then(|| Effect {
             offset: first.batch_last(),
             ..effect

@@ -15,16 +15,16 @@ use std::{
 use tokio::time::Instant;
 
 use super::{Config, OwnerKey};
-use crate::{Outcome, Quota, Quotas, lock, quota::{exceeded, noun, raise}};
+use crate::{
+    Outcome, Quota, Quotas, lock,
+    quota::{exceeded, noun, raise},
+};
 
 /// The least time between two searches for the expired streams of an account that is at a limit.
 const REVIEW_EVERY: Duration = Duration::from_secs(1);
 /// Values of [`Usage::bytes`] that count as 0.
 pub(super) const UNMEASURED: u64 = u64::MAX - 1;
 pub(super) const RELEASED: u64 = u64::MAX;
-
-
-
 
 #[derive(Default)]
 pub(super) struct Accounts {
@@ -236,7 +236,3 @@ impl Drop for Usage {
         self.release();
     }
 }
-
-
-
-

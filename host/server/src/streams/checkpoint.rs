@@ -11,7 +11,13 @@ use proglog::{Offset, Record};
 use serde::{Deserialize, Serialize};
 
 use super::{gaps::find_redacted, revision::Revision, summary::is_redacted};
-use crate::{Engine, ErrorKind, Home, Result, metrics::METRICS, served::{Append, Change, Redacted, flush}, sound::{fingerprint_before, is_absent}, state::{Effect, NO_HEADERS, Replay, Replayed, State, Undo, drop_overridden, replay}};
+use crate::{
+    Engine, ErrorKind, Home, Result,
+    metrics::METRICS,
+    served::{Append, Change, Redacted, flush},
+    sound::{fingerprint_before, is_absent},
+    state::{Effect, NO_HEADERS, Replay, Replayed, State, Undo, drop_overridden, replay},
+};
 
 pub(crate) const FILE: &str = "state.json";
 const VERSION: u32 = 1;
@@ -59,9 +65,9 @@ pub(crate) struct Checkpoint {
     #[serde(skip)]
     pub(super) unstored_bytes: u64,
     /// The first offset whose reserved headers count. A fork has inherited the records below it from its source.
-#[serde(skip)]
-pub(super) own: Offset,
-/// On a joined server: reverts the effects of the running commit, oldest first.
+    #[serde(skip)]
+    pub(super) own: Offset,
+    /// On a joined server: reverts the effects of the running commit, oldest first.
     #[serde(skip)]
     undo: Option<Vec<Undo>>,
 }
@@ -83,11 +89,18 @@ impl Checkpoint {
         Ok(this)
     }
 
-/// Reads the file, and replays the records after the checkpoint. `adopted` lists additional effects of removed records.
-pub(super) fn load(engine: &dyn Engine, home: &Home, own: Offset, adopted: &[Effect]) -> Result<Self> {
-let load = || Self::load_once(engine, home, own, adopted);
-engine.joined().map_or_else(load, |log| Self::load_joined(engine, log, load))
-}
+    /// Reads the file, and replays the records after the checkpoint. `adopted` lists additional effects of removed records.
+    pub(super) fn load(
+        engine: &dyn Engine,
+        home: &Home,
+        own: Offset,
+        adopted: &[Effect],
+    ) -> Result<Self> {
+        let load = || Self::load_once(engine, home, own, adopted);
+        engine
+            .joined()
+            .map_or_else(load, |log| Self::load_joined(engine, log, load))
+    }
 
     fn load_once(
         engine: &dyn Engine,
@@ -97,7 +110,7 @@ engine.joined().map_or_else(load, |log| Self::load_joined(engine, log, load))
     ) -> Result<Self> {
         let (mut this, next) = (Self::read(home)?, engine.next_offset()?);
         this.own = own;
-let removed = this.removed.get_or_insert_default();
+        let removed = this.removed.get_or_insert_default();
         let was_cut = this.end > next;
         let was_replaced = !was_cut
             && fingerprint_before(engine, this.end)?
@@ -165,10 +178,7 @@ let removed = this.removed.get_or_insert_default();
     }
 
     /// Applies the records that others have appended. Returns their size, or `None` if some were removed first.
-    pub(super) fn follow(
-        &mut self,
-        engine: &dyn Engine,
-        home: &Home) -> Result<Option<u64>> {
+    pub(super) fn follow(&mut self, engine: &dyn Engine, home: &Home) -> Result<Option<u64>> {
         let (from, next) = (self.next, engine.next_offset()?);
         let found = replay(engine, from..next, self.own, |it| self.state.apply(it));
         let is_overtaken = from < next && engine.lowest_offset()? > from;
@@ -259,11 +269,7 @@ let removed = this.removed.get_or_insert_default();
 
     /// Notes the redactions in offsets that are about to be removed, including those of other programs. Returns whether
     /// there are any.
-    fn note_gaps(
-        &mut self,
-        engine: &dyn Engine,
-        offsets: Range<Offset>,
-    ) -> Result<bool> {
+    fn note_gaps(&mut self, engine: &dyn Engine, offsets: Range<Offset>) -> Result<bool> {
         let end = match self.revision.number {
             0 => offsets.end.min(self.own),
             _ => offsets.end.min(engine.next_offset()?),
@@ -288,11 +294,7 @@ let removed = this.removed.get_or_insert_default();
     }
 
     /// Notes the effects of the records that a change may remove. Returns whether the file must be written first.
-    pub(super) fn note_change(
-        &mut self,
-        engine: &dyn Engine,
-        change: Change,
-    ) -> Result<bool> {
+    pub(super) fn note_change(&mut self, engine: &dyn Engine, change: Change) -> Result<bool> {
         match change {
             Change::RemoveBefore(offset) => {
                 let lowest = engine.lowest_offset()?;
@@ -306,8 +308,7 @@ let removed = this.removed.get_or_insert_default();
                 let mut is_noted = self.note_gaps(engine, lowest..kept)?;
                 // A crash may interrupt the removal, so note each segment's effects separately.
                 for segment in engine.segments()?.iter().filter(|it| it.base < kept) {
-                    is_noted |=
-                        self.note_removal(engine, segment.base..segment.next.min(kept))?;
+                    is_noted |= self.note_removal(engine, segment.base..segment.next.min(kept))?;
                 }
                 // A load must be able to tell that no producer was removed unseen.
                 Ok(is_noted || kept > self.end && !self.state.is_empty())
@@ -336,11 +337,7 @@ let removed = this.removed.get_or_insert_default();
     }
 
     /// Saves each sender's last effect among records that are about to be removed at once. Returns whether there is any.
-    fn note_removal(
-        &mut self,
-        engine: &dyn Engine,
-        offsets: Range<Offset>,
-    ) -> Result<bool> {
+    fn note_removal(&mut self, engine: &dyn Engine, offsets: Range<Offset>) -> Result<bool> {
         let mut effects = Vec::new();
         if !self.state.is_empty() {
             replay(engine, offsets, self.own, |it| {
@@ -408,4 +405,3 @@ fn search_start(engine: &dyn Engine, end: Offset) -> Result<Offset> {
     }
     Ok(start.max(Offset(end.0.saturating_sub(SEARCHED_RECORDS))))
 }
-

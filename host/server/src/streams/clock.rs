@@ -170,7 +170,6 @@ impl ServerClock {
     }
 }
 
-
 fn life_at(wall_ms: u64) -> u64 {
     (wall_ms.saturating_sub(LIVES_SINCE_MS) / 10).min(LIFE_BY_TIME_MAX)
 }

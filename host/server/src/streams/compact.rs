@@ -12,8 +12,6 @@ const EMPTY_SEGMENTS_KEPT: usize = 32;
 /// The memory for keys. Streams compact themselves one at a time.
 const MEMORY_BYTES: u64 = 32 << 20;
 
-
-
 impl Stream {
     /// Compacts the stream. One that compacts itself includes its active segment.
     pub(crate) fn compact(&self, mut compaction: Compaction) -> Outcome<Option<Compacted>> {
@@ -59,7 +57,7 @@ impl Stream {
 /// Returns the offset below which a log has more segments without records than it should keep, all of them below `end`.
 fn first_kept(engine: &dyn Engine, end: Offset) -> Result<Option<Offset>> {
     let segments = engine.segments()?;
-let first = past_gaps(engine, engine.lowest_offset()?);
+    let first = past_gaps(engine, engine.lowest_offset()?);
     let empty = segments.partition_point(|it| it.next <= first.min(end));
     let removed = empty.saturating_sub(EMPTY_SEGMENTS_KEPT);
     Ok((removed > 0).then(|| segments[removed].base))

@@ -19,8 +19,6 @@ const FAILURE_LASTS: Duration = Duration::from_secs(30);
 /// With fewer free bytes the disk counts as full, also without a reserve.
 const FREE_BYTES_MIN: u64 = 64 << 10;
 
-
-
 pub(crate) const DISK_FULL: &str = "disk_full";
 pub(crate) const INODES_FULL: &str = "inodes_full";
 pub(crate) const DIRECTORY_REPLACED: &str = "directory_replaced";
@@ -28,7 +26,14 @@ pub(crate) const DIRECTORY_REPLACED: &str = "directory_replaced";
 /// Returns what is wrong and what to do, if a condition holds.
 type Probe = fn(&Streams) -> Option<String>;
 
-const CONDITIONS: [(&str, Probe); 6] = [(DISK_FULL, Streams::disk_full), (INODES_FULL, Streams::inodes_full), (DIRECTORY_REPLACED, Streams::directory_replaced), ("journal_failing", Streams::journal_failing), ("storage_failing", Streams::storage_failing), ("streams_unreadable", Streams::streams_unreadable)];
+const CONDITIONS: [(&str, Probe); 6] = [
+    (DISK_FULL, Streams::disk_full),
+    (INODES_FULL, Streams::inodes_full),
+    (DIRECTORY_REPLACED, Streams::directory_replaced),
+    ("journal_failing", Streams::journal_failing),
+    ("storage_failing", Streams::storage_failing),
+    ("streams_unreadable", Streams::streams_unreadable),
+];
 
 #[derive(Default)]
 pub(super) struct Conditions {
@@ -50,7 +55,8 @@ impl Streams {
     pub(crate) fn conditions(&self) -> Vec<&'static str> {
         let logged = &mut *lock(&self.conditions.logged);
         let mut holding = Vec::new();
-        for (name, probe) in CONDITIONS { let cause = probe(self);
+        for (name, probe) in CONDITIONS {
+            let cause = probe(self);
             match (&cause, logged.contains(&name)) {
                 (Some(cause), false) => tracing::error!("{name} begins: {cause}"),
                 (None, true) => tracing::info!("{name} has ended"),
@@ -63,49 +69,54 @@ impl Streams {
     }
 
     fn disk_full(&self) -> Option<String> {
-let (home, disk) = (self.home(), self.settings.reserve.headroom());
-                (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
+        let (home, disk) = (self.home(), self.settings.reserve.headroom());
+        (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
                     format!(
                         "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
                  {}; delete streams, remove old messages, enlarge the disk, or lower that option",
                         disk.free.bytes, disk.reserve.bytes
                     )
                 })
-            }
-            
-fn inodes_full(&self) -> Option<String> {let (home, disk) = (self.home(), self.settings.reserve.headroom());
-let free = disk.free.inodes;
-(free < disk.reserve.inodes + INODES_PER_STREAM).then(|| {
+    }
+
+    fn inodes_full(&self) -> Option<String> {
+        let (home, disk) = (self.home(), self.settings.reserve.headroom());
+        let free = disk.free.inodes;
+        (free < disk.reserve.inodes + INODES_PER_STREAM).then(|| {
                     format!(
                         "no stream can be created, because the disk of {home} has only {free} inodes free; delete \
                  streams, or move to a file system with more inodes"
                     )
                 })
-            }
-            
-fn directory_replaced(&self) -> Option<String> {
-                // On NATS the check takes a request, and a server that was replaced stops.
-                let error = (self.home().disk.as_ref()).and_then(|_| self.check_in_charge().err());
-                (self.conditions.is_replaced).store(error.is_some(), Relaxed);
-                error.map(|it| it.to_string())
-            }
-            
-fn journal_failing(&self) -> Option<String> { match &self.journal_error {
-                Some(error) => Some(error.to_string()),
-                None => self.settings.journal.as_ref()?.failure(),
-            } }
+    }
 
-fn storage_failing(&self) -> Option<String> {
-                let failure = &mut *lock(&self.conditions.failure);
-                failure.take_if(|(time, _)| time.elapsed() >= FAILURE_LASTS);
-                failure.as_ref().map(|(_, message)| message.clone())
-            }
-            
-fn streams_unreadable(&self) -> Option<String> {let (home, count) = (self.home(), self.damaged_count());
-(count > 0).then(|| format!(
+    fn directory_replaced(&self) -> Option<String> {
+        // On NATS the check takes a request, and a server that was replaced stops.
+        let error = (self.home().disk.as_ref()).and_then(|_| self.check_in_charge().err());
+        (self.conditions.is_replaced).store(error.is_some(), Relaxed);
+        error.map(|it| it.to_string())
+    }
+
+    fn journal_failing(&self) -> Option<String> {
+        match &self.journal_error {
+            Some(error) => Some(error.to_string()),
+            None => self.settings.journal.as_ref()?.failure(),
+        }
+    }
+
+    fn storage_failing(&self) -> Option<String> {
+        let failure = &mut *lock(&self.conditions.failure);
+        failure.take_if(|(time, _)| time.elapsed() >= FAILURE_LASTS);
+        failure.as_ref().map(|(_, message)| message.clone())
+    }
+
+    fn streams_unreadable(&self) -> Option<String> {
+        let (home, count) = (self.home(), self.damaged_count());
+        (count > 0).then(|| format!(
                     "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
                  requests for them, say why and what to do"
-                )) }
+                ))
+    }
 
     /// Notes an error of a request or of the background work, if it is a failure of the disk or of the cluster.
     pub(crate) fn note_failure(&self, error: &ServerError) {

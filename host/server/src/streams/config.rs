@@ -7,7 +7,13 @@ use proglog_engine::wire::{milliseconds, time_of};
 use serde::{Deserialize, Serialize};
 
 use super::clock::ServerClock;
-use crate::{Error, ErrorKind, Home, Mode, Result, home::CONFIG_FILE, random, served::{Lives, NAME_CHARS_MAX}, sha256};
+use crate::{
+    Error, ErrorKind, Home, Mode, Result,
+    home::CONFIG_FILE,
+    random,
+    served::{Lives, NAME_CHARS_MAX},
+    sha256,
+};
 
 const VERSION: u32 = 1;
 /// Most file systems allow names of 255 bytes.
@@ -79,8 +85,6 @@ pub(super) struct Intent {
     pub(super) record: Option<String>,
 }
 
-
-
 /// When a stream expires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Expiry {
@@ -130,10 +134,7 @@ pub(crate) struct Fork {
 }
 
 impl Config {
-    pub(crate) fn new(
-        name: &str,
-        content_type: &str,
-        ) -> Self {
+    pub(crate) fn new(name: &str, content_type: &str) -> Self {
         Self {
             version: VERSION,
             name: name.to_owned(),

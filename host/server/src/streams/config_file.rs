@@ -1,9 +1,14 @@
 //! Keeps a served stream's `stream.json` and its copy in memory in step.
 
-use std::{io, sync::{Arc, Mutex, atomic::{AtomicBool, Ordering::SeqCst}}};
+use std::{
+    io,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
+};
 
-
-use super::{accounts::Usage, Config};
+use super::{Config, accounts::Usage};
 use crate::{Error, ErrorKind, Home, Result, lock};
 
 /// The `stream.json` of a stream that is being served.

@@ -53,14 +53,14 @@ pub(crate) struct Create {
 }
 
 impl Create {
-/// Returns the configuration that the request asks for, without a life and without what a fork inherits.
-fn config(&self, name: &str) -> Config {
-let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
-config.expiry = self.expiry.clone();
-config.retention = self.retention.clone();
-config.owner = self.owner.clone();
-config
-}
+    /// Returns the configuration that the request asks for, without a life and without what a fork inherits.
+    fn config(&self, name: &str) -> Config {
+        let mut config = Config::new(name, self.content_type.as_deref().unwrap_or(ANY_BYTES));
+        config.expiry = self.expiry.clone();
+        config.retention = self.retention.clone();
+        config.owner = self.owner.clone();
+        config
+    }
 }
 
 #[derive(Clone)]
@@ -285,8 +285,10 @@ impl Streams {
         let mut inherited_part = Messages::default();
         if let Some((source, from)) = source.as_ref().zip(create.fork) {
             let inherited = &source.config.content_type;
-config.content_type = create.content_type.unwrap_or_else(|| inherited.clone());
-if media_type(&config.content_type) != media_type(inherited) { return Err(ServerError::ContentType(inherited.clone())); }
+            config.content_type = create.content_type.unwrap_or_else(|| inherited.clone());
+            if media_type(&config.content_type) != media_type(inherited) {
+                return Err(ServerError::ContentType(inherited.clone()));
+            }
             inherited_part = inherit(&mut config, source, from)?;
         }
         let life = self.settings.clock.next_life(config.lives.latest());

@@ -33,11 +33,10 @@ impl Forks {
         }
     }
 
-
-/// Returns up to `count` of a stream's newest forks, oldest first.
-pub(super) fn latest(&self, source: &Config, count: usize) -> Vec<Weak<Config>> {
-let all = lock(&self.0);
-let forks = all.get(&source.id).map_or(&[][..], Vec::as_slice);
-forks[forks.len().saturating_sub(count)..].to_vec()
-}
+    /// Returns up to `count` of a stream's newest forks, oldest first.
+    pub(super) fn latest(&self, source: &Config, count: usize) -> Vec<Weak<Config>> {
+        let all = lock(&self.0);
+        let forks = all.get(&source.id).map_or(&[][..], Vec::as_slice);
+        forks[forks.len().saturating_sub(count)..].to_vec()
+    }
 }

@@ -6,7 +6,11 @@ use std::{collections::HashMap, ops::Range};
 use proglog::{GapCause, Offset, SegmentSummary};
 use serde::{Deserialize, Serialize};
 
-use crate::{Engine, ErrorKind, Result, served::{Bounds, OffsetRange}, sound::sound_records};
+use crate::{
+    Engine, ErrorKind, Result,
+    served::{Bounds, OffsetRange},
+    sound::sound_records,
+};
 
 pub(crate) const FILE: &str = "gaps.json";
 
@@ -101,4 +105,3 @@ fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
     }
     Ok(gaps)
 }
-

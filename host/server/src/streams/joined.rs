@@ -17,7 +17,10 @@ use std::{
 use proglog_engine::joined::{Mark, lost_race};
 
 pub(super) use self::{catalog::Catalog, forks::add_fork};
-use super::{Config, Stream, Streams, accounts::Usage, clock::ServerClock, home_of, policy::use_step, stream::Origin, config_file::ConfigFile};
+use super::{
+    Config, Stream, Streams, accounts::Usage, clock::ServerClock, config_file::ConfigFile, home_of,
+    policy::use_step, stream::Origin,
+};
 use crate::{
     Engine, Error, ErrorKind, Home, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},

@@ -2,13 +2,24 @@
 
 mod joined;
 
-use std::{io, ops::Range, sync::{Arc, atomic::Ordering::Relaxed}, time::Duration};
+use std::{
+    io,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use proglog::{GapCause, Offset, Options, Retention};
 
 use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
-use super::{Settings, checkpoint::Checkpoint, config::{Config, Intent}, summary, config_file::ConfigFile};
+use super::{
+    Settings,
+    checkpoint::Checkpoint,
+    config::{Config, Intent},
+    config_file::ConfigFile,
+    summary,
+};
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
@@ -142,8 +153,10 @@ impl StreamPolicy {
         self.changed(engine)
     }
 
-/// Fails unless the stream may have `bytes` more.
-fn check_size(&self, bytes: u64) -> Outcome<()> { (self.settings).check_size(self.store_bytes.saturating_add(bytes)) }
+    /// Fails unless the stream may have `bytes` more.
+    fn check_size(&self, bytes: u64) -> Outcome<()> {
+        (self.settings).check_size(self.store_bytes.saturating_add(bytes))
+    }
 
     /// Fails unless the stream's owner may store `bytes` more.
     fn check_owner(&self, bytes: u64) -> Outcome<()> {
@@ -215,7 +228,7 @@ fn check_size(&self, bytes: u64) -> Outcome<()> { (self.settings).check_size(sel
 
     fn refresh_config(&mut self) {
         self.config = self.file.get();
-self.checkpoint.own = self.config.own_start();
+        self.checkpoint.own = self.config.own_start();
         self.lives = Arc::new(self.config.lives.clone());
     }
 
@@ -272,7 +285,10 @@ impl Policy for StreamPolicy {
         }
         let (home, lowest) = (&self.file.home, engine.lowest_offset()?);
         self.checkpoint = Checkpoint::load(engine, home, self.config.own_start(), &[])?;
-        self.following = home.is_joined().then(|| Following { lowest, ..Following::default() });
+        self.following = home.is_joined().then(|| Following {
+            lowest,
+            ..Following::default()
+        });
         if let (Some(Range { start, end }), None) = (&self.checkpoint.missing, &self.config.cutting)
         {
             let message = format!(
@@ -413,12 +429,7 @@ impl Policy for StreamPolicy {
                 self.checkpoint.revise();
                 self.store_checkpoint(engine)?;
             }
-            _ if self
-                .checkpoint
-                .note_change(engine, change)? =>
-            {
-                self.store_checkpoint(engine)?
-            }
+            _ if self.checkpoint.note_change(engine, change)? => self.store_checkpoint(engine)?,
             _ => {}
         }
         Ok(true)
@@ -619,4 +630,3 @@ pub(super) fn begin_segment(engine: &dyn Engine) -> Result<()> {
     let retention = Retention::new().age_max(Duration::from_millis(FOR_EVER_MS));
     engine.enforce_retention_with(&retention, Some(FOR_EVER_MS))
 }
-

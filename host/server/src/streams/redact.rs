@@ -6,7 +6,14 @@ use proglog::{Offset, Record};
 use tokio::time::Instant;
 
 use super::{Stream, Streams, claims::Claim, config::Intent, summary};
-use crate::{Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError, blocking::WAIT_MAX, lock, served::{Bounds, Change}, sha256, sound::{fingerprint, sound_records, read_if_present}};
+use crate::{
+    Copies, Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    blocking::WAIT_MAX,
+    lock,
+    served::{Bounds, Change},
+    sha256,
+    sound::{fingerprint, read_if_present, sound_records},
+};
 
 impl Streams {
     /// Erases one record from a stream, from the forks that inherited the record, and from related deleted streams. Withdraws
@@ -344,7 +351,6 @@ fn is_summarized(stream: &Stream, offset: Offset) -> Outcome<bool> {
         Ok(summary.is_some_and(|it| summary::may_contain(&it, engine, offset)))
     })
 }
-
 
 /// Returns whether a record may remain in a damaged store or summary that a repair has kept.
 fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {

@@ -15,7 +15,11 @@ use std::{
 
 use proglog_engine::home::STREAMS;
 
-use super::{Config, claims::Claims, clock::{self, ClockFile}};
+use super::{
+    Config,
+    claims::Claims,
+    clock::{self, ClockFile},
+};
 use crate::{
     Home, Result,
     home::{REMOVED, disk::failed},
@@ -229,14 +233,13 @@ pub(super) fn complete_trace(server: &Home, copy: &Home) -> Result<()> {
         && let Some(trace) = &mut file.trace
     {
         let removed = homes.iter().filter_map(Remnant::in_home);
-removed.for_each(|it| trace.add_unnamed(it.life));
+        removed.for_each(|it| trace.add_unnamed(it.life));
         if trace.is_unstored || copy.backend.read(clock::FILE)? != Some(content) {
             copy.write_json(clock::FILE, &file)?;
         }
     }
     Ok(())
 }
-
 
 impl Remnant {
     fn of(config: Option<&Config>, removed_ms: u64) -> Self {

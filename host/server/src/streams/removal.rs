@@ -11,7 +11,13 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Stream, Streams, accounts::Usage, claims::Claim, home_of, trace::{Absence, Cause}};
+use super::{
+    Stream, Streams,
+    accounts::Usage,
+    claims::Claim,
+    home_of,
+    trace::{Absence, Cause},
+};
 use crate::{
     ErrorKind, Outcome, Result, ServerError, blocking, lock,
     served::{Cursor, Queue, Worker, submit},
@@ -95,8 +101,8 @@ impl Streams {
             (Err(ServerError::Log(error)), _) if error.kind() == ErrorKind::Corrupt => {
                 let home = home_of(self.home(), name)?;
                 // The lives of a damaged stream are unknown.
-let life = self.settings.clock.next_life(0);
-lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
+                let life = self.settings.clock.next_life(0);
+                lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
                 self.with_space(|| {
                     self.void_entries(&[name])?;
                     self.remains.add(&home, None, self.wall_ms())?;
@@ -179,8 +185,8 @@ lock(&self.settings.clock.trace).add(name, life, Cause::Deleted);
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
         // Note the removal before the stream leaves its name.
-let (life, cause) = (stream.id_and_life().1, cause_of(stream));
-lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
+        let (life, cause) = (stream.id_and_life().1, cause_of(stream));
+        lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
         log.begin_deletion(None)?;
         let has_forks = self.has_forks(stream);
@@ -249,8 +255,6 @@ lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
             None => Some(lock(&self.settings.clock.trace).absence(name)),
         }
     }
-
-
 
     /// Stores the latest removals. Until then only the [remains](super::remains) of their streams account for them, so
     /// call this before deleting those.
@@ -327,4 +331,9 @@ impl Worker for Streams {
     }
 }
 
-fn cause_of(stream: &Stream) -> Cause { match stream.is_expired() && !stream.is_deleted() { true => Cause::Expired, false => Cause::Deleted, } }
+fn cause_of(stream: &Stream) -> Cause {
+    match stream.is_expired() && !stream.is_deleted() {
+        true => Cause::Expired,
+        false => Cause::Deleted,
+    }
+}

@@ -6,7 +6,13 @@ use proglog::Offset;
 use proglog_engine::joined::{Mark, lost_race};
 
 use super::{Stream, checkpoint::Checkpoint, policy::as_race};
-use crate::{Engine, Outcome, ServerError, home::until_won, served::{Change, OffsetRange, Redacted, ServedLog}, state::{Effect, NO_HEADERS}, sound::{store_bytes, is_absent}};
+use crate::{
+    Engine, Outcome, ServerError,
+    home::until_won,
+    served::{Change, OffsetRange, Redacted, ServedLog},
+    sound::{is_absent, store_bytes},
+    state::{Effect, NO_HEADERS},
+};
 
 /// Returns the effects of the records that are removed or damaged. `stream` is `None` for the log at `/`.
 pub(crate) fn removed_effects(log: &ServedLog, stream: Option<&Stream>) -> Outcome<Vec<Effect>> {

@@ -5,7 +5,11 @@ use std::sync::{Arc, atomic::Ordering::SeqCst};
 use proglog::Options;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{Stream, Streams, summary, OwnerKey, accounts::{Account, Usage, UNMEASURED, RELEASED, is_due}};
+use super::{
+    OwnerKey, Stream, Streams,
+    accounts::{Account, RELEASED, UNMEASURED, Usage, is_due},
+    summary,
+};
 use crate::{Mode, Outcome, Quotas, blocking, lock, served::Need, sound::store_bytes};
 
 /// How many streams a joined server measures again in one review.
@@ -80,7 +84,7 @@ impl Streams {
                     this.confirm_all()?;
                 }
                 let configs = lock(&account.slots).streams.clone();
-let streams = this.served(&configs);
+                let streams = this.served(&configs);
                 if !must_measure && this.is_joined() {
                     this.confirm_largest(streams.clone());
                 }
@@ -184,7 +188,8 @@ impl Stream {
 impl Streams {
     /// Counts everything again, and describes the first difference. `with_logs` also measures and opens each stream.
     pub(crate) fn check_accounts(&self, with_logs: bool) -> Result<(), String> {
-        let (mut streams, mut counted) = (self.all(), std::collections::HashMap::<_, [u64; 4]>::new());
+        let (mut streams, mut counted) =
+            (self.all(), std::collections::HashMap::<_, [u64; 4]>::new());
         streams.retain(|it| it.config.owner.is_some() && !(it.has_ended() && it.is_released()));
         for stream in &streams {
             let usage = stream

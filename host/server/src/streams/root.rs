@@ -140,9 +140,7 @@ impl Policy for RootPolicy {
 
     fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
         match &mut self.checkpoint {
-            Some(it) => Ok(it
-                .follow(engine, &self.settings.home)?
-                .is_some()),
+            Some(it) => Ok(it.follow(engine, &self.settings.home)?.is_some()),
             None => Ok(!self.is_needed),
         }
     }
@@ -238,4 +236,6 @@ impl Policy for RootPolicy {
     }
 }
 
-fn seen_at(engine: &dyn Engine, end: Offset) -> Outcome<(Offset, Option<String>)> { Ok((end, fingerprint_before(engine, end)?)) }
+fn seen_at(engine: &dyn Engine, end: Offset) -> Outcome<(Offset, Option<String>)> {
+    Ok((end, fingerprint_before(engine, end)?))
+}

@@ -11,7 +11,10 @@ use std::{
 use proglog::{Offset, Options};
 
 use super::{accounts::Accounts, clock::ServerClock, config::Config, forks::Forks};
-use crate::{Engine, Home, Mode, Result, budget::RECORDS_MAX, reserve::Reserve, served::Journal, Outcome, ServerError};
+use crate::{
+    Engine, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, reserve::Reserve,
+    served::Journal,
+};
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
 /// removes only whole segments.
@@ -62,10 +65,13 @@ impl Settings {
         )
     }
 
-/// Fails if a stream must not have this many bytes.
-pub(super) fn check_size(&self, bytes: u64) -> Outcome<()> {
-match self.limits.bytes_max { Some(bytes_max) if bytes > bytes_max => Err(ServerError::StreamFull { bytes_max }), _ => Ok(()), }
-}
+    /// Fails if a stream must not have this many bytes.
+    pub(super) fn check_size(&self, bytes: u64) -> Outcome<()> {
+        match self.limits.bytes_max {
+            Some(bytes_max) if bytes > bytes_max => Err(ServerError::StreamFull { bytes_max }),
+            _ => Ok(()),
+        }
+    }
 
     pub(super) fn options_of(&self, config: &Config) -> Options {
         let mut options = for_full_batches(&self.options).open_segments_max(NonZero::<u8>::MIN);

@@ -4,14 +4,24 @@
 
 mod log;
 
-use std::{path::{Path, PathBuf}, sync::{Arc, atomic::{AtomicU64, Ordering::SeqCst}}};
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+};
 
 use proglog::{CopyOwner, Offset, Options, Unfinished};
 use proglog_engine::home::STREAMS;
 
 pub(crate) use self::log::readers_moved_back;
-use self::log::{LogCopy, Metadata, Full};
-use super::{METADATA_FILES, backlog::{Backlog, check_server, created_streams, wait_for_stream}, remains::complete_trace};
+use self::log::{Full, LogCopy, Metadata};
+use super::{
+    METADATA_FILES,
+    backlog::{Backlog, check_server, created_streams, wait_for_stream},
+    remains::complete_trace,
+};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result, blocking,
     home::disk::{Disk, FileSystem, failed},
@@ -166,7 +176,8 @@ impl DirectoryCopy {
             log => log?.next_offset()?,
         };
         let metadata = Metadata::read(&self.home(&self.from))?;
-        self.log(&self.from, &self.to, true, &Full::new()).write_metadata(metadata, end)
+        self.log(&self.from, &self.to, true, &Full::new())
+            .write_metadata(metadata, end)
     }
 
     /// Copies a server's streams, durably. First waits for the records in its [journal](crate::journal). Calls
@@ -242,7 +253,16 @@ impl DirectoryCopy {
         Home::on_disk(Arc::clone(&self.disk), path.to_owned())
     }
 
-fn log<'a>(&'a self, from: &'a Path, to: &Path, syncs: bool, full: &'a Full) -> LogCopy<'a> { LogCopy { disk: &*self.disk, home: self.home(from), from, to: to.to_owned(), syncs, full } }
+    fn log<'a>(&'a self, from: &'a Path, to: &Path, syncs: bool, full: &'a Full) -> LogCopy<'a> {
+        LogCopy {
+            disk: &*self.disk,
+            home: self.home(from),
+            from,
+            to: to.to_owned(),
+            syncs,
+            full,
+        }
+    }
 
     /// Returns the streams to copy, and an error for each one whose newest records stay in the journal.
     fn list_streams(&self) -> Result<(Vec<Home>, Vec<Error>)> {

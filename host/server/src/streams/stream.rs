@@ -8,8 +8,19 @@ use std::{
     time::Duration,
 };
 
-use super::{Settings, accounts::Usage, config::{Config, directory_name}, gaps::{Gaps, self}, policy::{StreamPolicy, use_step}, settings::ENTRY_BYTES, config_file::ConfigFile};
-use crate::{Home, lock, served::{Bounds, Resting, ServedLog}, Outcome};
+use super::{
+    Settings,
+    accounts::Usage,
+    config::{Config, directory_name},
+    config_file::ConfigFile,
+    gaps::{self, Gaps},
+    policy::{StreamPolicy, use_step},
+    settings::ENTRY_BYTES,
+};
+use crate::{
+    Home, Outcome, lock,
+    served::{Bounds, Resting, ServedLog},
+};
 
 pub(crate) struct Stream {
     /// The configuration as of when the stream was loaded or created. For fields that can change, use `file` instead.
@@ -82,7 +93,11 @@ impl Stream {
             lasts_until_ms: AtomicU64::new(0),
             config,
         });
-        stream.file.usage.iter().for_each(|it| it.link(&stream.config));
+        stream
+            .file
+            .usage
+            .iter()
+            .for_each(|it| it.link(&stream.config));
         settings.forks.add(&stream.config);
         if stream.config.is_deleted {
             stream.log().mark_deleted();
@@ -108,19 +123,21 @@ impl Stream {
                 let journal = settings.journal.as_ref().filter(|_| is_in_place);
                 let member = journal.map(|it| it.member(*id, name));
                 let (label, resting) = (format!("stream {name:?}"), resting.clone());
-let step = self.config.expiry.ttl_seconds.map(use_step);
-ServedLog::new(label, policy, None, Some(home), member, resting, step)
+                let step = self.config.expiry.ttl_seconds.map(use_step);
+                ServedLog::new(label, policy, None, Some(home), member, resting, step)
             }
         };
         *served = Served::Awake(Arc::clone(&log));
         log
     }
 
-/// Fails unless the stream, which has `stored` bytes, and its owner have room for `more`.
-pub(super) fn check_room(&self, stored: u64, more: u64) -> Outcome<()> {
-if more > 0 { self.settings.check_size(stored + more)?; }
-(self.settings.accounts).check_room(self.file.usage.as_ref(), more)
-}
+    /// Fails unless the stream, which has `stored` bytes, and its owner have room for `more`.
+    pub(super) fn check_room(&self, stored: u64, more: u64) -> Outcome<()> {
+        if more > 0 {
+            self.settings.check_size(stored + more)?;
+        }
+        (self.settings.accounts).check_room(self.file.usage.as_ref(), more)
+    }
 
     /// Returns how many records fit into an index, and so into a batch.
     pub(crate) fn batch_records_max(&self) -> usize {

@@ -5,8 +5,17 @@ use std::sync::{Arc, MutexGuard};
 use proglog::Offset;
 use proglog_engine::joined::lost_race;
 
-use super::{Stream, policy::begin_segment, summary::{FILE, encode, parse, read}};
-use crate::{Engine, Home, Outcome, Result, ServerError, home::until_won, served::{Bounds, Change, Cursor, ServedLog, Summary}, sound::store_bytes};
+use super::{
+    Stream,
+    policy::begin_segment,
+    summary::{FILE, encode, parse, read},
+};
+use crate::{
+    Engine, Home, Outcome, Result, ServerError,
+    home::until_won,
+    served::{Bounds, Change, Cursor, ServedLog, Summary},
+    sound::store_bytes,
+};
 
 /// A request to store a summary.
 pub(crate) struct Summarize {
@@ -121,8 +130,10 @@ impl Stream {
         let old = bounds.summary.as_ref().map_or(0, |it| it.bytes);
         let freed = old + replaced.iter().map(|it| it.store_bytes).sum::<u64>();
         let (more, stored) = (bytes.saturating_sub(freed), old + store_bytes(engine)?);
-if more > 0 && self.settings.reserve.refuses_appends() { return Err(ServerError::DiskFull); }
-self.check_room(stored, more)
+        if more > 0 && self.settings.reserve.refuses_appends() {
+            return Err(ServerError::DiskFull);
+        }
+        self.check_room(stored, more)
     }
 
     /// Withdraws the summary durably, and changes the revision even if there is none.

@@ -3,11 +3,12 @@
 //! The file `summary` has a line of JSON, and then the application's bytes. Its rename stores a summary, and its removal
 //! withdraws one. History is removed only after the rename, and a record is redacted only after the withdrawal.
 
-
 use proglog::{GapCause, Offset};
 use serde::{Deserialize, Serialize};
 
-use crate::{Engine, Error, ErrorKind, Home, Result, metrics::METRICS, random, served::Summary, sha256};
+use crate::{
+    Engine, Error, ErrorKind, Home, Result, metrics::METRICS, random, served::Summary, sha256,
+};
 
 pub(crate) const FILE: &str = "summary";
 const VERSION: u32 = 1;
@@ -24,18 +25,20 @@ struct Heading {
     sha256: String,
 }
 
-
 /// Splits the file, or its beginning, into the summary, the hash that its bytes should have, and those bytes.
 pub(super) fn parse<'a>(home: &Home, content: &'a [u8]) -> Result<(Summary, String, &'a [u8])> {
-let mut parts = content.splitn(2, |&it| it == b'\n');
-let line: Heading = home.parse_json(FILE, parts.next().unwrap_or_default())?;
-let summary = Summary { id: line.id, offset: Some(line.offset), bytes: line.bytes };
-match line.version {
-VERSION => Ok((summary, line.sha256, parts.next().unwrap_or_default())),
-version => Err(home.damaged(FILE, &format!("it has the unknown version {version}"))),
+    let mut parts = content.splitn(2, |&it| it == b'\n');
+    let line: Heading = home.parse_json(FILE, parts.next().unwrap_or_default())?;
+    let summary = Summary {
+        id: line.id,
+        offset: Some(line.offset),
+        bytes: line.bytes,
+    };
+    match line.version {
+        VERSION => Ok((summary, line.sha256, parts.next().unwrap_or_default())),
+        version => Err(home.damaged(FILE, &format!("it has the unknown version {version}"))),
+    }
 }
-}
-
 
 /// Describes the summary in a home, without reading its bytes.
 pub(crate) fn describe(home: &Home) -> Result<Option<Summary>> {
@@ -53,7 +56,9 @@ pub(crate) fn read(home: &Home) -> Result<Option<(Summary, Vec<u8>)>> {
     let Some(mut content) = home.backend.read(FILE)? else {
         return Ok(None);
     };
-    let verified = parse(home, &content).and_then(|(summary, hash, bytes)| { match summary.bytes == bytes.len() as u64 && hash == sha256(bytes) { true => Ok((summary, content.len() - bytes.len())),
+    let verified = parse(home, &content).and_then(|(summary, hash, bytes)| {
+        match summary.bytes == bytes.len() as u64 && hash == sha256(bytes) {
+            true => Ok((summary, content.len() - bytes.len())),
             false => Err(home.damaged(FILE, &"its checksum does not match")),
         }
     });
@@ -102,5 +107,3 @@ pub(super) fn set_aside(home: &Home) -> Result<()> {
     METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
     (home.backend.read(FILE)?).map_or(Ok(()), |it| home.backend.write(COPY, &it))
 }
-
-

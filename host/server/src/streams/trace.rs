@@ -39,8 +39,6 @@ pub(crate) struct Absence {
     pub(super) removal: Option<Cause>,
 }
 
-
-
 impl Trace {
     /// Returns a trace that knows nothing of the streams up to this life.
     pub(super) fn after(forgotten_life: u64) -> Self {

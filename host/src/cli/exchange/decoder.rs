@@ -1,8 +1,8 @@
 //! Reads an export.
 
-use proglog_engine::wire::without_bom;
 use bytes::Bytes;
 use proglog::{Frame, Frames, Offset};
+use proglog_engine::wire::without_bom;
 
 use super::{
     item::{CopiedRecord, Format, Item},
@@ -70,19 +70,28 @@ impl Decoder {
     pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
         match self.format {
             Format::Ndjson => self.next_of_lines().transpose(),
-Format::Binary => self.next_frame(), } }
+            Format::Binary => self.next_frame(),
+        }
+    }
 
-fn next_of_lines(&mut self) -> Result<Option<Item>, Rejection> {
-while let Some(line) = self.next_line().transpose()? {
-if line.trim_ascii().is_empty() { continue; }
-let mut effects = Vec::new();
-let (item, end) = read_line(line, &mut effects).map_err(|what| Rejection::Malformed(other_form(line).map_or(what, str::to_owned)))?;
-self.effects.append(&mut effects);
-// Keep the highest end, because the input may be several concatenated exports.
-self.end = self.end.max(end.unwrap_or(Offset(0)));
-if item.is_some() { return Ok(item); }
-}
-Ok(None) }
+    fn next_of_lines(&mut self) -> Result<Option<Item>, Rejection> {
+        while let Some(line) = self.next_line().transpose()? {
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            let mut effects = Vec::new();
+            let (item, end) = read_line(line, &mut effects).map_err(|what| {
+                Rejection::Malformed(other_form(line).map_or(what, str::to_owned))
+            })?;
+            self.effects.append(&mut effects);
+            // Keep the highest end, because the input may be several concatenated exports.
+            self.end = self.end.max(end.unwrap_or(Offset(0)));
+            if item.is_some() {
+                return Ok(item);
+            }
+        }
+        Ok(None)
+    }
 
     fn next_line(&mut self) -> Option<Result<&[u8], Rejection>> {
         let rest = &self.buffer[self.start..];
@@ -107,7 +116,7 @@ Ok(None) }
         let line = &self.buffer[line];
         // Some editors write a byte-order mark before the first line.
         let is_first = self.taken == 1;
-Some(Ok(if is_first { without_bom(line) } else { line }))
+        Some(Ok(if is_first { without_bom(line) } else { line }))
     }
 
     fn next_frame(&mut self) -> Option<Result<Item, Rejection>> {

@@ -8,7 +8,12 @@ mod producer_history;
 
 use self::appender::{Appender, not_acknowledged};
 pub(super) use self::args::Append;
-use crate::cli::{failure::{Done, Failure}, input::Input, offsets::{Appended, Stretch}, open::Rollback};
+use crate::cli::{
+    failure::{Done, Failure},
+    input::Input,
+    offsets::{Appended, Stretch},
+    open::Rollback,
+};
 
 impl Append {
     pub(crate) fn run(&self) -> Done {
@@ -22,7 +27,9 @@ impl Append {
         }
         let input = Input::open(&self.files, self.decompress, &self.dir)?;
         let rollback = Rollback::before(&self.dir);
-        let (to, is_json) = self.engine.open_to_append(&self.dir, self.storage.options())?;
+        let (to, is_json) = self
+            .engine
+            .open_to_append(&self.dir, self.storage.options())?;
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let mut appender = Appender::new(self, &*to.log, is_json, &input, &stopped);

@@ -7,7 +7,13 @@ use proglog::JournalOwner;
 use proglog_host::journal::{Checkpointed, checkpoint};
 
 use super::serve::{log_format::log_to_stderr, set_file_limit};
-use crate::cli::{failure::{Done, Failure, exit_code}, open::{engine::EngineArgs, require_directory}, options::SizeArgs, output::print_result, text::count};
+use crate::cli::{
+    failure::{Done, Failure, exit_code},
+    open::{engine::EngineArgs, require_directory},
+    options::SizeArgs,
+    output::print_result,
+    text::count,
+};
 
 /// Write the records in a stopped server's journal to their streams
 ///

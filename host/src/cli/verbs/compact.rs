@@ -6,7 +6,13 @@ use clap::Args;
 use proglog::{Compacted, Compaction, LeftAlone, LeftAloneReason};
 use proglog_host::metadata::{Removal, has_summary, remove_records};
 
-use crate::cli::{failure::{Done, Failure, exit}, open::engine::EngineArgs, options::{parse_bytes, parse_duration}, output::{findings::verify_advice, note, print_json, print_report, progress::Progress}, text::{bytes, count}};
+use crate::cli::{
+    failure::{Done, Failure, exit},
+    open::engine::EngineArgs,
+    options::{parse_bytes, parse_duration},
+    output::{findings::verify_advice, note, print_json, print_report, progress::Progress},
+    text::{bytes, count},
+};
 
 /// Keep only the latest record of each key
 ///

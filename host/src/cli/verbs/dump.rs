@@ -14,7 +14,16 @@ use proglog_host::{Engine, ErrorKind};
 use serde::Serialize;
 
 use self::index_file::{Entry, IndexFile, IndexSummary};
-use crate::cli::{failure::{Done, Failure, exit_code}, open::engine::EngineArgs, options::{parse_number, parse_offset}, output::{findings::{damage_note, tail_note}, write_json}, text::{count, offsets, preview, time}};
+use crate::cli::{
+    failure::{Done, Failure, exit_code},
+    open::engine::EngineArgs,
+    options::{parse_number, parse_offset},
+    output::{
+        findings::{damage_note, tail_note},
+        write_json,
+    },
+    text::{count, offsets, preview, time},
+};
 
 /// How many bytes are read from the log at a time.
 const READ_BYTES: usize = 1 << 20;

@@ -14,7 +14,17 @@ use proglog_host::{Engine, ErrorKind};
 use serde_json::json;
 
 use self::output::Output;
-use crate::cli::{exchange::{Encoder, Format, Marker}, failure::{Done, Failure}, offsets::Stretch, open::engine::EngineArgs, options::parse_offset, output::{note, progress::Progress, records::with_advice}, read_ahead::ReadAhead, signals::Stopped, text::count};
+use crate::cli::{
+    exchange::{Encoder, Format, Marker},
+    failure::{Done, Failure},
+    offsets::Stretch,
+    open::engine::EngineArgs,
+    options::parse_offset,
+    output::{note, progress::Progress, records::with_advice},
+    read_ahead::ReadAhead,
+    signals::Stopped,
+    text::count,
+};
 
 /// Write the records of a log to a file or to standard output, for `proglog import`
 ///

@@ -16,7 +16,16 @@ use self::{
     overlap::{Mismatch, Overlap},
     state::{Importer, Summary},
 };
-use crate::cli::{exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch}, failure::{Done, Failure}, input::{Input, Piece}, offsets::Stretch, open::Rollback, output::note, signals::Stopped, text::count};
+use crate::cli::{
+    exchange::{CopiedRecord, Decoder, Item, Rejection, continues_batch, is_whole_batch},
+    failure::{Done, Failure},
+    input::{Input, Piece},
+    offsets::Stretch,
+    open::Rollback,
+    output::note,
+    signals::Stopped,
+    text::count,
+};
 
 /// How many bytes are appended between two syncs.
 const SYNC_BYTES: u64 = 8 << 20;

@@ -12,7 +12,13 @@ use proglog::{Offset, Report, SegmentSummary};
 use proglog_host::Engine;
 use serde::Serialize;
 
-use crate::cli::{failure::Done, offsets::Stretch, open::engine::EngineArgs, output::{findings::print_findings, write_json}, text::{bytes, offsets, visible, without_secrets}};
+use crate::cli::{
+    failure::Done,
+    offsets::Stretch,
+    open::engine::EngineArgs,
+    output::{findings::print_findings, write_json},
+    text::{bytes, offsets, visible, without_secrets},
+};
 
 /// Summarize a log: offsets, segments, sizes, and whether it needs recovery
 ///

@@ -12,7 +12,17 @@ use clap::{ArgGroup, Args};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirrored};
 
 use super::serve::set_file_limit;
-use crate::cli::{failure::{Done, Failure}, open::{engine::EngineArgs, nats::{NatsArgs, split_url}}, options::SizeArgs, output::{note, print_result}, signals::Stopped, text::count};
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{
+        engine::EngineArgs,
+        nats::{NatsArgs, split_url},
+    },
+    options::SizeArgs,
+    output::{note, print_result},
+    signals::Stopped,
+    text::count,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,7 +6,12 @@ use clap::Args;
 use proglog::Offset;
 use proglog_host::ErrorKind;
 
-use crate::cli::{failure::{Done, Failure}, open::engine::EngineArgs, options::{parse_number, parse_offset, parse_time}, output::records::{OutputArgs, RecordWriter, with_advice}};
+use crate::cli::{
+    failure::{Done, Failure},
+    open::engine::EngineArgs,
+    options::{parse_number, parse_offset, parse_time},
+    output::records::{OutputArgs, RecordWriter, with_advice},
+};
 
 /// Print the record at an offset, or several records starting there
 ///

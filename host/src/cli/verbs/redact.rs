@@ -10,7 +10,12 @@ use proglog_host::{
 };
 use serde_json::json;
 
-use crate::cli::{failure::Done, open::engine::EngineArgs, options::parse_offset, output::{note, print_result}};
+use crate::cli::{
+    failure::Done,
+    open::engine::EngineArgs,
+    options::parse_offset,
+    output::{note, print_result},
+};
 
 /// Permanently remove one record, such as one with personal data
 ///
@@ -96,8 +101,8 @@ impl Redact {
             );
         }
         let mut summary = json!(copies);
-summary["redacted"] = json!(self.offset);
-print_result(self.json, &summary, &format!("redacted {}", self.offset))?;
+        summary["redacted"] = json!(self.offset);
+        print_result(self.json, &summary, &format!("redacted {}", self.offset))?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -11,7 +11,12 @@ use proglog_host::{
 };
 use serde::Serialize;
 
-use crate::cli::{failure::{Done, Failure, exit_code}, open::{begin_copy, copy_streams, engine::EngineArgs}, output::{print_json, print_report, progress::Progress}, text::{count, visible}};
+use crate::cli::{
+    failure::{Done, Failure, exit_code},
+    open::{begin_copy, copy_streams, engine::EngineArgs},
+    output::{print_json, print_report, progress::Progress},
+    text::{count, visible},
+};
 
 /// Replace damaged records with gaps, so that the log is sound again
 ///

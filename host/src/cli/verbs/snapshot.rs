@@ -6,7 +6,12 @@ use clap::Args;
 use proglog_host::CopiedStreams;
 use serde_json::json;
 
-use crate::cli::{failure::{Done, Failure}, open::{begin_copy, copy_streams, engine::EngineArgs}, output::{print_result, progress::Progress}, text::{bytes, count, offsets}};
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{begin_copy, copy_streams, engine::EngineArgs},
+    output::{print_result, progress::Progress},
+    text::{bytes, count, offsets},
+};
 
 /// Make a point-in-time copy of a log in another directory
 ///

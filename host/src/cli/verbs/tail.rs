@@ -7,7 +7,17 @@ use proglog::{Next, Offset, Record};
 use proglog_follow::{Identity, identity};
 use proglog_host::{Engine, ErrorKind};
 
-use crate::cli::{failure::{Done, Failure}, open::{engine::EngineArgs, removed}, options::{parse_number, parse_offset, parse_time}, output::{note, records::{OutputArgs, RecordWriter, note_removed, with_advice}}, signals::Stopped, url::url_in};
+use crate::cli::{
+    failure::{Done, Failure},
+    open::{engine::EngineArgs, removed},
+    options::{parse_number, parse_offset, parse_time},
+    output::{
+        note,
+        records::{OutputArgs, RecordWriter, note_removed, with_advice},
+    },
+    signals::Stopped,
+    url::url_in,
+};
 
 /// How often `--follow` checks whether the output is still open and the directory still exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

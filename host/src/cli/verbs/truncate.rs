@@ -9,7 +9,14 @@ use proglog_host::{
     metadata::{Removal, remove_records},
 };
 
-use crate::cli::{failure::{Done, Failure}, offsets::Stretch, open::engine::EngineArgs, options::{parse_bytes, parse_duration, parse_offset}, text::{count, offsets}, output::print_result};
+use crate::cli::{
+    failure::{Done, Failure},
+    offsets::Stretch,
+    open::engine::EngineArgs,
+    options::{parse_bytes, parse_duration, parse_offset},
+    output::print_result,
+    text::{count, offsets},
+};
 
 /// Remove records from the beginning or the end of a log
 ///
@@ -136,9 +143,9 @@ impl Truncate {
         let bases: Vec<Offset> = segments.iter().map(|segment| segment.base).collect();
         let segments = segments.iter().filter(is_gone).count() as u64;
         let summary = serde_json::json!({
-                "removed": removed, "segments": segments,
-                "lowest_offset": after.start, "next_offset": after.end, "dry_run": self.dry_run,
-            });
+            "removed": removed, "segments": segments,
+            "lowest_offset": after.start, "next_offset": after.end, "dry_run": self.dry_run,
+        });
         let would = match self.dry_run {
             true => "would remove",
             false => "removed",
@@ -161,7 +168,7 @@ impl Truncate {
         };
         let left = offsets(after.start, after.end);
         let text = format!("{would} {removed}\nleft: {left}");
-print_result(self.json, &summary, &text)?;
+        print_result(self.json, &summary, &text)?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -14,7 +14,14 @@ use proglog_host::DirectoryCopy;
 use serde::Serialize;
 
 use self::book::{BookLog, FoundIndex, Missing, Orphan};
-use crate::cli::{exchange::{CopiedRecord, continues_batch, is_whole_batch}, failure::{Done, Failure, exit_code}, open::{base_in_name, begin_copy, copy_streams, engine::EngineArgs}, output::{findings::damage_note, print_json, print_report, progress::Progress}, signals::Stopped, text::{count, offsets}};
+use crate::cli::{
+    exchange::{CopiedRecord, continues_batch, is_whole_batch},
+    failure::{Done, Failure, exit_code},
+    open::{base_in_name, begin_copy, copy_streams, engine::EngineArgs},
+    output::{findings::damage_note, print_json, print_report, progress::Progress},
+    signals::Stopped,
+    text::{count, offsets},
+};
 
 /// The maximum record size and index size of the copy, in bytes. High enough for any batch of the source.
 const BYTES_MAX: u64 = 1 << 30;

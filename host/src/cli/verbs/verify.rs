@@ -12,7 +12,16 @@ use proglog::{Report, TornTail};
 use proglog_host::metadata::{self, DamagedFile};
 use serde::Serialize;
 
-use crate::cli::{failure::{Done, Failure, exit_code}, open::{engine::EngineArgs, indexes_without_store}, output::{findings::{print_findings, tail_note}, progress::Progress, unless_closed, write_json}, text::{bytes, count, visible}};
+use crate::cli::{
+    failure::{Done, Failure, exit_code},
+    open::{engine::EngineArgs, indexes_without_store},
+    output::{
+        findings::{print_findings, tail_note},
+        progress::Progress,
+        unless_closed, write_json,
+    },
+    text::{bytes, count, visible},
+};
 
 /// Check every byte of a log; exit with 1 if it is damaged
 ///

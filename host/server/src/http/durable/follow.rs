@@ -174,7 +174,8 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         token: None,
     });
     let followed = |item: Item| {
-        Ok(Followed { token: item.token,
+        Ok(Followed {
+            token: item.token,
             ..Followed::new(item.stream, parse_start(&item.offset)?)
         })
     };

@@ -19,7 +19,7 @@ pub(super) struct SourceBatch {
 pub(super) struct Batches {
     rest: Frames,
     /// The first record of the next batch, if it was read already.
-first: Option<Frame>,
+    first: Option<Frame>,
     /// The lowest offset that the next frame may have.
     next: Offset,
 }
@@ -33,27 +33,36 @@ impl Batches {
         }
     }
 
-pub(super) fn next(&mut self) -> Outcome<Option<SourceBatch>> {
-let (mut records, mut is_whole) = (Vec::<Record>::new(), false);
-while !is_whole && let Some(frame) = self.frame()? {
-// The batch ends at this offset, even if that record was removed.
-let last = records.first().map(Record::batch_last);
-match frame {
-Frame::Gap(gap) => is_whole = last.is_some_and(|last| gap.last >= last),
-Frame::Record(_) if last.is_some_and(|last| frame.offsets().start > last) => (self.first, is_whole) = (Some(frame), true),
-Frame::Record(_) if records.len() == RECORDS_MAX => {
-let message = format!("a batch has more than {RECORDS_MAX} records; append smaller batches");
-return Err(ServerError::protocol(413, "too_large", message));
-}
-Frame::Record(record) => { is_whole = record.offset() == last.unwrap_or(record.batch_last()); records.push(record); }
-}
-}
-Ok((!records.is_empty()).then_some(SourceBatch { records, is_whole }))
-}
+    pub(super) fn next(&mut self) -> Outcome<Option<SourceBatch>> {
+        let (mut records, mut is_whole) = (Vec::<Record>::new(), false);
+        while !is_whole && let Some(frame) = self.frame()? {
+            // The batch ends at this offset, even if that record was removed.
+            let last = records.first().map(Record::batch_last);
+            match frame {
+                Frame::Gap(gap) => is_whole = last.is_some_and(|last| gap.last >= last),
+                Frame::Record(_) if last.is_some_and(|last| frame.offsets().start > last) => {
+                    (self.first, is_whole) = (Some(frame), true)
+                }
+                Frame::Record(_) if records.len() == RECORDS_MAX => {
+                    let message = format!(
+                        "a batch has more than {RECORDS_MAX} records; append smaller batches"
+                    );
+                    return Err(ServerError::protocol(413, "too_large", message));
+                }
+                Frame::Record(record) => {
+                    is_whole = record.offset() == last.unwrap_or(record.batch_last());
+                    records.push(record);
+                }
+            }
+        }
+        Ok((!records.is_empty()).then_some(SourceBatch { records, is_whole }))
+    }
 
     fn frame(&mut self) -> Outcome<Option<Frame>> {
-        if self.first.is_some() { return Ok(self.first.take()); }
-let Some(frame) = self.rest.next_frame() else {
+        if self.first.is_some() {
+            return Ok(self.first.take());
+        }
+        let Some(frame) = self.rest.next_frame() else {
             return Ok(None);
         };
         let bad = |what: String| {

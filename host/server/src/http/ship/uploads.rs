@@ -144,7 +144,11 @@ impl Uploads {
     }
 }
 
-async fn expire(uploads: Weak<Mutex<HashMap<UploadKey, Assembly>>>, key: UploadKey, mut expires: Instant) {
+async fn expire(
+    uploads: Weak<Mutex<HashMap<UploadKey, Assembly>>>,
+    key: UploadKey,
+    mut expires: Instant,
+) {
     loop {
         sleep_until(expires).await;
         let Some(uploads) = uploads.upgrade() else {

@@ -3,12 +3,27 @@
 //! The order is: stores and descriptions; sync; index entries; sync; tails that could not be written go to a new part;
 //! the old parts are removed, oldest first.
 
-use std::{mem, sync::{Arc, Weak, atomic::{AtomicBool, AtomicU64, Ordering::SeqCst}}, thread, time::{Duration, Instant}};
+use std::{
+    mem,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
 use proglog::Offset;
 
 use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
-use crate::{Error, ErrorKind, Outcome, Result, ServerError, home::{SPARE_INODES, disk::failed}, lock, metrics::METRICS, reserve::Space, served::{ServedLog, Tail}};
+use crate::{
+    Error, ErrorKind, Outcome, Result, ServerError,
+    home::{SPARE_INODES, disk::failed},
+    lock,
+    metrics::METRICS,
+    reserve::Space,
+    served::{ServedLog, Tail},
+};
 
 /// How often the background thread checks whether a checkpoint is due.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -40,7 +55,6 @@ impl Steps {
     pub(super) fn advance(&self, steps: usize) {
         self.steps.fetch_add(steps as u64, SeqCst);
     }
-
 
     fn begin(&self, logs: usize) {
         let steps = self.steps.load(SeqCst);
@@ -250,7 +264,8 @@ impl Journal {
             between();
             let stores = sync_all();
             between();
-            let results = self.for_each(&written, move |log| log.confirm_tail(&stores, syncs_singly));
+            let results =
+                self.for_each(&written, move |log| log.confirm_tail(&stores, syncs_singly));
             for (log, result) in written.iter().zip(results) {
                 if !matches!(result, Some(Ok(()))) {
                     leave_behind(log, result.and_then(Outcome::err));
@@ -359,7 +374,6 @@ impl Journal {
         Ok(())
     }
 }
-
 
 fn run(journal: &Weak<Journal>) {
     let mut pause = POLL_EVERY;

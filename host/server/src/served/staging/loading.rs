@@ -5,7 +5,16 @@ use std::{num::NonZero, path::Path, sync::atomic::Ordering::Relaxed};
 use proglog::{Log, MemoryBackend, Offset, Options};
 
 use super::{Files, Staging};
-use crate::{Engine, Mode, Outcome, Result, home::disk::failed, lock, served::{Bounds, Member, ServedLog, flush, open_logs::{READING_DESCRIPTORS, take_descriptors}, writer::Writer}, Home};
+use crate::{
+    Engine, Home, Mode, Outcome, Result,
+    home::disk::failed,
+    lock,
+    served::{
+        Bounds, Member, ServedLog, flush,
+        open_logs::{READING_DESCRIPTORS, take_descriptors},
+        writer::Writer,
+    },
+};
 
 /// How many records are searched for the latest timestamp, as in the core.
 const TIMESTAMP_SEARCH_RECORDS: usize = 64;
@@ -43,8 +52,7 @@ impl ServedLog {
                 flush(engine)?;
             }
             let latest_ms = latest_ms(engine)?.filter(|_| engine.generation() == generation);
-            writer.staging =
-                latest_ms.map(|it| Staging::new(lowest..next, it, Files::Open, 0));
+            writer.staging = latest_ms.map(|it| Staging::new(lowest..next, it, Files::Open, 0));
         }
         Ok(writer.staging.is_some())
     }
@@ -59,10 +67,7 @@ impl ServedLog {
     fn settle_in_memory(&self, writer: &mut Writer) -> Outcome<bool> {
         if let Some(staging) = writer.staging.as_mut().filter(|_| !writer.is_settled) {
             self.readers.move_back_to(staging.next)?;
-            let description = writer
-                .policy
-                .files()?
-                .begin_life_in_memory(staging.next)?;
+            let description = writer.policy.files()?.begin_life_in_memory(staging.next)?;
             self.change_tail(|tail| tail.description = Some(description));
             (staging.is_described, writer.is_settled) = (false, true);
         }
@@ -73,8 +78,7 @@ impl ServedLog {
     /// Returns `false` if that needs the log to be opened for writing.
     pub(in crate::served) fn load(&self, writer: &mut Writer, opening: u64) -> Outcome<bool> {
         (writer.staging).take_if(|it| it.opening != opening && it.files != Files::Missing);
-        let Some((member, _, path)) = self.journaled().filter(|_| writer.staging.is_none())
-        else {
+        let Some((member, _, path)) = self.journaled().filter(|_| writer.staging.is_none()) else {
             return Ok(writer.staging.is_some());
         };
         if writer.failure.is_some() || self.is_apart(member, path) {
@@ -184,14 +188,14 @@ impl ServedLog {
 }
 
 pub(super) fn empty_log() -> Result<Box<dyn Engine>> {
-let log = Log::open_on(MemoryBackend::new(), Options::new())?;
-Ok(Box::new(log))
+    let log = Log::open_on(MemoryBackend::new(), Options::new())?;
+    Ok(Box::new(log))
 }
 
 /// Opens a log read-only, within [`READING_DESCRIPTORS`].
 pub(super) fn open_briefly(home: &Home) -> Result<Box<dyn Engine>> {
-let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
-home.open(Mode::Read, options)
+    let options = Options::new().open_segments_max(NonZero::<u8>::MIN);
+    home.open(Mode::Read, options)
 }
 
 /// Returns the latest timestamp of a log, 0 if it has none, or `None` if its last records cannot be read.

@@ -9,7 +9,17 @@ use proglog::{
 use proglog_engine::{Subscription, forward};
 
 use super::loading::{empty_log, open_briefly};
-use crate::{Engine, ErrorKind, Outcome, Result, home::disk::failed, lock, served::{Bounds, ServedLog, Tail, open_logs::{READING_DESCRIPTORS, take_descriptors}, writer::Writer}, sound::store_bytes};
+use crate::{
+    Engine, ErrorKind, Outcome, Result,
+    home::disk::failed,
+    lock,
+    served::{
+        Bounds, ServedLog, Tail,
+        open_logs::{READING_DESCRIPTORS, take_descriptors},
+        writer::Writer,
+    },
+    sound::store_bytes,
+};
 
 impl ServedLog {
     /// Like [`ServedLog::inspect`], but also works if the log's files cannot be written. So `call` must not rely on
@@ -19,10 +29,12 @@ impl ServedLog {
         call: impl FnOnce(&dyn Engine, Bounds) -> Outcome<T>,
     ) -> Outcome<T> {
         let is_failing = |kind| matches!(kind, ErrorKind::Io | ErrorKind::Poisoned);
-let error = match self.opened() {
-Err(error) if self.member.is_some() && error.log_kind().is_some_and(is_failing) => error,
-opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),
-};
+        let error = match self.opened() {
+            Err(error) if self.member.is_some() && error.log_kind().is_some_and(is_failing) => {
+                error
+            }
+            opened => return opened.and_then(|(open, bounds)| call(open.engine(), bounds)),
+        };
         let _descriptors = take_descriptors(READING_DESCRIPTORS)?;
         let found = self.overlay(&mut lock(&self.writer));
         match found {

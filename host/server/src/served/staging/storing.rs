@@ -8,8 +8,16 @@ use std::{
 use proglog::LogEnd;
 use proglog_engine::home::CONFIG_FILE;
 
-use crate::{Engine, Error, ErrorKind, Outcome, Result, ServerError, home::disk::{failed, Disk}, lock, served::{ServedLog, policy::NoPolicy, writer::{Writer, Files, Written}}};
-
+use crate::{
+    Engine, Error, ErrorKind, Outcome, Result, ServerError,
+    home::disk::{Disk, failed},
+    lock,
+    served::{
+        ServedLog,
+        policy::NoPolicy,
+        writer::{Files, Writer, Written},
+    },
+};
 
 impl ServedLog {
     /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
@@ -63,8 +71,7 @@ impl ServedLog {
         // A power cut may destroy the old description, so the journal must have the new one.
         let files = writer.policy.files()?;
         let extension = end.extension(&frames, &files.options());
-        let Some(extension) =
-            extension.filter(|_| staging.is_described || description.is_none())
+        let Some(extension) = extension.filter(|_| staging.is_described || description.is_none())
         else {
             return Ok(false);
         };
@@ -77,10 +84,12 @@ impl ServedLog {
             }
             if let Some(description) = &description {
                 let new = config.with_extension("json.new");
-files.replace_description(&mut || match is_new {
-true => disk.write_unsynced(&config, description),
-false => disk.write_unsynced(&new, description).and_then(|()| disk.rename(&new, &config)),
-})?;
+                files.replace_description(&mut || match is_new {
+                    true => disk.write_unsynced(&config, description),
+                    false => disk
+                        .write_unsynced(&new, description)
+                        .and_then(|()| disk.rename(&new, &config)),
+                })?;
                 changed.extend([config.clone(), path.to_owned()]);
             }
             if is_new {
@@ -106,48 +115,43 @@ false => disk.write_unsynced(&new, description).and_then(|()| disk.rename(&new, 
     /// The second step of a checkpoint: writes the index entries of what [`ServedLog::write_tail`] has written, and
     /// drops that from the tail. If the files could not be synced, stores the tail through the engine, whose recovery
     /// writes them again.
-    pub(in crate::served) fn confirm_tail(
-        &self,
-        synced: &Result<()>,
-        syncs: bool,
-    ) -> Outcome<()> {
+    pub(in crate::served) fn confirm_tail(&self, synced: &Result<()>, syncs: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         let synced = synced.clone();
-let confirmed = synced.and_then(|()| self.try_to_confirm(writer, syncs));
-match confirmed.inspect_err(|error| writer.fail(error)) != Ok(true) && self.has_tail() {
-true => self.store_or_fail(writer),
-false => Ok(()),
-}
+        let confirmed = synced.and_then(|()| self.try_to_confirm(writer, syncs));
+        match confirmed.inspect_err(|error| writer.fail(error)) != Ok(true) && self.has_tail() {
+            true => self.store_or_fail(writer),
+            false => Ok(()),
+        }
     }
 
     fn try_to_confirm(&self, writer: &mut Writer, syncs: bool) -> Result<bool> {
-        let (Some((member, _, path)), Some(staging)) =
-            (self.journaled(), &mut writer.staging)
+        let (Some((member, _, path)), Some(staging)) = (self.journaled(), &mut writer.staging)
         else {
             return Ok(false);
         };
-        let (Some(written), Files::Closed(end)) = (staging.written.take(), staging.files)
-        else {
+        let (Some(written), Files::Closed(end)) = (staging.written.take(), staging.files) else {
             return Ok(false);
         };
         let extension = &written.extension;
         if !extension.entries.is_empty() {
             let index = path.join(end.index_name());
             let disk = &*member.journal.disk;
-let appended = disk
-                    .append(&index, end.index_bytes(), &extension.entries);
+            let appended = disk.append(&index, end.index_bytes(), &extension.entries);
             appended.map_err(|error| failed("write to", &index, &error))?;
             sync_each(disk, &[index], syncs)?;
         }
         staging.files = Files::Closed(extension.end);
         // The stored frames are freed outside the view's lock.
-let (_stored, described) = self.change_view(|view| {
-view.opening = staging.opening;
-let stored = view.tail.take_below(extension.end.next_offset());
-let is_written = view.tail.description == written.description;
-(stored, view.tail.description.take_if(|_| is_written))
-});
-if described.is_some() && let Ok(files) = writer.policy.files() {
+        let (_stored, described) = self.change_view(|view| {
+            view.opening = staging.opening;
+            let stored = view.tail.take_below(extension.end.next_offset());
+            let is_written = view.tail.description == written.description;
+            (stored, view.tail.description.take_if(|_| is_written))
+        });
+        if described.is_some()
+            && let Ok(files) = writer.policy.files()
+        {
             files.description_stored();
         }
         Ok(true)
@@ -201,7 +205,6 @@ if described.is_some() && let Ok(files) = writer.policy.files() {
         }
         Ok(())
     }
-
 }
 
 /// Syncs files and directories, unless a sync of the whole file system will follow.
@@ -212,7 +215,6 @@ fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> 
             .map_err(|error| failed("sync", path, &error))
     })
 }
-
 
 #[cfg(test)]
 mod tests {

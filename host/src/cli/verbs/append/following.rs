@@ -7,7 +7,13 @@ use proglog_follow::{Caller, Destination, Session, Settings};
 use proglog_host::{ErrorKind, metadata::is_json_stream};
 
 use super::args::Append;
-use crate::cli::{failure::{Done, Failure}, offsets::Appended, open::{Rollback, note_if_new}, output::{files::printed_files, note}, signals::Stopped};
+use crate::cli::{
+    failure::{Done, Failure},
+    offsets::Appended,
+    open::{Rollback, note_if_new},
+    output::{files::printed_files, note},
+    signals::Stopped,
+};
 
 /// How long to wait before trying again after a failure of the log.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

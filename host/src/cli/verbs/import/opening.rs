@@ -25,7 +25,9 @@ impl Importer<'_> {
             let message = format!("there is already a log in {dir}; {advice}");
             return Err(Failure::new("exists", message));
         }
-        let log = import.engine.open_to_write(&import.dir, import.options(first))?;
+        let log = import
+            .engine
+            .open_to_write(&import.dir, import.options(first))?;
         // If the target is empty, such as a newly created stream, advance it to the input's first offset.
         if import.keep_gaps && first > Offset(0) && log.next_offset()? == Offset(0) {
             log.skip_to_because(first, GapCause::Skipped)?;
