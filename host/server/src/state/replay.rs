@@ -91,14 +91,8 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
     /// Returns `None` if the segments cannot be listed.
     fn bases(&self) -> Option<&[Offset]> {
         let find = || {
-            Some(
-                self.engine
-                    .segments()
-                    .ok()?
-                    .iter()
-                    .map(|it| it.base)
-                    .collect(),
-            )
+            let segments = self.engine.segments().ok()?;
+            Some(segments.iter().map(|it| it.base).collect())
         };
         self.bases.get_or_init(find).as_deref()
     }

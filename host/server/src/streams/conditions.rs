@@ -71,23 +71,23 @@ impl Streams {
     fn disk_full(&self) -> Option<String> {
         let (home, disk) = (self.home(), self.settings.reserve.headroom());
         (disk.free.bytes < disk.reserve.bytes.max(FREE_BYTES_MIN)).then(|| {
-                    format!(
-                        "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
+            format!(
+                "streams refuse appends, because the disk of {home} has {} bytes free and --disk-reserve is \
                  {}; delete streams, remove old messages, enlarge the disk, or lower that option",
-                        disk.free.bytes, disk.reserve.bytes
-                    )
-                })
+                disk.free.bytes, disk.reserve.bytes
+            )
+        })
     }
 
     fn inodes_full(&self) -> Option<String> {
         let (home, disk) = (self.home(), self.settings.reserve.headroom());
         let free = disk.free.inodes;
         (free < disk.reserve.inodes + INODES_PER_STREAM).then(|| {
-                    format!(
-                        "no stream can be created, because the disk of {home} has only {free} inodes free; delete \
+            format!(
+                "no stream can be created, because the disk of {home} has only {free} inodes free; delete \
                  streams, or move to a file system with more inodes"
-                    )
-                })
+            )
+        })
     }
 
     fn directory_replaced(&self) -> Option<String> {
@@ -112,10 +112,12 @@ impl Streams {
 
     fn streams_unreadable(&self) -> Option<String> {
         let (home, count) = (self.home(), self.damaged_count());
-        (count > 0).then(|| format!(
-                    "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
+        (count > 0).then(|| {
+            format!(
+                "{count} of the streams in {home} cannot be read; the server's first lines, and the answers to \
                  requests for them, say why and what to do"
-                ))
+            )
+        })
     }
 
     /// Notes an error of a request or of the background work, if it is a failure of the disk or of the cluster.
