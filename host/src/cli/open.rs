@@ -57,8 +57,9 @@ impl EngineArgs {
         self.open_without_waiting(directory)
     }
 
-    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as that of a deleted
-    /// stream does, that is the verb's failure, instead of the damage or the other log's records that it may have met.
+    /// Waits like [`EngineArgs::open_to_read`], and runs a verb that reads the log. If the directory goes meanwhile, as
+    /// that of a deleted stream does, that is the verb's failure, instead of the damage or the other log's records that
+    /// it may have met.
     pub(crate) fn while_in_place(&self, directory: &Path, verb: impl FnOnce() -> Done) -> Done {
         self.wait_for_journal(directory)?;
         // While the directory is open, no other can get its inode.
@@ -101,9 +102,13 @@ impl EngineArgs {
             // The options are valid, so this error means that the directory has no log.
             ErrorKind::InvalidArgument => match *indexes_without_store(directory) {
                 [] => Failure::no_log(directory),
-                [base, ..] => Failure::new("not_found", format!(
-"{name} has {base}.index but no {base}.store, so the records are missing; restore the store from a \
-                     backup, or begin a new log with `proglog append {name}`")),
+                [base, ..] => Failure::new(
+                    "not_found",
+                    format!(
+                        "{name} has {base}.index but no {base}.store, so the records are missing; restore the store from a \
+                         backup, or begin a new log with `proglog append {name}`"
+                    ),
+                ),
             },
             _ => error.into(),
         })
@@ -119,7 +124,8 @@ impl EngineArgs {
         Ok(self.open_to_append(directory, options)?.0.log)
     }
 
-    /// Like [`EngineArgs::open_to_write`], but also returns the log's home, and whether it is a stream that takes only JSON.
+    /// Like [`EngineArgs::open_to_write`], but also returns the log's home, and whether it is a stream that takes only
+    /// JSON.
     pub(crate) fn open_to_append(
         &self,
         directory: &Path,
@@ -135,8 +141,8 @@ impl EngineArgs {
         Ok((Destination { log, home }, is_json_stream(directory)))
     }
 
-    /// Like [`EngineArgs::open_to_write`], but for removing records. On NATS, uses `Durability::Written`, so it also works on clusters
-    /// that do not sync writes.
+    /// Like [`EngineArgs::open_to_write`], but for removing records. On NATS, uses `Durability::Written`, so it also
+    /// works on clusters that do not sync writes.
     pub(crate) fn open_to_remove(&self, directory: &Path) -> Result<Box<dyn Engine>, Failure> {
         let durability = match self.is_nats(directory) {
             true => Durability::Written,
@@ -233,8 +239,8 @@ pub(crate) fn require_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Opens a log for a server, like [`EngineArgs::open_to_write`]. The engine also prints a note on standard error when appends start
-/// to fail and when they work again.
+/// Opens a log for a server, like [`EngineArgs::open_to_write`]. The engine also prints a note on standard error when
+/// appends start to fail and when they work again.
 pub(crate) fn open_to_serve(
     engine: &EngineArgs,
     directory: &Path,
