@@ -7,7 +7,7 @@ mod steps;
 
 use std::{
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
@@ -26,12 +26,20 @@ pub(super) use self::steps::compaction_scans;
 use super::{
     Limits,
     directory::GuestDir,
-    guest_log::GuestOpener,
-    module::Runtime,
+    module::{GuestModule, Runtime},
     ticker,
     wasi::{GUEST_PATH, State},
 };
 use crate::{Error, ErrorKind, Mode};
+
+/// The settings and restart counter shared by all guests of one log.
+#[derive(Clone)]
+pub(super) struct GuestOpener {
+    pub(super) module: GuestModule,
+    pub(super) directory: PathBuf,
+    pub(super) limits: Limits,
+    pub(super) restarts: Arc<AtomicU64>,
+}
 
 /// Maximum number of bytes of frames that are requested at once.
 const BATCH_BYTES_MAX: usize = 64 << 20;

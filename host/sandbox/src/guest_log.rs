@@ -2,7 +2,7 @@
 
 use std::{
     ops::Range,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -17,24 +17,14 @@ use proglog_engine::{
 };
 
 use super::{
-    Limits, RESTARTS,
+    RESTARTS,
     directory::GuestDir,
-    guest::{Fault, Guest},
-    long_work::Turns,
-    module::GuestModule,
+    guest::{Fault, Guest, GuestOpener},
     store_reader::StoreReader,
     timer::SyncTimer,
+    turns::Turns,
 };
 use crate::{Error, ErrorKind, Mode, Result};
-
-/// The settings and restart counter shared by all guests of one log.
-#[derive(Clone)]
-pub(super) struct GuestOpener {
-    pub(super) module: GuestModule,
-    pub(super) directory: PathBuf,
-    pub(super) limits: Limits,
-    pub(super) restarts: Arc<AtomicU64>,
-}
 
 pub(super) struct GuestLog {
     timer: Option<SyncTimer>,

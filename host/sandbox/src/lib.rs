@@ -19,6 +19,7 @@ mod subscription;
 mod tests;
 mod ticker;
 mod timer;
+mod turns;
 mod wasi;
 
 use std::{
@@ -39,8 +40,8 @@ use proglog_engine::{
 };
 
 use self::{
-    guest::{Fault, Guest},
-    guest_log::{GuestLog, GuestOpener, Runner},
+    guest::{Fault, Guest, GuestOpener},
+    guest_log::{GuestLog, Runner},
     module::GuestModule,
     scan::WasmScan,
     subscription::WasmSubscription,

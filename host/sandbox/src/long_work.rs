@@ -1,13 +1,6 @@
 //! Runs a guest's long work in steps, and lets waiting calls in between.
 
-use std::{
-    sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering::SeqCst},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use proglog::{Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report};
 use proglog_engine::lock;
@@ -21,43 +14,6 @@ use crate::{Mode, Result};
 
 /// How long work goes on before it lets waiting calls in, so that it advances in a busy log too.
 const SLICE: Duration = Duration::from_millis(1);
-/// How often work checks whether those calls have begun.
-const POLL_EVERY: Duration = Duration::from_micros(100);
-
-/// Decides whose turn it is to call the guest. Take the mutexes before [`Runner::guest`].
-#[derive(Default)]
-pub(super) struct Turns {
-    /// Held during a compaction or a redaction.
-    rewriting: Mutex<()>,
-    verifying: Mutex<()>,
-    finding_producers: Mutex<()>,
-    /// How many calls have had to wait for the guest, and how many of them have got it.
-    arrived: AtomicU64,
-    admitted: AtomicU64,
-}
-
-impl Turns {
-    /// Locks the guest. A mutex is not fair, so a call that has to wait is counted.
-    pub(super) fn lock<'a, T>(&self, guest: &'a Mutex<T>) -> MutexGuard<'a, T> {
-        guest.try_lock().unwrap_or_else(|poisoned_or_busy| {
-            drop(poisoned_or_busy);
-            self.arrived.fetch_add(1, SeqCst);
-            let guest = lock(guest);
-            self.admitted.fetch_add(1, SeqCst);
-            guest
-        })
-    }
-
-    /// Waits until as many calls have got the guest as are waiting now. Returns whether there were any.
-    fn give_way(&self) -> bool {
-        let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);
-        while self.admitted.load(SeqCst) < arrived {
-            thread::sleep(POLL_EVERY);
-            has_waited = true;
-        }
-        has_waited
-    }
-}
 
 impl Runner {
     pub(super) fn compact(&self, compaction: &Compaction) -> Result<Compacted> {

@@ -44,6 +44,7 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
         large_responses: Pool::for_tenants(3 * sixteenth, Purpose::LargeResponses),
         small_responses: Pool::for_tenants(sixteenth, Purpose::SmallResponses),
         records_max: usize::try_from(records_max).unwrap_or(usize::MAX),
+        http2_requests_max: memory_bytes() >> 16,
         engine_bytes_max: bytes / 16 * 2,
         journal_bytes_max: bytes / 16 * 3,
         // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
@@ -78,6 +79,8 @@ pub(crate) struct Budget {
     small_responses: Pool,
     /// The most messages or records in one request. Small ones take far more memory than their text.
     pub(crate) records_max: usize,
+    /// The most requests that all HTTP/2 connections share: one for each 64 KiB of memory.
+    pub(crate) http2_requests_max: usize,
     /// The memory that the engines of open streams may keep between calls.
     pub(crate) engine_bytes_max: u64,
     /// The size of a server's journal, whose records are also in memory.

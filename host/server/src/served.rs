@@ -4,6 +4,7 @@
 //!
 //! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `rounds` and `view`.
 
+mod append;
 mod blocking_permit;
 mod body;
 mod chunk;
@@ -41,8 +42,9 @@ use tokio::{
 
 pub use self::last::first_of_last;
 pub(crate) use self::{
+    append::{Append, Appended},
     chunk::{Chunk, Format, Stored},
-    commit::Commit,
+    commit::{Commit, Request},
     joined::Need,
     journal::{Journal, JournalLimits, Member, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,
@@ -51,7 +53,7 @@ pub(crate) use self::{
     read::{Read, Scope, Start},
     readers::{FILE as READERS_FILE, NAME_CHARS_MAX, Position, ReaderQuota, Readers},
     redacted::{OffsetRange, Redacted},
-    request::{Append, Appended, Messages, Posted, Request},
+    request::{Messages, Posted},
     resting::Resting,
     tail::Tail,
     writer::flush,

@@ -15,7 +15,10 @@ use futures_util::FutureExt;
 use hyper::body::{Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
-use super::{call::Call, http2, routes::Answer, upload::discard};
+use super::{
+    call::{Answer, Call},
+    upload::discard,
+};
 use crate::{
     budget::BUDGET,
     metrics::METRICS,
@@ -35,7 +38,7 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
     let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
     let room = Room {
         free_connections: BUDGET.connections_max.saturating_sub(connections),
-        requests: (call.head.version > Version::HTTP_11).then(http2::places),
+        requests: (call.head.version > Version::HTTP_11).then_some(BUDGET.http2_requests_max),
     };
     match tenant.admit(room) {
         Ok(admission) => {

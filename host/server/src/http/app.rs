@@ -22,8 +22,8 @@ use super::{
     Guards, HttpOptions, Server, access,
     call::Call,
     cors::{self, Grant},
+    forwarded::Encrypted,
     routes::Target,
-    serve::Encrypted,
     socket::Lender,
 };
 use crate::{Engine, Streams, metrics::METRICS};

@@ -1,11 +1,12 @@
 //! The request that a handler receives. Provides the target log, the query and the body.
 
-use std::{mem, sync::Arc};
+use std::{mem, pin::Pin, sync::Arc};
 
 use axum::{
     body::Body,
     extract::Request,
     http::{header, request::Parts},
+    response::Response,
 };
 
 use super::{Server, query::Query, socket::Lender, upload::Upload};
@@ -17,6 +18,8 @@ use crate::{
     served::ServedLog,
     streams::Stream,
 };
+
+pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome<Response>> + Send>>;
 
 /// The path of a stream, up to its name.
 pub(super) const STREAM_PATH: &str = "/v1/stream/";

@@ -12,7 +12,7 @@ use flate2::{Compression, write::GzEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tokio::sync::Semaphore;
 
-use super::cors::add_vary;
+use super::conditions::add_vary;
 pub(super) use super::unpack::Coding;
 use crate::{
     blocking,

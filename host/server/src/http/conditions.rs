@@ -1,6 +1,7 @@
-//! Evaluates `If-Match` and `If-None-Match` as RFC 9110, section 13, defines them.
+//! Evaluates `If-Match` and `If-None-Match` as RFC 9110, section 13, defines them, and tells caches what an answer
+//! depends on.
 
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use crate::{Outcome, ServerError};
 
@@ -31,4 +32,12 @@ pub(super) fn tags(request: &HeaderMap, name: HeaderName) -> impl Iterator<Item 
     let lists = lists.filter_map(|it| it.to_str().ok());
     let elements = lists.flat_map(|it| it.split(',')).map(str::trim);
     elements.filter(|it| !it.is_empty())
+}
+
+/// Adds a header's name to the one `Vary` header.
+pub(super) fn add_vary(headers: &mut HeaderMap, name: HeaderValue) {
+    let joined = headers.get(header::VARY).and_then(|earlier| {
+        HeaderValue::from_bytes(&[earlier.as_bytes(), b", ", name.as_bytes()].concat()).ok()
+    });
+    headers.insert(header::VARY, joined.unwrap_or(name));
 }

@@ -9,7 +9,7 @@ use axum::{
     response::Response,
 };
 
-use super::{Server, durable};
+use super::{Server, conditions::add_vary, durable};
 
 /// How long a browser may cache the answer to a preflight request, in seconds.
 const PREFLIGHT_AGE: HeaderValue = HeaderValue::from_static("3600");
@@ -59,14 +59,6 @@ impl Grant {
         }
         add_vary(headers, const { HeaderValue::from_static("origin") });
     }
-}
-
-/// Adds a header's name to the one `Vary` header.
-pub(super) fn add_vary(headers: &mut HeaderMap, name: HeaderValue) {
-    let joined = headers.get(header::VARY).and_then(|earlier| {
-        HeaderValue::from_bytes(&[earlier.as_bytes(), b", ", name.as_bytes()].concat()).ok()
-    });
-    headers.insert(header::VARY, joined.unwrap_or(name));
 }
 
 pub(super) fn preflight(server: &Server) -> Response {

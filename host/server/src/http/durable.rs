@@ -7,6 +7,7 @@ mod broadcast;
 mod cache;
 mod events;
 mod follow;
+mod formats;
 mod notice;
 mod read;
 mod request;
@@ -29,12 +30,17 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, joined, json, query::Query, records};
+use super::{
+    call::Call,
+    conditions, forwarded, joined, json,
+    query::Query,
+    records::{self, add_skipped},
+};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
     blocking,
-    served::{Bounds, Chunk, Cursor, Need},
+    served::{Bounds, Cursor, Need},
     streams::{OwnerKey, Stream, media_type},
     tenant::{self, Work},
 };
@@ -56,7 +62,6 @@ const TOMBSTONE_SECONDS: HeaderName = HeaderName::from_static("stream-tombstone-
 const FORKED_FROM: HeaderName = HeaderName::from_static("stream-forked-from");
 const FORK_OFFSET: HeaderName = HeaderName::from_static("stream-fork-offset");
 const FORK_SUB_OFFSET: HeaderName = HeaderName::from_static("stream-fork-sub-offset");
-const SKIPPED: HeaderName = HeaderName::from_static("stream-skipped");
 const SSE_DATA_ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding");
 const PRODUCER_ID: HeaderName = HeaderName::from_static("producer-id");
 const PRODUCER_EPOCH: HeaderName = HeaderName::from_static("producer-epoch");
@@ -268,10 +273,6 @@ pub(super) fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
     }
 }
 
-pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
-    headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
-}
-
 /// Adds the headers that the protocol defines for an error.
 pub(super) fn add_error_headers(headers: &mut HeaderMap, error: &ServerError) {
     match *error {
@@ -343,7 +344,7 @@ pub(super) fn exposed_headers() -> Vec<HeaderName> {
         header::LOCATION,
         NEXT_OFFSET,
         records::NEXT_OFFSET,
-        SKIPPED,
+        records::SKIPPED,
         UP_TO_DATE,
         CLOSED,
         CURSOR,

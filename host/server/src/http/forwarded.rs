@@ -8,7 +8,9 @@ use axum::http::{
     uri::{Authority, PathAndQuery},
 };
 
-use super::serve::Encrypted;
+/// A request extension that marks requests received over TLS.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Encrypted;
 
 /// Returns the request's URL, without its query.
 pub(super) fn url(head: &Parts) -> String {

@@ -33,7 +33,10 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{App, serve::HEAD_WAIT, socket::Lender};
+use super::{
+    App,
+    socket::{HEAD_WAIT, Lender},
+};
 use crate::lock;
 
 /// The initial size of hyper's buffer. A request of this size makes it grow.

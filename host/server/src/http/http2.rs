@@ -37,9 +37,9 @@ use tokio::{
 use super::{
     App,
     http1::Connection,
-    serve::{HEAD_WAIT, WRITE_WAIT},
+    socket::{HEAD_WAIT, WRITE_WAIT},
 };
-use crate::{ServerError, budget::memory_bytes, tenant};
+use crate::{ServerError, budget::BUDGET, tenant};
 
 /// The most requests on a connection at the same time. Chromium sends no more.
 const REQUESTS_MAX: u32 = 256;
@@ -58,16 +58,11 @@ const PIECE_BYTES: usize = 16 << 10;
 const COPIED_BYTES: usize = 1 << 10;
 
 /// Places for the further requests of all connections.
-static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(places()));
+static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(BUDGET.http2_requests_max));
 
 tokio::task_local! {
     /// When the connection took the last piece of this task's response, unless it has asked for the next one.
     static TAKEN: Cell<Option<Instant>>;
-}
-
-/// Returns the size of [`PLACES`]: one for each 64 KiB of the memory budget.
-pub(super) fn places() -> usize {
-    memory_bytes() >> 16
 }
 
 /// Answers requests until the client leaves or stays idle. Once `stop` completes, lets the running ones finish.

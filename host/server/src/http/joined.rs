@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use axum::http::Method;
 
-use super::{Server, call::Call, routes::Answer};
+use super::{
+    Server,
+    call::{Answer, Call},
+};
 use crate::{
     ErrorKind, Outcome, blocking,
     served::{Need, ServedLog},

@@ -15,7 +15,7 @@ use super::{
     LINES, RecordJson,
     call::{Call, append_memory},
     compress::Coding,
-    durable, json,
+    json,
     query::Query,
 };
 use crate::{
@@ -24,7 +24,9 @@ use crate::{
     budget::BUDGET,
     home::until_won,
     posted::PostedRecord,
-    served::{Bounds, Change, Format, Posted, Read, Redacted, Scope, ServedLog, Start, Stored},
+    served::{
+        Bounds, Change, Chunk, Format, Posted, Read, Redacted, Scope, ServedLog, Start, Stored,
+    },
     state::{Effect, is_reserved},
     streams::{adopt_effects, removed_effects, without_state},
     tenant,
@@ -32,6 +34,8 @@ use crate::{
 
 /// The offset at which the next read begins.
 pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
+/// How many offsets were removed before a named reader read them.
+pub(super) const SKIPPED: HeaderName = HeaderName::from_static("stream-skipped");
 /// Tells a stream from earlier and later ones of its name.
 const LOG_ID: HeaderName = HeaderName::from_static("log-id");
 /// The longest time that a read waits for new records. It is shorter than the grace period at shutdown.
@@ -105,7 +109,7 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(NEXT_OFFSET, chunk.next.offset.0.into());
     headers.extend(id);
-    durable::add_skipped(&mut headers, &chunk);
+    add_skipped(&mut headers, &chunk);
     // Live readers share a body, and each would compress it again.
     if (!waits || !chunk.is_at_end())
         && let Some(coding) = Coding::choose(&call.head.headers, &body, &mut headers)
@@ -113,6 +117,10 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
         body = coding.apply(body, &mut headers).await;
     }
     Ok((headers, body).into_response())
+}
+
+pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
+    headers.extend((chunk.skipped > 0).then(|| (SKIPPED, chunk.skipped.into())));
 }
 
 /// The formats of whole records.

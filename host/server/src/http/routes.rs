@@ -1,6 +1,6 @@
 //! The table of all routes: each one's path, the rights and the freshness that it needs, its handler and its description.
 
-use std::{collections::BTreeMap, pin::Pin};
+use std::collections::BTreeMap;
 
 use axum::{
     body::HttpBody,
@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use super::grpc;
 use super::{
     access, admission, book,
-    call::{Call, Params},
+    call::{Answer, Call, Params},
     durable, health,
     joined::{self, Fresh},
     openapi, page, positions, readers, records, ship, summaries, tokens,
@@ -32,8 +32,6 @@ pub(super) struct Route {
     handler: fn(Call) -> Answer,
     pub(super) description: &'static str,
 }
-
-pub(super) type Answer = Pin<Box<dyn Future<Output = Outcome<Response>> + Send>>;
 
 const PUBLIC: Option<&[Right]> = None;
 const ANY_TOKEN: Option<&[Right]> = Some(&[]);

@@ -16,7 +16,7 @@ use super::{
     App,
     http1::{self, Connection, Io},
     http2,
-    socket::{Lender, Socket},
+    socket::{HEAD_WAIT, Lender, Socket, WRITE_WAIT},
 };
 use crate::{
     budget::BUDGET,
@@ -25,16 +25,11 @@ use crate::{
     tenant,
 };
 
-/// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
-/// 60-second idle timeout of load balancers, so the load balancer closes first and never reuses a closed connection.
-pub(super) const HEAD_WAIT: Duration = Duration::from_secs(75);
 /// The first bytes of a client of HTTP/2.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a TLS handshake may take.
 #[cfg(feature = "tls")]
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
-/// How long a write to a client may stall.
-pub(super) const WRITE_WAIT: Duration = Duration::from_secs(30);
 /// How long running requests may take to finish once the server begins to stop. Docker kills a container ten seconds
 /// after the request to stop, and the log must be closed by then.
 pub const GRACE: Duration = Duration::from_secs(6);
@@ -110,10 +105,6 @@ impl App {
         .await
     }
 }
-
-/// A request extension that marks requests received over TLS.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Encrypted;
 
 /// The TLS settings, if connections are encrypted.
 #[derive(Clone, Default)]

@@ -6,6 +6,7 @@ use std::{
     pin::Pin,
     sync::{Arc, Mutex, Weak},
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use tokio::{
@@ -15,6 +16,12 @@ use tokio::{
 
 use super::departure::{Departure, has_ended};
 use crate::lock;
+
+/// How long a connection may take to send a request's headers, or stay idle between requests. This exceeds the
+/// 60-second idle timeout of load balancers, so the load balancer closes first and never reuses a closed connection.
+pub(super) const HEAD_WAIT: Duration = Duration::from_secs(75);
+/// How long a write to a client may stall.
+pub(super) const WRITE_WAIT: Duration = Duration::from_secs(30);
 
 pub(super) struct Socket(Arc<Mutex<Wire>>);
 

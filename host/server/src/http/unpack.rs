@@ -13,7 +13,6 @@ use ruzstd::decoding::{
 };
 use tokio::sync::Semaphore;
 
-use super::upload::Upload;
 use crate::{
     Outcome, ServerError,
     blocking::{self, Abandoned},
@@ -63,8 +62,12 @@ impl Coding {
         }
     }
 
-    /// Returns what a body unpacks to. Stops as soon as that exceeds a limit, or the request is dropped.
-    pub(super) async fn unpack(self, packed: Charged, upload: Upload) -> Outcome<Charged> {
+    /// Returns what a body unpacks to. Stops as soon as `extend` refuses a part, or the request is dropped.
+    pub(super) async fn unpack(
+        self,
+        packed: Charged,
+        extend: impl Fn(&mut Charged, &[u8]) -> Outcome<()> + Send + 'static,
+    ) -> Outcome<Charged> {
         let unpack = move |abandoned: &Abandoned| {
             // One share holds both, so that they count as one request in their tenant's share.
             let Charged(packed, memory) = packed;
@@ -73,7 +76,7 @@ impl Coding {
                 abandoned.check()?;
                 match decoder.read(&mut part).map_err(|it| self.damaged(&it))? {
                     0 => return Ok(()),
-                    bytes => upload.add(&mut body, &part[..bytes], true)?,
+                    bytes => extend(&mut body, &part[..bytes])?,
                 }
             };
             match self {

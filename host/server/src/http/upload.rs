@@ -56,8 +56,9 @@ impl Upload {
                 loop {
                     let bytes = received.0.len();
                     let Some(data) = self.next_data(&mut body, bytes, &mut began).await? else {
+                        let extend = move |body: &mut _, part: &_| self.add(body, part, true);
                         return match coding.filter(|_| bytes > 0) {
-                            Some(coding) => Box::pin(coding.unpack(received, self)).await,
+                            Some(coding) => Box::pin(coding.unpack(received, extend)).await,
                             None => Ok(received),
                         };
                     };
@@ -74,7 +75,7 @@ impl Upload {
 
     /// Adds a part to a body, and reserves its memory. Does not wait for memory: that could deadlock with other partly
     /// received bodies.
-    pub(super) fn add(self, body: &mut Charged, data: &[u8], may_be_small: bool) -> Outcome<()> {
+    fn add(self, body: &mut Charged, data: &[u8], may_be_small: bool) -> Outcome<()> {
         let Charged(bytes, memory) = body;
         if data.len() > self.bytes_max - bytes.len() {
             return Err(self.too_large());

@@ -7,13 +7,13 @@ use std::{mem, sync::Mutex};
 
 use axum::body::Bytes;
 
-use super::Read;
 use crate::{
     budget::{BUDGET, Share},
     lock,
 };
 
-const LARGE_BYTES: usize = Read::BYTES_MAX;
+/// The size of the buffers that are reused, and so of a usual chunk.
+pub(super) const LARGE_BYTES: usize = 1 << 20;
 const SPARE_MAX: usize = 16;
 
 static SPARE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());

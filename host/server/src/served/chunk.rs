@@ -5,7 +5,10 @@ use std::ops::Range;
 use proglog::{Frame, Frames, Gap, Offset, Record};
 use proglog_engine::scan::damaged;
 
-use super::{Bounds, Cursor, Read, body::enlarge};
+use super::{
+    Bounds, Cursor,
+    body::{LARGE_BYTES, enlarge},
+};
 use crate::{Engine, Outcome};
 
 /// A body that outgrows this size gets room for a whole chunk at once, so that it is not copied again and again.
@@ -208,8 +211,8 @@ impl<F: Format> Rendering<F> {
 
     /// Returns whether another read is worth its cost: offsets are left, and the chunk is not nearly full.
     fn wants_more(&self) -> bool {
-        let has_room = self.bytes == 0
-            || self.bytes < self.bytes_max - self.bytes_max.min(Read::BYTES_MAX) / 8;
+        let has_room =
+            self.bytes == 0 || self.bytes < self.bytes_max - self.bytes_max.min(LARGE_BYTES) / 8;
         has_room && !self.is_full && !self.left.is_empty()
     }
 

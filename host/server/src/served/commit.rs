@@ -15,7 +15,7 @@ use proglog_engine::joined::{JoinedLog, lost_race};
 use tokio::sync::oneshot;
 
 use super::{
-    Append, Appended, Messages, Request, ServedLog,
+    Append, Appended, ServedLog,
     journal::Entries,
     open_logs::OpenLog,
     queue::{Queue, Worker, submit},
@@ -31,6 +31,14 @@ use crate::{
 
 /// How often a log is prepared for the journal before a request goes to the log's own files instead.
 const PREPARATIONS_MAX: u8 = 2;
+
+/// A request that waits in a queue for its commit.
+pub(crate) trait Request: Send + Sync + 'static {
+    /// Returns the approximate size of the records, or `None` if they cannot go through the journal.
+    fn journal_bytes(&self) -> Option<u64>;
+    /// Makes the request's appends. Runs again if it is passed on by the journal, or loses a race.
+    fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended>;
+}
 
 pub(crate) struct Job {
     pub(super) request: Box<dyn Request>,
@@ -292,7 +300,7 @@ impl ServedLog {
     pub(crate) async fn create(
         self: &Arc<Self>,
         description: Arc<[u8]>,
-        messages: Messages,
+        messages: impl Request,
     ) -> Outcome<Appended> {
         self.describe_new(description);
         self.send(Box::new(messages), None, Way::Creation, true)

@@ -15,7 +15,11 @@ use tokio::{
     time::{Sleep, sleep},
 };
 
-use super::{Bounds, Chunk, Cursor, Format, ServedLog, body::charge, chunk::Rendering};
+use super::{
+    Bounds, Chunk, Cursor, Format, ServedLog,
+    body::{LARGE_BYTES, charge},
+    chunk::Rendering,
+};
 use crate::{
     Engine, Error, ErrorKind, Outcome, ServerError, budget::BUDGET, metrics::METRICS,
     sound::past_gaps,
@@ -39,7 +43,7 @@ pub(crate) struct Read {
 
 impl Read {
     /// The usual `bytes_max`. A read of more waits for its memory before it begins.
-    pub(crate) const BYTES_MAX: usize = 1 << 20;
+    pub(crate) const BYTES_MAX: usize = LARGE_BYTES;
 
     /// Returns whether the read can do without an engine that has all records.
     fn can_use_tail(&self) -> bool {

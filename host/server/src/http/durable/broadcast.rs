@@ -8,22 +8,25 @@ use std::{
     collections::{HashMap, hash_map::Entry},
     pin::pin,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use axum::body::Bytes;
 use proglog::Offset;
 use tokio::{sync::oneshot, time::sleep};
 
-use super::events::{Events, for_cursor, read_from};
+use super::formats::{Events, for_cursor};
 use crate::{
     http::{
         Server,
         socket::{Lender, Loan, Sent, chunk_of},
     },
     lock,
-    served::{Chunk, Cursor, ServedLog},
+    served::{Chunk, Cursor, Read, Scope, ServedLog, Start},
 };
 
+/// How long a stream may be idle before the client is sent a keep-alive `control` event.
+pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Larger events go through the connections. That bounds the copies, which the memory budget does not count.
 const EVENTS_BYTES_MAX: usize = 8 << 10;
 /// The most sockets that one task writes to. Several threads can then serve a large group, and none for long.
@@ -137,5 +140,15 @@ impl Member {
     fn leave(self, left: Left) {
         // Ignore an error: the response has ended.
         let _ = self.left.send(left);
+    }
+}
+
+/// Returns the read of a reader that follows a stream.
+pub(super) fn read_from(cursor: Cursor) -> Read {
+    Read {
+        start: Start::At(cursor),
+        scope: Scope::Messages,
+        bytes_max: Read::BYTES_MAX,
+        wait: KEEP_ALIVE,
     }
 }

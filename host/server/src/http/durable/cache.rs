@@ -1,6 +1,6 @@
 //! The validators of a stream's messages, and how long caches may keep them.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{sync::atomic::Ordering::Relaxed, time::SystemTime};
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use proglog::Offset;
@@ -8,9 +8,16 @@ use proglog::Offset;
 use super::{cursor_text, parse_cursor};
 use crate::{
     Outcome,
-    http::{call::Call, conditions::tags, cors::add_vary},
+    http::{
+        call::Call,
+        conditions::{add_vary, tags},
+    },
     served::{Bounds, Cursor},
 };
+
+/// A cache cursor is the number of intervals of this length since 9 October 2024.
+const CURSOR_SECONDS: u64 = 20;
+const CURSORS_SINCE: u64 = 1_728_432_000;
 
 /// Returns the ETag of the messages in a range. It changes when messages are removed, when the stream is created again,
 /// and with the headers that say whether more follow: a cache keeps those after a 304. `form` tells apart the forms of
@@ -61,4 +68,18 @@ pub(super) fn allow_reuse(call: &Call, seconds_max: u32, headers: &mut HeaderMap
     let control = HeaderValue::try_from(format!("{scope}, max-age={seconds}"));
     headers.extend(control.map(|it| (header::CACHE_CONTROL, it)));
     true
+}
+
+/// Returns the cache cursor: the number of the current time interval, raised above the client's cursor if necessary.
+/// The client's next URL then differs, so a cache cannot repeat the same answer.
+pub(super) fn cache_cursor(of_client: Option<u64>) -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let current = now.as_secs().saturating_sub(CURSORS_SINCE) / CURSOR_SECONDS;
+    match of_client {
+        // Advance by a random step, so that clients that shared a cached answer do not request it again.
+        Some(cursor) if cursor >= current => {
+            cursor.saturating_add(1 + u64::from(now.subsec_micros()) % 180)
+        }
+        _ => current,
+    }
 }

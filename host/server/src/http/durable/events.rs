@@ -7,11 +7,7 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::stream;
-use memchr::memmem;
-use proglog::Record;
-use serde::Serialize;
 use tokio::{
     select,
     time::{Instant, Sleep, sleep},
@@ -19,42 +15,26 @@ use tokio::{
 
 use super::{
     LAST_EVENT_ID, SSE_DATA_ENCODING, add_skipped,
-    broadcast::{Group, Left},
-    cursor_text, parse_cursor,
-    read::{Joined, cache_cursor},
-    request::{CLOSED_MARK, cursor_bytes, text},
+    broadcast::{Group, KEEP_ALIVE, Left, read_from},
+    formats::{Events, error_event, for_cursor},
+    parse_cursor,
+    request::{CLOSED_MARK, text},
 };
 use crate::{
     Outcome, ServerError,
     access::{Caller, while_valid},
     budget::BUDGET,
     http::{call::Call, socket::Lender},
-    served::{Bounds, Chunk, Cursor, Format, InUse, Read, Scope, Start},
-    streams::{Stream, media_type},
+    served::{Chunk, InUse, Read, Start},
+    streams::Stream,
 };
 
-/// How long a stream may be idle before the client is sent a keep-alive `control` event.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An event response ends after this time. Clients then reconnect, which lets a proxy merge their requests into one.
 const EVENTS_FOR: Duration = Duration::from_secs(60);
 /// Ends a response whose time is up. `EventSource` then reconnects after a second instead of three or five.
 const RECONNECT: &[u8] = b"retry: 1000\n\n";
-/// Room for the names and ids of a chunk's events and for its `control` event.
-const FRAMING_BYTES: usize = 288;
 /// Tells nginx to pass each event on at once.
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Control {
-    stream_next_offset: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stream_cursor: Option<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    up_to_date: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    stream_closed: bool,
-}
 
 /// Answers with server-sent events. Each `data` event has messages, and is followed by a `control` event with the
 /// offset to continue from, which is also the id of both. If a read fails or the token ends, the last event is `error`.
@@ -129,14 +109,6 @@ pub(super) fn last_event_id(headers: &HeaderMap) -> Outcome<Option<&str>> {
 
 pub(super) fn unknown_event_id() -> ServerError {
     ServerError::invalid("Last-Event-ID is invalid; send the id of an event from the same URL")
-}
-
-/// Returns the event that ends a response after an error.
-pub(super) fn error_event(error: &ServerError) -> Bytes {
-    let (mut out, json) = (Vec::new(), error.to_json());
-    let json = String::from_utf8_lossy(&json);
-    event("error", json.trim_end(), &[], &mut out);
-    out.into()
 }
 
 /// The state of one response.
@@ -226,145 +198,5 @@ impl Follower {
                     .extend(parts.into_iter().filter(|it| !it.is_empty()));
             }
         }
-    }
-}
-
-/// Returns the read of a reader that follows a stream.
-pub(super) fn read_from(cursor: Cursor) -> Read {
-    Read {
-        start: Start::At(cursor),
-        scope: Scope::Messages,
-        bytes_max: Read::BYTES_MAX,
-        wait: KEEP_ALIVE,
-    }
-}
-
-/// If a client's cache cursor is ahead of the clock, returns the shared `data` event and a `control` event of the
-/// client's own. Other clients take `events` as they are.
-pub(super) fn for_cursor(
-    chunk: &Chunk,
-    events: &Bytes,
-    client_cursor: Option<u64>,
-) -> Option<(Bytes, Vec<u8>)> {
-    client_cursor.filter(|&it| it >= cache_cursor(None))?;
-    let mut own = Vec::new();
-    control(chunk, client_cursor, &mut own).ok()?;
-    let data_bytes = memmem::rfind(events, b"event: control\n")?;
-    Some((events.slice(..data_bytes), own))
-}
-
-/// How the messages of a `data` event are written.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Events {
-    Json,
-    Text,
-    Base64,
-}
-
-impl Events {
-    pub(super) fn of(stream: &Stream) -> Self {
-        match stream.is_json {
-            true => Self::Json,
-            false if media_type(&stream.config.content_type).starts_with("text/") => Self::Text,
-            false => Self::Base64,
-        }
-    }
-
-    pub(super) fn join(self) -> Joined {
-        match self {
-            Self::Json => Joined::Array,
-            Self::Text | Self::Base64 => Joined::Bytes,
-        }
-    }
-}
-
-impl Format for Events {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Json => "JSON events",
-            Self::Text => "text events",
-            Self::Base64 => "base64 events",
-        }
-    }
-
-    fn add_record(
-        self,
-        record: &Record<&[u8]>,
-        bounds: &Bounds,
-        body: &mut Vec<u8>,
-    ) -> Outcome<()> {
-        self.join().add_record(record, bounds, body)
-    }
-
-    fn finish(self, chunk: &Chunk, messages: Vec<u8>) -> Outcome<Vec<u8>> {
-        let mut events = Vec::new();
-        if !messages.is_empty() {
-            let messages = self.join().finish(chunk, messages)?;
-            let data = match self {
-                Self::Json | Self::Text => String::from_utf8_lossy(&messages),
-                Self::Base64 => BASE64_STANDARD.encode(&messages).into(),
-            };
-            events.reserve(data.len() + FRAMING_BYTES);
-            event("data", &data, &[&cursor_bytes(chunk.next)], &mut events);
-        }
-        control(chunk, None, &mut events)?;
-        Ok(events)
-    }
-}
-
-/// Writes the `control` event that follows a chunk.
-fn control(chunk: &Chunk, client_cursor: Option<u64>, out: &mut Vec<u8>) -> Outcome<()> {
-    let control = Control {
-        stream_next_offset: cursor_text(chunk.next),
-        stream_cursor: (!chunk.is_last()).then(|| cache_cursor(client_cursor).to_string()),
-        up_to_date: chunk.is_at_end() && !chunk.is_last(),
-        stream_closed: chunk.is_last(),
-    };
-    let json = serde_json::to_string(&control).map_err(|_| ServerError::Bug)?;
-    // Only a client that has received this event knows of the closure, so only this id may stop it.
-    let mark = if chunk.is_last() { CLOSED_MARK } else { "" };
-    let id = [control.stream_next_offset.as_bytes(), mark.as_bytes()];
-    event("control", &json, &id, out);
-    Ok(())
-}
-
-/// Writes an event. Splits the data at every CR, LF or CRLF into separate `data:` fields, so that a message cannot end
-/// the event or inject another. The id comes last, because some clients expect the data right after the kind.
-fn event(kind: &str, data: &str, id_parts: &[&[u8]], out: &mut Vec<u8>) {
-    out.extend_from_slice(b"event: ");
-    out.extend_from_slice(kind.as_bytes());
-    let data = data.replace("\r\n", "\n");
-    for line in data.split(['\n', '\r']) {
-        out.extend_from_slice(b"\ndata:");
-        // Double a leading space, because clients remove one space after the colon.
-        if line.starts_with(' ') {
-            out.push(b' ');
-        }
-        out.extend_from_slice(line.as_bytes());
-    }
-    if !id_parts.is_empty() {
-        out.extend_from_slice(b"\nid: ");
-        id_parts.iter().for_each(|it| out.extend_from_slice(it));
-    }
-    out.extend_from_slice(b"\n\n");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{cache_cursor as cursor, event};
-
-    #[test]
-    fn no_message_can_begin_another_event() {
-        let mut out = Vec::new();
-        event("data", " a\r\nevent: x\rid: 1\n\nb", &[b"7"], &mut out);
-        let expected = "event: data\ndata:  a\ndata:event: x\ndata:id: 1\ndata:\ndata:b\nid: 7\n\n";
-        assert_eq!(String::from_utf8(out).unwrap(), expected);
-    }
-
-    #[test]
-    fn a_cursor_is_always_higher_than_the_clients() {
-        let now = cursor(None);
-        assert!(cursor(Some(now + 1)) > now + 1);
-        assert!(cursor(Some(5)) >= now);
     }
 }

@@ -36,10 +36,9 @@ use tokio::{
 };
 
 use super::{
-    events::{
-        Events, KEEP_ALIVE, error_event, event_response, last_event_id, no_more_events,
-        unknown_event_id,
-    },
+    broadcast::KEEP_ALIVE,
+    events::{event_response, last_event_id, no_more_events, unknown_event_id},
+    formats::{Events, error_event},
     notice::{Notice, Payload},
     request::parse_start,
 };

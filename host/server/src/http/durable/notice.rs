@@ -5,7 +5,7 @@ use std::io::Write as _;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Gap, Record};
 
-use super::{cursor_text, events::Events};
+use super::{cursor_text, formats::Events};
 use crate::{
     Outcome, ServerError,
     http::records::Records,

@@ -1,20 +1,17 @@
 //! Reads the messages of a stream, either at once or by long polling.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, SystemTime},
-};
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use proglog::Record;
 
 use super::{
     CURSOR, TRUE, UP_TO_DATE, add_next, add_skipped,
-    cache::{allow_reuse, etag},
+    cache::{allow_reuse, cache_cursor, etag},
     events::events,
+    formats::Joined,
     request::parse_start,
     stream_of,
 };
@@ -23,28 +20,13 @@ use crate::{
     access::while_valid,
     budget::BUDGET,
     http::{LINES, call::Call, compress::Coding, conditions, query::Query},
-    served::{Bounds, Chunk, Format, Read, Scope, Start},
+    served::{Read, Scope, Start},
 };
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
 const LONG_POLL: Duration = Duration::from_secs(20);
 /// How long a cache may repeat the answer to a long poll that has timed out: just long enough for those that wait in it.
 const TIMEOUT_CACHE_SECONDS: u32 = 2;
-/// A cache cursor is the number of intervals of this length since 9 October 2024.
-const CURSOR_SECONDS: u64 = 20;
-const CURSORS_SINCE: u64 = 1_728_432_000;
-
-/// How the messages of an answer are joined.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Joined {
-    /// With nothing between them.
-    Bytes,
-    /// As a JSON array.
-    Array,
-    /// With a newline after each.
-    Lines,
-}
-
 pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     let stream = stream_of(&call)?;
     let names = ["offset", "since", "last", "reader", "live", "cursor"];
@@ -148,58 +130,4 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         None => body,
     };
     Ok((headers, body).into_response())
-}
-
-impl Format for Joined {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Bytes => "messages",
-            Self::Array => "array",
-            Self::Lines => "lines of messages",
-        }
-    }
-
-    #[inline(always)]
-    fn add_record(self, record: &Record<&[u8]>, _: &Bounds, body: &mut Vec<u8>) -> Outcome<()> {
-        let value = record.value();
-        match self {
-            // Skip tombstones: a record without a value is not a message.
-            _ if value.is_empty() => {}
-            Self::Bytes => body.extend_from_slice(value),
-            Self::Array => {
-                body.push(if body.is_empty() { b'[' } else { b',' });
-                body.extend_from_slice(value);
-            }
-            Self::Lines => {
-                // Replace line breaks with spaces. This is safe, because in JSON they occur only between tokens.
-                body.extend(value.iter().map(|&byte| match byte {
-                    b'\n' | b'\r' => b' ',
-                    byte => byte,
-                }));
-                body.push(b'\n');
-            }
-        }
-        Ok(())
-    }
-
-    fn finish(self, _: &Chunk, mut body: Vec<u8>) -> Outcome<Vec<u8>> {
-        if self == Self::Array {
-            body.extend_from_slice(if body.is_empty() { b"[]" } else { b"]" });
-        }
-        Ok(body)
-    }
-}
-
-/// Returns the cache cursor: the number of the current time interval, raised above the client's cursor if necessary.
-/// The client's next URL then differs, so a cache cannot repeat the same answer.
-pub(super) fn cache_cursor(of_client: Option<u64>) -> u64 {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let current = now.as_secs().saturating_sub(CURSORS_SINCE) / CURSOR_SECONDS;
-    match of_client {
-        // Advance by a random step, so that clients that shared a cached answer do not request it again.
-        Some(cursor) if cursor >= current => {
-            cursor.saturating_add(1 + u64::from(now.subsec_micros()) % 180)
-        }
-        _ => current,
-    }
 }

@@ -1,0 +1,50 @@
+//! Lets short calls and long work take turns in a guest.
+
+use std::{
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
+    thread,
+    time::Duration,
+};
+
+use proglog_engine::lock;
+
+/// How often work checks whether the waiting calls have begun.
+const POLL_EVERY: Duration = Duration::from_micros(100);
+
+/// Decides whose turn it is to call the guest. Take the mutexes before the guest's.
+#[derive(Default)]
+pub(super) struct Turns {
+    /// Held during a compaction or a redaction.
+    pub(super) rewriting: Mutex<()>,
+    pub(super) verifying: Mutex<()>,
+    pub(super) finding_producers: Mutex<()>,
+    /// How many calls have had to wait for the guest, and how many of them have got it.
+    arrived: AtomicU64,
+    admitted: AtomicU64,
+}
+
+impl Turns {
+    /// Locks the guest. A mutex is not fair, so a call that has to wait is counted.
+    pub(super) fn lock<'a, T>(&self, guest: &'a Mutex<T>) -> MutexGuard<'a, T> {
+        guest.try_lock().unwrap_or_else(|poisoned_or_busy| {
+            drop(poisoned_or_busy);
+            self.arrived.fetch_add(1, SeqCst);
+            let guest = lock(guest);
+            self.admitted.fetch_add(1, SeqCst);
+            guest
+        })
+    }
+
+    /// Waits until as many calls have got the guest as are waiting now. Returns whether there were any.
+    pub(super) fn give_way(&self) -> bool {
+        let (arrived, mut has_waited) = (self.arrived.load(SeqCst), false);
+        while self.admitted.load(SeqCst) < arrived {
+            thread::sleep(POLL_EVERY);
+            has_waited = true;
+        }
+        has_waited
+    }
+}
