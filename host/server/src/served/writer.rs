@@ -260,6 +260,8 @@ impl ServedLog {
         writer.note(outcome);
         if let Err(ServerError::Log(error)) = outcome
             && !error.is_lost_race()
+            // A server that stops closes the log at `/` without waiting for background work.
+            && error.kind() != ErrorKind::Closed
         {
             tracing::warn!("{}: {error}", self.label);
         }

@@ -1,13 +1,20 @@
-//! Sequences with the journal that the random runs do not reach, or too rarely.
+//! Sequences that the random runs do not reach, or too rarely.
+
+use std::sync::Arc;
 
 use fastrand::Rng;
-use proglog::Fault;
+use proglog::{Fault, Options, Retention};
 
 use super::{
-    client::Call, journal::JOURNAL, plan::Plan, server::RECORD_BYTES_MAX, simulation::Simulation,
+    client::Call,
+    journal::JOURNAL,
+    plan::Plan,
+    server::RECORD_BYTES_MAX,
+    simulation::Simulation,
     volume::DiskFault,
+    warnings::{WarningCounter, warnings},
 };
-use crate::{home::disk::Disk, served::JournalLimits};
+use crate::{EngineKind, Mode, StreamLimits, Streams, home::disk::Disk, served::JournalLimits};
 
 const STREAM: &str = "/server/streams/a";
 
@@ -217,4 +224,23 @@ fn a_stream_that_a_checkpoint_cannot_open_refuses_appends() {
     simulation.disk.volume().broken = Some(STREAM.into());
     assert!(simulation.empty_journal().is_err());
     assert_eq!(simulation.call("POST", "more").0, 500);
+}
+
+#[test]
+fn retention_does_not_warn_of_a_log_that_a_stop_has_closed() {
+    let _counting = tracing::subscriber::set_default(WarningCounter);
+    let (directory, kind) = (tempfile::tempdir().unwrap(), EngineKind::Native);
+    let root = Arc::new(crate::open(kind, directory.path(), Mode::Write, Options::new()).unwrap());
+    let streams = Streams::open(
+        directory.path(),
+        kind,
+        Options::new(),
+        StreamLimits::default(),
+    );
+    let streams = streams.with_root_retention(Retention::new().bytes_max(1));
+    let _served = streams.serve_root(Arc::clone(&root));
+    root.close_anyway().unwrap();
+    let before = warnings();
+    streams.tidy();
+    assert_eq!(warnings(), before);
 }

@@ -126,8 +126,8 @@ impl Policy for RootPolicy {
             self.age_clock = Some(AgeClock::of_log(offsets, appended_ms, clock.uptime()));
         }
         (self.checkpoint, self.appended) = (None, None);
-        // Keep a file current from the start, so that no later load has much to replay. Ignore errors: an append without
-        // a producer needs no metadata, and any other meets them again.
+        // Keep a file current from the start, so that no later load has much to replay. Skip one that cannot be
+        // opened: an append without a producer needs no metadata, and any other meets the error again.
         let has_file = matches!(home.backend.read_start(checkpoint::FILE, 0), Ok(Some(_)));
         if self.is_needed || has_file {
             let checkpoint = Checkpoint::load(engine, home, NO_HEADERS, &[])?;
