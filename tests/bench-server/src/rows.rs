@@ -71,14 +71,14 @@ pub fn of_server() -> Vec<Row> {
         // With this many, the peer stays within a limit of 20,000 descriptors.
         row("create", 8, Work::Create { streams: 19_000 }, http, &[("streams created a second: 8 clients", Rate, Ratio(2.0))]),
         row("chats", 64, Work::Chats, http, &[("chats a second: created, 30 messages, closed, expired; 64 clients", Rate, Goal::None)]),
-        row("catch-up", 16, Work::CatchUp { streams: 1 }, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(0.8))]),
+        row("catch-up", 16, Work::CatchUp { streams: 1 }, http, &[("catching up, MiB a second: 16 readers, JSON", Rate, Ratio(1.0))]),
         row("apart", 16, Work::CatchUp { streams: 16 }, http, &[("catching up, MiB a second: each reader with its own stream", Rate, Goal::None)]),
         row("events", 1000, Work::Events, http, &[
             ("processor time of a delivery, µs: 1,000 readers of events", ProcessorUs, Ratio(1.0)),
             ("p99 of a delivery, ms: 1,000 readers of events", P99Ms, Ratio(1.0)),
         ]),
         row("batches-1", 1, Work::AppendBatches, http, &[("messages a second in batches of 100: 1 client", Rate, Goal::None)]),
-        row("batches-64", 64, Work::AppendBatches, http, &[("messages a second in batches of 100: 64 clients", Rate, Goal::None)]),
+        row("batches-64", 64, Work::AppendBatches, http, &[("messages a second in batches of 100: 64 clients", Rate, Ratio(1.1))]),
     ]
 }
 

@@ -1,4 +1,6 @@
 //! Answers a request: checks its host and origin, finds its route, and measures it.
+//!
+//! [`App`] does that without axum's router, with which the row `1-stream` of `make bench-server` loses 20 %.
 
 use std::{
     convert::Infallible,

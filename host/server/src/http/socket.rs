@@ -1,4 +1,6 @@
 //! A connection's socket. hyper reads and writes it, and can lend it to another task while a response is idle.
+//!
+//! Only `durable/broadcast.rs` borrows it, and says what that saves.
 
 use std::{
     future::poll_fn,

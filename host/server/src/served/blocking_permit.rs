@@ -1,4 +1,6 @@
 //! Lets a runtime thread block on disk I/O without stalling the whole server if the disk hangs.
+//!
+//! With `block_in_place` instead, the row `1-client` of `make bench-server` loses 8 %, and takes 23 % more processor time.
 
 use std::{
     sync::{
@@ -33,8 +35,7 @@ thread_local! {
     };
 }
 
-/// Permission to block a runtime thread without first moving its tasks to another thread. This saves about 30 µs per
-/// append. Only one thread has the permit at a time.
+/// Permission to block a runtime thread without first moving its tasks to another thread. Only one thread has it at a time.
 pub(super) struct BlockingPermit(());
 
 impl BlockingPermit {

@@ -3,6 +3,8 @@
 //! Waking a connection's task costs nearly as much as the system call that sends a small event. So idle readers at the
 //! same place form a *group*. One task waits for the group's next chunk and writes it to all sockets. A reader leaves
 //! its group as soon as it cannot take a chunk at once, and then continues through its connection.
+//!
+//! Without groups, a delivery in the row `events` of `make bench-server` takes 1.9 times the processor time.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
