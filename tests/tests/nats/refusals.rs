@@ -145,6 +145,24 @@ fn a_server_that_does_not_sync_takes_only_written_records() {
 }
 
 #[test]
+fn a_refused_sync_fails_no_written_append_of_its_commit() {
+    let nodes = Nodes::start(1, "jetstream { store_dir: store }");
+    let server = &Served::start(&nodes, "--dir shop --durability written");
+    let requests = [
+        ("POST /", r#"{"record":{"value":"MQ=="}}"#, 200),
+        ("POST /v1/records", "", 501),
+    ];
+    thread::scope(|scope| {
+        for (line, body, status) in requests.repeat(4) {
+            scope.spawn(move || {
+                (0..50).for_each(|_| assert_eq!(server.ask(line, &[], body).0, status, "{line}"))
+            });
+        }
+    });
+    assert_eq!(server.json("GET /v1/info", "")["next_offset"], 200);
+}
+
+#[test]
 fn an_old_server_is_refused() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

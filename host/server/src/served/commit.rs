@@ -123,7 +123,7 @@ impl<'a> Commit<'a> {
             // The answer rests on earlier records, which may have asked for weaker durability.
             let is_known = |it: &ServerError| it.log_kind() == Some(ErrorKind::SequenceConflict);
             if let Some(engine) = engine.filter(|_| answer.as_ref().err().is_none_or(is_known)) {
-                self.owe(self.durability(append, engine), engine);
+                self.owe_earlier(self.durability(append, engine), engine)?;
             }
             return answer;
         }
@@ -141,7 +141,7 @@ impl<'a> Commit<'a> {
     /// Has the commit make all earlier records durable.
     pub(crate) fn confirm(&mut self) -> Outcome<()> {
         if let Some(open) = self.open()? {
-            self.owe(Durability::Synced, open.engine());
+            self.owe_earlier(Durability::Synced, open.engine())?;
             self.shares_sync = true;
         }
         Ok(())
@@ -210,6 +210,16 @@ impl<'a> Commit<'a> {
         if durability == Durability::Synced {
             *owed = durability;
         }
+    }
+
+    /// Like [`Commit::owe`], for a request that has appended nothing. A storage that cannot sync must refuse that request
+    /// now: at the end of the commit, its refusal would also answer the requests whose records it has stored.
+    fn owe_earlier(&mut self, durability: Durability, engine: &dyn Engine) -> Outcome<()> {
+        if durability == Durability::Synced && engine.durability() == Durability::Written {
+            engine.append_batch_with(&[], Durability::Buffered.into())?;
+        }
+        self.owe(durability, engine);
+        Ok(())
     }
 
     /// Makes the engine's new records durable, and publishes them.
