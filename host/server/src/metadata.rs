@@ -11,6 +11,8 @@ use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
+#[doc(hidden)]
+pub use crate::streams::offline::keep_senders;
 pub use crate::streams::offline::{Removal, remove_records};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,

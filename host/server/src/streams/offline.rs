@@ -1,4 +1,4 @@
-//! Removes records from a log's directory while no server is using it, and keeps the server's metadata consistent.
+//! Removes records from a log while no server is using it, and keeps the server's metadata consistent.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::{
     summary,
 };
 use crate::{
-    Engine, EngineKind, Home, Result, positions,
+    Engine, EngineKind, ErrorKind, Home, Result, positions,
     served::{Change, Readers},
     state::NO_HEADERS,
 };
@@ -52,8 +52,7 @@ pub fn remove_records<T>(
         log.next_offset()?,
     );
     let config = Config::read(&home)?;
-    let is_root = directory.join(checkpoint::FILE).exists();
-    let own = (config.as_ref().map(Config::own_start)).or(is_root.then_some(NO_HEADERS));
+    let own = own_start(&home, config.as_ref())?;
     if let Some(own) = own {
         let change = match removal {
             Removal::Before(offset) => Change::RemoveBefore(offset),
@@ -112,4 +111,32 @@ pub fn remove_records<T>(
         }
     }
     Ok(removed)
+}
+
+/// Stores the senders of the records below `offset`, before they are removed from a server's log that is in no directory.
+pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
+    let Some(own) = own_start(home, Config::read(home)?.as_ref())? else {
+        return Ok(());
+    };
+    let mut checkpoint = Checkpoint::load(log, home, own, &[])?;
+    let is_dispensable = checkpoint.end >= offset || checkpoint.state.is_empty();
+    if !checkpoint.note_change(log, Change::RemoveBefore(offset))? {
+        return Ok(());
+    }
+    match checkpoint.store(log, home) {
+        // A removal is the way out of a full storage.
+        Err(error) if error.kind() == ErrorKind::Full && is_dispensable => Ok(()),
+        stored => stored,
+    }
+}
+
+/// Returns the offset from which a log's reserved headers count, or `None` if no server keeps a state of it.
+fn own_start(home: &Home, config: Option<&Config>) -> Result<Option<Offset>> {
+    match config {
+        Some(config) => Ok(Some(config.own_start())),
+        None => Ok(home
+            .backend
+            .read_start(checkpoint::FILE, 0)?
+            .map(|_| NO_HEADERS)),
+    }
 }

@@ -6,7 +6,7 @@ use clap::Args;
 use proglog::{Offset, Retention, SegmentSummary};
 use proglog_host::{
     Engine,
-    metadata::{Removal, remove_records},
+    metadata::{Removal, keep_senders, remove_records},
 };
 
 use crate::cli::{
@@ -110,6 +110,10 @@ impl Truncate {
         let log = self.engine.open_to_remove(&self.dir)?;
         let (before, segments) = (bounds(&*log)?, log.segments()?);
         match self.limit.cut(&*log)? {
+            Cut::Before(offset) if self.engine.is_nats(&self.dir) => {
+                keep_senders(&self.engine.home(&self.dir)?, &*log, offset)?;
+                log.truncate_before(offset)?;
+            }
             Cut::Before(offset) => {
                 remove_records(&self.dir, &*log, Removal::Before(offset), || {
                     log.truncate_before(offset)

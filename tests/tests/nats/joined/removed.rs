@@ -184,3 +184,41 @@ fn a_server_that_is_behind_a_removal_appends_all_the_same() {
         assert_eq!(b.json("POST /v1/records", record)["offset"], next);
     }
 }
+
+#[test]
+fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates() {
+    let nodes = deaf_node();
+    let send = |server: &Served| {
+        for sequence in 0..5 {
+            let record = json!({"value": "MQ==", "producer": {"id": "cA==", "sequence": sequence}});
+            for log in ["", "/records"] {
+                let answer = server.json(&format!("POST /v1/records{log}"), &record.to_string());
+                assert_eq!(answer["offset"], sequence, "{log}");
+            }
+        }
+        Vec::from_iter((0..5).map(|sequence| server.produce("messages", "p", sequence, "1")))
+    };
+    let first = Served::start(&nodes, "--dir shop");
+    first.ok("PUT /v1/stream/records", "");
+    first.ok("PUT /v1/stream/messages", "");
+    assert_eq!(send(&first), [200; 5]);
+    drop(first);
+    for log in ["shop", "shop/streams/records", "shop/streams/messages"] {
+        wait_until("the claim is gone", || {
+            let truncated = nodes
+                .proglog(&format!("truncate {log} --before 5"))
+                .output();
+            truncated.unwrap().status.success()
+        });
+    }
+    assert_eq!(send(&Served::start(&nodes, "--dir shop")), [204; 5]);
+}
+
+#[test]
+fn the_first_redaction_or_compaction_of_the_root_is_refused_as_unsupported() {
+    let nodes = deaf_node();
+    let [a, b] = join(&nodes, "");
+    a.ok("POST /v1/records", r#"{"value":"MQ=="}"#);
+    assert_eq!(a.ask("DELETE /v1/records?offset=0", &[], "").0, 501);
+    assert_eq!(b.ask("POST /v1/compact", &[], "").0, 501);
+}
