@@ -3,9 +3,7 @@
 use axum::response::Response;
 
 use super::{call::Call, json};
-use crate::{
-    Home, Outcome, ServerError, home::until_won, positions, served::ServedLog, state::State,
-};
+use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
 
 pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let (log, stream) = call.log()?;
@@ -32,8 +30,10 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
         let version = log.home().map_or(Ok(0), Home::version)?;
         // The end must not be older than the file.
         log.confirm_now(false)?;
-        let (response, changed) = log.inspect(|engine, bounds| {
-            let (end, state) = (bounds.next, log.with_state(State::clone)?);
+        let (response, changed) = log.inspect(|engine, _| {
+            // Take both between the same two commits: the state has only each file's last record.
+            let (end, state) = log.with_state(|state| (engine.next_offset(), state.clone()))?;
+            let end = end?;
             if engine.durable_offset()? < end {
                 log.flush()?;
             }
