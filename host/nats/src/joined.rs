@@ -200,7 +200,12 @@ impl HomeBackend for Joined {
                 stream
             }
         };
-        self.home.open_stream(stream, mode, options, report)
+        let role = match self.role {
+            Role::Pinned(id) | Role::Leased(id, _) => Role::Pinned(id),
+            Role::Server | Role::Named => Role::Named,
+        };
+        let home = self.with(self.home.name.clone(), role);
+        self.home.open_stream(stream, home, mode, options, report)
     }
 
     fn take_over(&self) -> Result<()> {

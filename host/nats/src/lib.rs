@@ -119,10 +119,11 @@ impl NatsHome {
         }
     }
 
-    /// Opens the log in this stream.
+    /// Opens the log in this stream. It finds its metadata files through `home`, and so keeps that home's claim.
     fn open_stream(
         &self,
         stream: JetStream,
+        home: Arc<dyn HomeBackend>,
         mode: Mode,
         options: Options,
         report: OutageReporter,
@@ -142,7 +143,7 @@ impl NatsHome {
             ];
             self.check_settings(&stream, &status.config, None, &needed)?;
         }
-        let reader = Reader::new(stream, Box::new(self.clone()));
+        let reader = Reader::new(stream, home);
         let log = NatsLog::open(reader, mode, options, syncs, report)?;
         Ok(Box::new(log.ok_or_else(|| self.missing())?))
     }
@@ -263,7 +264,7 @@ impl HomeBackend for NatsHome {
         }
         let mut stream = self.find_or_create(mode, &options)?;
         stream.is_served = self.files.is_taken_over();
-        self.open_stream(stream, mode, options, report)
+        self.open_stream(stream, Arc::new(self.clone()), mode, options, report)
     }
 
     fn take_over(&self) -> Result<()> {

@@ -24,7 +24,7 @@ const INDEX_MAX: usize = 8192;
 
 pub(super) struct Reader {
     pub(super) stream: JetStream,
-    pub(super) home: Box<dyn HomeBackend>,
+    pub(super) home: Arc<dyn HomeBackend>,
     /// Identifies the log in the connection's cache of blocks.
     id: u64,
     seen: Mutex<Seen>,
@@ -54,7 +54,7 @@ pub(super) struct Bounds {
 }
 
 impl Reader {
-    pub(super) fn new(stream: JetStream, home: Box<dyn HomeBackend>) -> Self {
+    pub(super) fn new(stream: JetStream, home: Arc<dyn HomeBackend>) -> Self {
         let (id, seen) = (random(), Mutex::default());
         Self {
             stream,

@@ -180,7 +180,9 @@ impl Checkpoint {
     /// Applies the records that others have appended. Returns their size, or `None` if some were removed first.
     pub(super) fn follow(&mut self, engine: &dyn Engine, home: &Home) -> Result<Option<u64>> {
         let (from, next) = (self.next, engine.next_offset()?);
-        let found = replay(engine, from..next, self.own, |it| self.state.apply(it));
+        let found = replay(engine, from..next, self.own_of_new(), |it| {
+            self.state.apply(it)
+        });
         let is_overtaken = from < next && engine.lowest_offset()? > from;
         let found = match found {
             Err(_) if is_overtaken && home.is_joined() => return Ok(None),
@@ -206,6 +208,16 @@ impl Checkpoint {
         self.advance(next, found, home)
     }
 
+    /// Returns the offset from which the reserved headers of new records count. They do in all of a stream, even in a fork
+    /// that has lost inherited records.
+    fn own_of_new(&self) -> Offset {
+        if self.own == NO_HEADERS {
+            NO_HEADERS
+        } else {
+            Offset(0)
+        }
+    }
+
     fn advance(&mut self, next: Offset, found: Replayed, home: &Home) -> u64 {
         (found.damage.iter()).for_each(|error| METRICS.report_damage(&home.to_string(), error));
         (self.next, self.unstored_bytes) = (next, self.unstored_bytes + found.bytes);
@@ -223,7 +235,7 @@ impl Checkpoint {
         for (record, offset) in append.records.iter().zip(offsets.start.0..).skip(skipped) {
             let effect = Effect {
                 batch,
-                ..Effect::of_new(record, Offset(offset), self.own)
+                ..Effect::of_new(record, Offset(offset), self.own_of_new())
             };
             (self.undo.iter_mut()).for_each(|undo| undo.push(self.state.before(&effect)));
             self.state.apply(effect);
