@@ -65,7 +65,7 @@ impl Served {
         self.ask(line, &[], "").0
     }
 
-    fn json(&self, line: &str, body: &str) -> Value {
+    pub(crate) fn json(&self, line: &str, body: &str) -> Value {
         serde_json::from_str(&self.ok(line, body)).unwrap()
     }
 
