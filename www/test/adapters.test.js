@@ -94,6 +94,21 @@ test("Yjs: a provider that is destroyed before it has loaded appends nothing twi
   }
 });
 
+test("Yjs: stored updates are not encoded again, and an observer's answer to one is stored", async () => {
+  const ann = await openDoc("encoded", "ann");
+  ann.text.insert(0, "question");
+  await ann.provider.settled();
+  const doc = new Y.Doc();
+  doc.getText().observe((_, { local }) => local || doc.getText().insert(8, " and answer"));
+  /** @type {unknown[]} */
+  const origins = [];
+  const emit = doc.emit.bind(doc);
+  doc.emit = (name, args) => (name === "update" && origins.push(args[1]), emit(name, args));
+  await openDoc("encoded", "bob", {}, doc);
+  await becomes(() => `${ann.text}`, "question and answer");
+  assert.deepEqual(origins, [null]);
+});
+
 test("Yjs: merged updates keep their content and stay small", () => {
   const [doc, copy] = [new Y.Doc(), new Y.Doc()];
   /** @type {Uint8Array[]} */

@@ -111,7 +111,7 @@ export class ProglogProvider extends Connector {
     this.#isOnline = options.online ?? true;
     this.#ownsAwareness = !awareness;
     this.#hasSummaries = summaries;
-    doc.on("update", this.#onUpdate);
+    doc.on("afterTransactionCleanup", this.#beforeUpdate);
     doc.on("destroy", this.#onDestroy);
     globalThis.addEventListener?.("pagehide", this.#onPageHide);
     this.whenLoaded = this.#load(options, doc.store.clients.size > 0);
@@ -198,6 +198,7 @@ export class ProglogProvider extends Connector {
 
   async #destroy() {
     clearTimeout(this.#summaryTimer);
+    this.doc.off("afterTransactionCleanup", this.#beforeUpdate);
     this.doc.off("update", this.#onUpdate);
     this.doc.off("destroy", this.#onDestroy);
     const left = this.#closePresence();
@@ -213,9 +214,16 @@ export class ProglogProvider extends Connector {
 
   #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
 
-  /** @param {Uint8Array} update @param {unknown} origin */
-  #onUpdate = (update, origin) => {
-    if (origin === this) return;
+  /**
+   * Listens only to the updates of others. While a document has any such listener, Yjs encodes all that a transaction has
+   * added, even a whole summary.
+   *
+   * @param {Y.Transaction} transaction
+   */
+  #beforeUpdate = ({ origin }) => this.doc[origin === this ? "off" : "on"]("update", this.#onUpdate);
+
+  /** @param {Uint8Array} update */
+  #onUpdate = (update) => {
     this.#hasWritten = true;
     this.#waiting.push(update);
     this.#startAppending();
