@@ -21,6 +21,8 @@ export class Notes {
   #written = new Map();
   /** The values that a restore has taken from the server. @type {Set<string>} */
   #lost = new Set();
+  /** The notes that a restore has taken as a whole. @type {Set<string>} */
+  #lostStreams = new Set();
   /** @type {Map<Page, Map<string, Promise<Replica>>>} */
   #opened = new Map();
 
@@ -63,19 +65,20 @@ export class Notes {
 
   /** Restores the server, and notes which values it loses. @param {number} backup */
   async restore(backup) {
-    const before = await this.#arrived();
+    const [before, absent] = [await this.#arrived(), await this.#absent()];
     await this.#host.restart("restore", backup);
     const after = await this.#arrived();
     for (const value of before) if (!after.includes(value)) this.#lost.add(value);
+    for (const stream of await this.#absent()) if (!absent.includes(stream)) this.#lostStreams.add(stream);
   }
 
   /**
-   * Creates the missing notes without `revive` if the server cannot rule out their deletion, as their owner would have to.
+   * Creates the lost notes without `revive` if the server cannot rule out their deletion, as their owner would have to.
    * That is so after it was killed before it had stored which stream was deleted.
    */
   async createDoubtful() {
-    for (const stream of this.#streams().filter((stream) => stream !== HELD && !reviveOf(stream))) {
-      if ((await this.#host.ask(`stream/${stream}`, { method: "HEAD" })).status !== 404) continue;
+    for (const stream of await this.#absent()) {
+      if (!this.#lostStreams.has(stream) || reviveOf(stream)) continue;
       const { body } = await this.#host.ask(`follow?stream=${stream}`);
       if (!`${body}`.includes('"removedLife":0')) await this.#host.ask(`stream/${stream}`, { method: "PUT", headers: { "content-type": "application/json" } });
     }
@@ -83,7 +86,7 @@ export class Notes {
 
   /** Returns a saved value that has never reached the server, although its tab or its device is open. @param {Set<Page>} pages the open ones */
   async unsent(pages) {
-    return (await this.#missing(pages)).find(([value]) => !this.#lost.has(value))?.[0];
+    return (await this.#missing()).find(([value, { page }]) => !this.#lost.has(value) && (pages.has(page) || page.hasDevice))?.[0];
   }
 
   /** Returns at least and at most how many records wait in a device's disconnected note. @param {number} device */
@@ -93,19 +96,20 @@ export class Notes {
   }
 
   /**
-   * Opens the notes whose records a restore has taken. Each must then arrive or be reported.
+   * Opens the notes whose records a restore has taken, or a closed tab has left. Each must then arrive, or be reported as lost.
    *
    * @param {Set<Page>} pages
    * @param {<T>(result: Promise<T>) => Promise<T>} awaited lets the world run until there is a result
    */
   async checkLost(pages, awaited) {
     const reports = new Map();
-    for (const [value, { stream, page }] of await this.#missing(pages)) {
+    for (const [value, { stream, page }] of await this.#missing()) {
       const tab = [...pages].find(({ device }) => device === page.device) ?? assert.fail();
       const refused = this.#openNote(tab, stream).then((note) => note.settled().then(() => note.refused()));
       reports.set(value, await awaited(refused));
     }
-    for (const [value] of await this.#missing(pages)) {
+    for (const [value] of await this.#missing()) {
+      assert.ok(this.#lost.has(value), `${value} is saved, but not sent when its note is opened again`);
       assert.ok(reports.get(value)?.some((/** @type {any} */ report) => report.value === value), `${value} is lost without a report`);
     }
   }
@@ -115,12 +119,19 @@ export class Notes {
     return this.#open(page, stream, { create: true, ...(reviveOf(stream) !== undefined && { revive: Boolean(reviveOf(stream)) }), online: stream !== HELD });
   }
 
-  /** @param {Set<Page>} pages */
-  async #missing(pages) {
+  /** Returns the saved values of connected notes that the server lacks. */
+  async #missing() {
     const arrived = await this.#arrived();
-    return [...this.#written].filter(([value, { stream, page, isSaved }]) => {
-      return isSaved && stream !== HELD && (pages.has(page) || page.hasDevice) && !arrived.includes(value);
-    });
+    return [...this.#written].filter(([value, { stream, isSaved }]) => isSaved && stream !== HELD && !arrived.includes(value));
+  }
+
+  /** Returns the edited notes that the server lacks. */
+  async #absent() {
+    const absent = [];
+    for (const stream of this.#streams()) {
+      if ((await this.#host.ask(`stream/${stream}`, { method: "HEAD" })).status === 404) absent.push(stream);
+    }
+    return absent;
   }
 
   #streams() {

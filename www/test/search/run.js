@@ -63,8 +63,8 @@ export class Run {
   #lost = new Set();
   /** Gone from the subscribers for a good reason, at least for a while. @type {Set<string>} */
   #excused = new Set();
-  /** Redacted since the server last lost records. @type {Set<string>} */
-  #redacted = new Set();
+  /** The offsets of the redacted records, until the server may have lost their redaction. @type {Map<string, number>} */
+  #redacted = new Map();
   #hasOneHistory = true;
   /** The devices whose disk was full. @type {Set<number>} */
   #wasFull = new Set();
@@ -169,9 +169,9 @@ export class Run {
     const lose = (/** @type {(next: number) => Promise<unknown>} */ change) => () => this.#change(this.#lost, change);
     if (losesRecords) {
       acts.push(
-        [2, "the server is cut", lose((next) => remove(`after=${Math.max(next - 2 - below(6), 0)}`))],
+        [2, "the server is cut", lose((next) => this.#cut(remove, Math.max(next - 2 - below(6), 0)))],
         [2, "the server is backed up", () => host.restart("back up")],
-        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => this.#notes.restore(below(host.backups)))],
+        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => (this.#redacted.clear(), this.#notes.restore(below(host.backups))))],
         [1, "the stream is created again", lose(() => this.#createAgain())],
       );
     }
@@ -293,11 +293,18 @@ export class Run {
       if (!record) return;
       assert.equal((await remove(`offset=${record.offset}`)).status, 200);
       this.story.push(`  ${record.name} at ${record.offset}`);
-      this.#redacted.add(record.name);
+      this.#redacted.set(record.name, record.offset);
     });
   }
 
+  /** @param {(query: string) => Promise<unknown>} remove @param {number} last the offset that stays */
+  #cut(remove, last) {
+    for (const [name, offset] of this.#redacted) if (offset > last) this.#redacted.delete(name);
+    return remove(`after=${last}`);
+  }
+
   async #createAgain() {
+    this.#redacted.clear();
     await this.#host.ask("stream/s", { method: "DELETE" });
     // Until it is created, the devices have to do without all records.
     for (const name of this.#written.keys()) this.#excused.add(name);
@@ -314,7 +321,6 @@ export class Run {
   async #change(gone, change) {
     const before = await this.#contents();
     if (gone === this.#lost) this.#hasOneHistory = false;
-    if (gone === this.#lost) this.#redacted.clear();
     await change(before.next);
     const after = await this.#contents();
     const missing = before.names.filter((name) => !after.names.includes(name));
@@ -435,18 +441,20 @@ export class Run {
       assert.deepEqual(namesIn(reset.summary?.bytes), summarized);
 
       const refused = await this.#awaited([...this.#pages].find(({ device }) => device === n)?.replica?.refused() ?? assert.fail());
-      const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ value }) => !value)];
+      const [reported, hasReportWithoutRecord] = [refused.map(nameOf), refused.some(({ id }) => id.startsWith("lost-"))];
       for (const [name, { device, batch, ids }] of this.#written) {
         if (device !== n || !ids || names.includes(name) || this.#removed.has(name)) continue;
         // One that a redaction may have removed is reported without its value.
         const isErased = refused.some(({ id, reason }) => id === (ids[batch.indexOf(name)] ?? id) && /may have lost|lost or redacted/.test(reason.message));
         assert.ok(reported.includes(name) || isErased || (hasReportWithoutRecord && this.#lost.has(name)), `${name} of device ${n} is lost without a report`);
       }
+      const certain = refused.filter(({ reason }) => /has lost this record/.test(reason.message));
+      if (this.#modes[n]?.resends) assert.deepEqual(certain.map(nameOf), [], `device ${n} has not sent a lost record again`);
       if (this.#hasOneHistory) assert.deepEqual(refused.filter(({ reason }) => !/413/.test(reason.message)), [], "a report has no reason");
 
       for (const file of readdirSync(directory, { recursive: true, encoding: "utf8" }).filter((file) => file.includes("/"))) {
         const bytes = readFileSync(join(directory, file));
-        for (const name of this.#redacted) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
+        for (const name of this.#redacted.keys()) assert.ok(!bytes.includes(`"${name}"`), `${name} is redacted, and in ${file} of device ${n}`);
       }
     }
     for (const { name, on, offset } of this.#hasOneHistory ? records : []) {
