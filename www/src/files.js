@@ -15,8 +15,9 @@ const COPIES = ["manifest-0", "manifest-1", "manifest-2"];
 
 /** The files of a log. No other tab or worker can open them at the same time. */
 export class Files {
-  #handle;
-  #directory;
+  /** The browser's directory that has the files. */
+  handle;
+  directory;
 
   /**
    * Opens the files of the log with this name, and creates them if they do not exist.
@@ -65,17 +66,8 @@ export class Files {
    * @param {Directory} directory
    */
   constructor(handle, directory) {
-    this.#handle = handle;
-    this.#directory = directory;
-  }
-
-  get directory() {
-    return this.#directory;
-  }
-
-  /** The directory that has the files. */
-  get handle() {
-    return this.#handle;
+    this.handle = handle;
+    this.directory = directory;
   }
 
   /** Says how much space is free, for a message. */
@@ -86,8 +78,8 @@ export class Files {
 
   /** Closes all files. */
   async close() {
-    this.#directory.close();
-    this.#directory.free();
+    this.directory.close();
+    this.directory.free();
   }
 }
 

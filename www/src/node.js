@@ -110,7 +110,8 @@ async function openLog(directory, given, openFiles, tar) {
   try {
     const exports = await instantiate(wasi, wasmUrl);
     const open = () => new ExportedLog(exports, GUEST_PATH, options, wasi);
-    const log = await OpenLog.open({ name: path, options, tar }, openFiles(path), open);
+    const files = openFiles(path);
+    const log = await OpenLog.open({ name: path, options, tar }, files, files.sourceFiles, open);
     return new Log(new OwnCalls(path, log, wasi), durability, true);
   } catch (error) {
     wasi.end();

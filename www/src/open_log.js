@@ -21,7 +21,6 @@ import * as tar from "./tar.js";
  *
  * @typedef {object} LogFiles
  * @property {Pick<import("./module.js").Directory, "names" | "fileBytes" | "readFile" | "importFile" | "finishImport" | "erase">} directory
- * @property {FileSystemDirectoryHandle} handle
  * @property {() => Promise<string>} room
  * @property {() => Promise<void>} close
  */
@@ -50,16 +49,17 @@ export class OpenLog {
    *
    * @param {OpenCall} call
    * @param {LogFiles} files
+   * @param {import("./sources.js").SourceFiles} sourceFiles
    * @param {() => ExportedLog} open
    * @returns {Promise<OpenLog>}
    */
-  static async open({ name, options, tar }, files, open) {
+  static async open({ name, options, tar }, files, sourceFiles, open) {
     try {
       if (tar) {
         await importTar(files, name, tar);
-        await Sources.remove(files.handle);
+        await Sources.remove(sourceFiles);
       }
-      const sources = await Sources.open(files.handle);
+      const sources = await Sources.open(sourceFiles);
       const log = open();
       await sources.settle(log);
       // A worker may have ended in the middle of a removal, and earlier versions of the package erased nothing.
@@ -254,11 +254,7 @@ export class OpenLog {
   /** Opens the log again. This is necessary after a failed write. */
   async reopen() {
     const before = this.#log.nextOffset;
-    try {
-      this.#log.close();
-    } catch {
-      // Ignore the error: the failed write was reported before.
-    }
+    // This ignores errors: the failed write was reported before.
     this.#log.free();
     this.#log = this.#open();
     if (this.#sources.isUsed && this.#log.nextOffset < before) await this.#sources.renew(this.#log);

@@ -4,8 +4,6 @@
 // these files out, because a copy is another log.
 
 import { digest, toHex } from "./digest.js";
-import { ProglogError } from "./error.js";
-import { openFile } from "./open_file.js";
 
 /**
  * The id of the records from an offset on, up to the next source.
@@ -29,6 +27,14 @@ import { openFile } from "./open_file.js";
 
 /** @typedef {State & { receipts: (Receipt & { target: string })[] }} Stored */
 
+/**
+ * Reads and writes the two files.
+ *
+ * @typedef {object} SourceFiles
+ * @property {(name: string) => Promise<string>} read returns "" if the file is missing
+ * @property {(name: string, bytes: Uint8Array) => Promise<void>} write durably replaces the contents
+ */
+
 export const SOURCE_FILES = ["sources-0", "sources-1"];
 const ID_BYTES = 16;
 const DIGEST_DIGITS = 64;
@@ -40,41 +46,40 @@ const RECEIPTS_MAX = 256;
 
 /** A log's sources, in the order of their offsets. */
 export class Sources {
-  #directory;
+  #files;
   /** @type {State | undefined} */
   #state;
   /** The receipts, oldest first, each with the server's log that it is from. @type {(Receipt & { target: string })[]} */
   #receipts;
 
-  /** Reads the sources of a log. @param {FileSystemDirectoryHandle} directory the directory with the log's files */
-  static async open(directory) {
-    const states = await Promise.all(SOURCE_FILES.map((file) => read(directory, file)));
+  /** Reads the sources of a log. @param {SourceFiles} files */
+  static async open(files) {
+    const states = await Promise.all(SOURCE_FILES.map((name) => read(files, name)));
     const latest = states.reduce((a, b) => ((b?.generation ?? -1) > (a?.generation ?? -1) ? b : a), undefined);
-    return new Sources(directory, latest);
+    return new Sources(files, latest);
   }
 
   /**
    * Removes the sources that an earlier log left in the directory.
    *
-   * @param {FileSystemDirectoryHandle} directory
+   * @param {SourceFiles} files
    */
-  static async remove(directory) {
+  static async remove(files) {
     for (const name of SOURCE_FILES) {
-      const file = await directory.getFileHandle(name).catch(ignoreMissing);
       // Keep the file itself, because the name of a new one would not be durable at once.
-      if (file) await write(file, new Uint8Array());
+      if (await files.read(name)) await files.write(name, new Uint8Array());
     }
   }
 
   /**
    * Use {@link Sources.open}.
    *
-   * @param {FileSystemDirectoryHandle} directory
+   * @param {SourceFiles} files
    * @param {Stored | undefined} state
    */
-  constructor(directory, state) {
+  constructor(files, state) {
     this.#receipts = state?.receipts ?? [];
-    this.#directory = directory;
+    this.#files = files;
     this.#state = state;
   }
 
@@ -159,42 +164,20 @@ export class Sources {
     });
     const bytes = new TextEncoder().encode((await digest(text)) + text);
     const name = /** @type {string} */ (SOURCE_FILES[state.generation % SOURCE_FILES.length]);
-    const file = await this.#directory.getFileHandle(name, { create: true });
-    await write(file, bytes);
+    await this.#files.write(name, bytes);
     this.#state = state;
-  }
-}
-
-/**
- * Replaces the contents of a file.
- *
- * @param {FileSystemFileHandle} file
- * @param {Uint8Array} bytes
- */
-async function write(file, bytes) {
-  const handle = await openFile(file);
-  try {
-    handle.truncate(0);
-    if (handle.write(bytes, { at: 0 }) !== bytes.length) {
-      throw new ProglogError("StorageFull", "there is no space left to save which records were shipped; free some space and try again");
-    }
-    handle.flush();
-  } finally {
-    handle.close();
   }
 }
 
 /**
  * Reads a file. Returns undefined if the file is missing or damaged.
  *
- * @param {FileSystemDirectoryHandle} directory
+ * @param {SourceFiles} files
  * @param {string} name
  * @returns {Promise<Stored | undefined>}
  */
-async function read(directory, name) {
-  const file = await directory.getFileHandle(name).catch(ignoreMissing);
-  if (!file) return undefined;
-  const text = await (await file.getFile()).text();
+async function read(files, name) {
+  const text = await files.read(name);
   const json = text.slice(DIGEST_DIGITS);
   if ((await digest(json)) !== text.slice(0, DIGEST_DIGITS)) return undefined;
   const { generation, sources, receipts = [], cutBelow } = JSON.parse(json);
@@ -215,10 +198,4 @@ function newId() {
 /** @param {string} digits */
 function fromHex(digits) {
   return Uint8Array.from(digits.match(/../g) ?? [], (byte) => parseInt(byte, 16));
-}
-
-/** @param {unknown} error */
-function ignoreMissing(error) {
-  if (!(error instanceof DOMException && error.name === "NotFoundError")) throw error;
-  return undefined;
 }

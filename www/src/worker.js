@@ -5,6 +5,7 @@ import { ProglogError } from "./error.js";
 import { ExportedLog } from "./exported.js";
 import { Files, deleteFiles } from "./files.js";
 import { serve } from "./leading.js";
+import { openFile } from "./open_file.js";
 import { OpenLog } from "./open_log.js";
 import { scope } from "./scope.js";
 
@@ -17,9 +18,34 @@ serve({
     const { name, options } = call;
     const files = await Files.open(module.then(() => Directory), name);
     const exports = await module;
-    return OpenLog.open(call, files, () => new ExportedLog(exports, name, options));
+    return OpenLog.open(call, files, sourceFilesIn(files.handle), () => new ExportedLog(exports, name, options));
   },
 });
+
+/**
+ * @param {FileSystemDirectoryHandle} directory of an open log, which has these files
+ * @returns {import("./sources.js").SourceFiles}
+ */
+function sourceFilesIn(directory) {
+  return {
+    async read(name) {
+      const file = await directory.getFileHandle(name);
+      return (await file.getFile()).text();
+    },
+    async write(name, bytes) {
+      const file = await openFile(await directory.getFileHandle(name, { create: true }));
+      try {
+        file.truncate(0);
+        if (file.write(bytes, { at: 0 }) !== bytes.length) {
+          throw new ProglogError("StorageFull", "there is no space left to save which records were shipped; free some space and try again");
+        }
+        file.flush();
+      } finally {
+        file.close();
+      }
+    },
+  };
+}
 
 /** @param {string} name */
 async function deleteLog(name) {

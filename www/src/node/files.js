@@ -7,7 +7,6 @@ import {
   existsSync,
   fstatSync,
   fsyncSync,
-  ftruncateSync,
   lstatSync,
   mkdirSync,
   openSync,
@@ -24,7 +23,7 @@ import { dirname, join } from "node:path";
 import { checkName, invalid } from "../check.js";
 import { ProglogError } from "../error.js";
 import { lock } from "./lock.js";
-import { list, syncDirectory } from "./wasi.js";
+import { exists, list, syncDirectory } from "./wasi.js";
 
 /** Files in the directory that an export leaves out; see sources.js and lock.js. */
 const NOT_COPIED = /^(sources-\d|proglog\.lock)$/;
@@ -96,10 +95,21 @@ export class DiskFiles {
     };
   }
 
-  /** The directory with the interface of a browser's directory handle, as far as sources.js uses it. */
-  get handle() {
-    return /** @type {FileSystemDirectoryHandle} */ (/** @type {unknown} */ (new Handles(this.#directory)));
-  }
+  /** @type {import("../sources.js").SourceFiles} */
+  sourceFiles = {
+    read: async (name) => {
+      if (!exists(join(this.#directory, name))) return "";
+      return new TextDecoder().decode(this.directory.readFile(name, 0, SOURCES_BYTES_MAX));
+    },
+    write: async (name, bytes) => {
+      const isNew = !exists(join(this.#directory, name));
+      this.#in(name, "w", (fd) => {
+        if (isNew) syncDirectory(this.#directory);
+        write(fd, bytes, 0);
+        fsyncSync(fd);
+      });
+    },
+  };
 
   /** Says how much space is free, for a message. */
   async room() {
@@ -133,7 +143,7 @@ export class DiskFiles {
   /**
    * @template T
    * @param {string} name
-   * @param {"r" | "a"} how
+   * @param {"r" | "w" | "a"} how
    * @param {(fd: number) => T} call
    */
   #in(name, how, call) {
@@ -210,7 +220,7 @@ function makeDirectory(directory) {
  * Opens a regular file. Refuses everything else: opening a pipe, for example, could wait for a writer for ever.
  *
  * @param {string} path
- * @param {"r" | "r+" | "a"} how
+ * @param {"r" | "w" | "a"} how
  */
 function openFile(path, how) {
   const found = lstatSync(path, { throwIfNoEntry: false });
@@ -218,8 +228,8 @@ function openFile(path, how) {
     const what = "is not a regular file; a log's files cannot be links, directories or pipes: move it away";
     throw new ProglogError("Io", `${path} ${what}`);
   }
-  const { O_RDONLY, O_RDWR, O_WRONLY, O_APPEND, O_CREAT, O_NOFOLLOW = 0, O_NONBLOCK = 0 } = constants;
-  const flags = { r: O_RDONLY, "r+": O_RDWR, a: O_WRONLY | O_APPEND | O_CREAT }[how];
+  const { O_RDONLY, O_WRONLY, O_TRUNC, O_APPEND, O_CREAT, O_NOFOLLOW = 0, O_NONBLOCK = 0 } = constants;
+  const flags = { r: O_RDONLY, w: O_WRONLY | O_TRUNC | O_CREAT, a: O_WRONLY | O_APPEND | O_CREAT }[how];
   return openSync(path, flags | O_NOFOLLOW | O_NONBLOCK, 0o644);
 }
 
@@ -258,85 +268,4 @@ export function typed(error) {
   if (error instanceof ProglogError || !(error instanceof Error && "code" in error)) return error;
   const isFull = error.code === "ENOSPC" || error.code === "EDQUOT";
   return new ProglogError(isFull ? "StorageFull" : "Io", error.message);
-}
-
-/** A directory with the interface that browsers have for it. */
-class Handles {
-  #directory;
-
-  /** @param {string} directory */
-  constructor(directory) {
-    this.#directory = directory;
-  }
-
-  /**
-   * @param {string} name
-   * @param {{ create?: boolean }} [options]
-   */
-  async getFileHandle(name, { create = false } = {}) {
-    const path = join(this.#directory, name);
-    // `lstat` also finds a link whose target is missing.
-    if (!lstatSync(path, { throwIfNoEntry: false })) {
-      if (!create) throw new DOMException(`there is no ${path}`, "NotFoundError");
-      closeSync(openFile(path, "a"));
-      syncDirectory(this.#directory);
-    }
-    return {
-      getFile: async () => new Blob([contents(path)]),
-      createSyncAccessHandle: async () => new Handle(path),
-    };
-  }
-
-  /** @param {string} name */
-  async removeEntry(name) {
-    await this.getFileHandle(name);
-    rmSync(join(this.#directory, name));
-    syncDirectory(this.#directory);
-  }
-}
-
-/**
- * Reads a file of sources.js. Stops at the limit, because a longer file cannot be valid.
- *
- * @param {string} path
- */
-function contents(path) {
-  const fd = openFile(path, "r");
-  try {
-    return read(fd, 0, SOURCES_BYTES_MAX);
-  } finally {
-    closeSync(fd);
-  }
-}
-
-/** An open file with the interface that browsers have for it. */
-class Handle {
-  #fd;
-
-  /** @param {string} path */
-  constructor(path) {
-    this.#fd = openFile(path, "r+");
-  }
-
-  /** @param {number} bytes */
-  truncate(bytes) {
-    ftruncateSync(this.#fd, bytes);
-  }
-
-  /**
-   * @param {Uint8Array} bytes
-   * @param {{ at: number }} options
-   */
-  write(bytes, { at }) {
-    write(this.#fd, bytes, at);
-    return bytes.length;
-  }
-
-  flush() {
-    fsyncSync(this.#fd);
-  }
-
-  close() {
-    closeSync(this.#fd);
-  }
 }

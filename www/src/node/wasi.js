@@ -501,8 +501,8 @@ function guard(call) {
   };
 }
 
-/** @param {string} path */
-function exists(path) {
+/** Also finds a link whose target is missing. @param {string} path */
+export function exists(path) {
   return lstatSync(path, { throwIfNoEntry: false }) !== undefined;
 }
 
