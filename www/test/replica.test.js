@@ -599,6 +599,29 @@ test("rebased records are sent again after a cut among them, also if the stream 
   assert.deepEqual([await messages("among"), await replica.refused()], [["other", "a", "b", "c", "d"], []]);
 });
 
+test("a record that was rebased twice stays pending after a cut among those before it, also if the stream has gaps", async (t) => {
+  await ask("PUT", "stream/behind", ["redacted", "first"]);
+  await ask("DELETE", "records/behind?offset=0");
+  const rebase = t.mock.fn((/** @type {any[]} */ pending) => pending);
+  const replica = await open("behind", "behind", { online: false, rebase, resend: true });
+  for (const value of ["kept", "cut", "waits"]) await replica.append(value);
+  // Without space for the last record, the others go one by one.
+  const makeSpace = intercept(t, (url, init) => {
+    return hasRecords(url, init) && Buffer.from(/** @type {Uint8Array} */ (init.body)).includes("waits") ? new Response("{}", { status: 507 }) : undefined;
+  });
+  replica.connect();
+  await until(() => replica.status.pending === 1);
+  await disconnect(replica);
+  await ask("POST", "stream/behind", "second");
+  replica.connect();
+  await until(() => rebase.mock.callCount() === 2 && replica.status.error);
+  await disconnect(replica);
+  await ask("DELETE", "records/behind?after=2");
+  makeSpace();
+  await sync(replica);
+  assert.deepEqual([replica.shown, await replica.refused()], [["first", "kept", "cut", "waits"], []]);
+});
+
 test("a record is not sent again on top of a summary that has it, if the server loses both before it is asked", async (t) => {
   await ask("PUT", "stream/asked");
   const replica = await open("asked", "asked", { resend: true });

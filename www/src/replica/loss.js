@@ -33,8 +33,8 @@ import { NO_BYTES } from "./records.js";
  * @property {string | undefined} [lastLife] the latest life in which this device has seen the stream
  * @property {Last} receipt the last record that has left the pending ones
  * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
- * @property {{ first: number, base: number }} [copies] the sequence of the first of the latest copies. A server whose last
- *   sequence is `base` has none of their records
+ * @property {{ first: number, base: number, baseMin?: number }} [copies] the sequence of the first of the latest copies. A server
+ *   whose last sequence is `base`, or from `baseMin` up to it, has none of their records
  * @property {Aside[]} aside
  */
 
@@ -101,6 +101,11 @@ export class Recovery {
     const state = this.#state;
     for (const { id, frame, offset, sequence, source, original = sequence } of own) {
       state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === present ? sequence : -1, original });
+    }
+    const { copies } = state;
+    // Consecutive sequences were given at the same time, so a cut among them brings no original back.
+    for (const { sequence } of this.doubted.reverse()) {
+      if (copies && sequence === (copies.baseMin ?? copies.base)) copies.baseMin = sequence - 1;
     }
     state.isInDoubt ||= own.length > 0 || state.receipt.sequence >= 0;
     for (const one of this.reported) one.mayBeBack = true;
@@ -182,8 +187,8 @@ export class Recovery {
 
   /** Returns whether the server may have records of the latest copies under earlier sequences. @param {number} last its last one */
   hasOriginals(last) {
-    const { first = 0, base = -1 } = this.#state.copies ?? {};
-    return last < first && last !== base;
+    const { first = 0, base = -1, baseMin = base } = this.#state.copies ?? {};
+    return last < first && (last < baseMin || last > base);
   }
 
   /**
