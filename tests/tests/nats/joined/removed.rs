@@ -206,7 +206,7 @@ fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates() {
     for log in ["shop", "shop/streams/records", "shop/streams/messages"] {
         wait_until("the claim is gone", || {
             let truncated = nodes
-                .proglog(&format!("truncate {log} --before 5"))
+                .proglog(&format!("truncate {log} --before 5 --engine nats"))
                 .output();
             truncated.unwrap().status.success()
         });
