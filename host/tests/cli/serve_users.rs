@@ -764,3 +764,31 @@ fn nothing_names_a_stream_that_the_token_may_not_read() {
     assert!(ask("DELETE /v1/records/app/chat?offset=1") >= 500);
     assert!(ask("DELETE /v1/records/app/chat?offset=2") >= 500);
 }
+
+#[test]
+fn a_token_that_cannot_be_checked_ends_only_its_stream_of_a_list() {
+    let users = Users::start();
+    let closed = [("stream-closed", "true")];
+    assert_eq!(
+        users
+            .send(&users.backend, "PUT /v1/stream/app/done", &closed, "")
+            .status(),
+        201
+    );
+    users.provider.state().is_down = true;
+    let list = json!({"list": [
+        {"stream": "app/chat", "offset": "-1", "token": Key::new("two").token(json!({}))},
+        {"stream": "app/done", "offset": "-1"},
+    ]});
+    let answer = users.send(&users.backend, "POST /v1/follow", &[], &list.to_string());
+    let events = answer
+        .0
+        .body()
+        .lines()
+        .filter_map(|it| it.strip_prefix("data:"));
+    let events = events.map(|it| serde_json::from_str::<Value>(it).unwrap());
+    assert_eq!(
+        Value::from_iter(events.map(|it| json!([it["stream"], it["status"], it["streamClosed"]]))),
+        json!([["app/chat", 503, null], ["app/done", null, true]])
+    );
+}

@@ -228,7 +228,7 @@ async fn answer(
         return Ok(no_more_events());
     }
     let (server, caller) = (&call.server, call.caller.as_deref());
-    let refusals = verify_all(server, &mut streams).await?;
+    let refusals = verify_all(server, &mut streams).await;
     let turns = first_turns(&mut streams, form)?;
     if server.is_joined {
         confirm_all(server, caller, &streams).await?;
@@ -269,13 +269,10 @@ async fn answer(
     Ok(event_response().map(|_| Body::from_stream(events)))
 }
 
-/// Verifies the streams' own tokens. Ends each stream whose token is refused, and returns its error.
-async fn verify_all(
-    server: &Server,
-    streams: &mut [Followed],
-) -> Outcome<Vec<(usize, ServerError)>> {
+/// Verifies the streams' own tokens. Ends each stream whose token is refused or cannot be checked now, and returns its error.
+async fn verify_all(server: &Server, streams: &mut [Followed]) -> Vec<(usize, ServerError)> {
     let Some(verifier) = &server.tokens else {
-        return Ok(Vec::new());
+        return Vec::new();
     };
     let tokens = streams.iter_mut().enumerate();
     let tokens = tokens.filter_map(|(index, it)| Some((index, it.token.take()?)));
@@ -287,14 +284,13 @@ async fn verify_all(
     for (index, verified) in join_all(Vec::from_iter(tokens).into_iter().map(verify)).await {
         match verified {
             Ok(caller) => streams[index].caller = Some(caller),
-            Err(error) if is_passing(&error) => return Err(error),
             Err(error) => {
                 streams[index].start = None;
                 refusals.push((index, error));
             }
         }
     }
-    Ok(refusals)
+    refusals
 }
 
 /// Counts the streams as live readers, and queues their first turns.
@@ -317,11 +313,6 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
             turn(index, wait, None)
         });
     Ok(turns.collect())
-}
-
-/// Returns whether a stream is tried again after this error.
-fn is_passing(error: &ServerError) -> bool {
-    matches!(error.status_and_kind().0, 429 | 503)
 }
 
 /// Confirms the streams that their callers may read. A stream's first turn reports its damage.
@@ -615,7 +606,7 @@ impl Turns {
     /// Queues an error's event. Returns what the stream waits for next, or `None` if the error ends it.
     fn fail(&mut self, index: usize, error: &ServerError) -> Option<Wait> {
         let (followed, (status, _)) = (&mut self.streams[index], error.status_and_kind());
-        let is_passing = is_passing(error);
+        let is_passing = matches!(status, 429 | 503);
         if mem::replace(&mut followed.is_retrying, is_passing) && is_passing {
             return Some(Wait::Retry);
         }
