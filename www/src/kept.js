@@ -5,6 +5,7 @@
 import { fromBase64, toBase64 } from "./base64.js";
 import { NOT_WRITTEN } from "./error.js";
 import { newId, scope } from "./scope.js";
+import { within } from "./waiting.js";
 
 /** @typedef {import("./appended.js").AppendCall} AppendCall */
 
@@ -64,9 +65,12 @@ export async function appendKept(tab) {
     const results = await tab.call("append", [appends]);
     if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) localStorage.removeItem(key);
   };
+  // A frozen tab must neither wait for a lock nor keep it, or no other tab could open the log.
+  const signal = tab.connection;
   for (const key of keptKeys(tab.name)) {
     // The page holds its lock until it is gone. After that, the lock lets one tab at a time append.
-    await navigator.locks.request(scope(tab.name, "tab", key.split(":").at(-1)), () => append(key)).catch(() => {});
+    const lock = scope(tab.name, "tab", key.split(":").at(-1));
+    await navigator.locks.request(lock, { signal }, () => within({ signals: [signal] }, () => append(key))).catch(() => {});
   }
 }
 
