@@ -5,6 +5,7 @@ import { execFileSync } from "node:child_process";
 import { cpSync, readFileSync, rmSync } from "node:fs";
 import { join } from "node:path";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { decodeFrames, encodeBatch } from "../frame.js";
 import { openStorage } from "../src/node/hub.js";
@@ -475,6 +476,42 @@ test("a device that is restored from a backup loses no new record, even if it ha
     }
     assert.deepEqual(await messages(name), values.filter(Boolean));
   }
+});
+
+test("records wait for a large download if only that can tell what the server has of them", async (t) => {
+  const large = "x".repeat(90_000);
+  /** Connects a replica, and holds back its download until it has had time to push. @param {Replica} replica */
+  const syncSlowly = async (replica) => {
+    const stop = intercept(t, (url, { body }) => (url.endsWith("/follow") && !`${body}`.includes("bytesMax") ? sleep(1000, undefined) : undefined));
+    await sync(replica);
+    stop();
+  };
+  const small = async (/** @type {string} */ stream) => (await messages(stream)).filter((/** @type {unknown} */ value) => value !== large);
+
+  await t.test("after the device was restored from a backup", async () => {
+    for (const value of ["before", "between"]) {
+      const replica = await open("late-twin", "late-twin");
+      await replica.append(value).then(() => replica.settled());
+      await replica.close();
+      if (value === "before") cpSync(join(scratch.path, "late-twin"), join(scratch.path, "late-twin-backup"), { recursive: true });
+    }
+    await ask("POST", "stream/late-twin", large);
+    const restored = await open("late-twin", "late-twin-backup", { online: false });
+    for (const value of ["older", "newer"]) await restored.append(value);
+    await syncSlowly(restored);
+    assert.deepEqual(await small("late-twin"), ["before", "between", "older", "newer"]);
+  });
+
+  await t.test("after the token's user has changed", async () => {
+    await ask("PUT", "stream/late-user");
+    const replica = await open("late-user", "late-user", { online: false });
+    await replica.append("once");
+    await pushUnanswered(t, replica);
+    await replica.close();
+    await ask("POST", "stream/late-user", large);
+    await syncSlowly(await open("late-user", "late-user", { online: false, token: await tokenFor({ user: "bob", read: ["late-user"], append: ["late-user"] }) }));
+    assert.deepEqual(await small("late-user"), ["once"]);
+  });
 });
 
 test("a device that is restored from a backup reports the pending records that a summary may have", async () => {

@@ -83,6 +83,8 @@ export class Syncing {
   #isLive = false;
   /** Whether the pull has much to read, or waits at a limit of the server. Records are then pushed ahead of it. */
   #isDelayed = false;
+  /** The last sequence that this session has pushed. Higher ones may be from before a restore of the device. */
+  #shipped = -1;
   #pullFailures = 0;
   #pushFailures = 0;
   /** @type {import("../error.js").SentError | undefined} */
@@ -131,7 +133,8 @@ export class Syncing {
   get #mayPush() {
     const { state, pending, recovery } = this.#copy;
     const isPlain = state.basis === undefined && Number(pending[0]?.offset) >= state.guarded && !recovery.isUnsure && !this.#comparison;
-    return this.#isLive || (this.#isDelayed && isPlain);
+    // Only the pull finds what the server has under an earlier source.
+    return this.#isLive || (this.#isDelayed && isPlain && state.sources.length <= 1);
   }
 
   /** Begins a connection. Returns where it reads from, and its queue of notices. */
@@ -480,6 +483,7 @@ export class Syncing {
     const shipment = copy.shipment(last.sequence + 1, Math.min(this.#sending.bytesMax, this.#spaceBytes));
     if (shipment.batches === 0 || (cursor && isAhead)) return yield* this.#waitForPull(next);
     const { epoch } = state;
+    this.#shipped = Math.max(this.#shipped, shipment.last);
     const answer = yield* this.#sending.send({ ...this.#receipt(last), cursor }, shipment);
     if (!answer) return;
     const kind = kindOf(answer);
@@ -517,7 +521,8 @@ export class Syncing {
       last = yield* this.#ask();
     }
     if (this.#isLive || copy.state.epoch !== epoch) return;
-    this.#isDelayed &&= last.sequence === copy.state.receipt.sequence || (copy.isPending(last.sequence) && last.offset >= copy.next);
+    const isOwn = last.sequence <= this.#shipped && copy.isPending(last.sequence) && last.offset >= copy.next;
+    this.#isDelayed &&= last.sequence === copy.state.receipt.sequence || isOwn;
     this.#last = this.#isDelayed ? last : undefined;
     yield* this.#succeed();
   }
