@@ -265,6 +265,22 @@ test("Yjs: after a refused update, deleting its content lets the later ones thro
   assert.deepEqual(await again.replica.refused(), []);
 });
 
+test("Yjs: no edit is lost to an observer that reuses an origin or destroys the document, or to a listener that throws", async () => {
+  const [ann, bob] = [await openDoc("observers", "ann"), await openDoc("observers", "bob")];
+  bob.text.observe((_, { local, origin }) => local || bob.doc.transact(() => bob.text.insert(1, "b"), origin));
+  ann.text.insert(0, "a");
+  await becomes(() => `${ann.text}`, "ab");
+  bob.text.observe(() => bob.doc.destroy());
+  bob.text.insert(2, "c");
+  await becomes(() => `${ann.text}`, "abc");
+  const doc = new Y.Doc();
+  doc.on("load", () => assert.fail("of the app"));
+  const eve = await openDoc("observers", "eve", {}, doc);
+  await eve.provider.settled();
+  eve.text.insert(3, "d");
+  await becomes(() => `${ann.text}`, "abcd");
+});
+
 test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its provider", async () => {
   const names = (/** @type {{ provider: ProglogProvider }} */ { provider }) =>
     [...provider.awareness.getStates().values()].map((state) => state["name"]).sort();

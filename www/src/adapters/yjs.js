@@ -174,7 +174,7 @@ export class ProglogProvider extends Connector {
    * @param {boolean} hasContent whether the document had content before this provider
    */
   async #load(options, hasContent) {
-    const replica = await Replica.open(this.#url, { create: true, ...options, type: "application/octet-stream", resend: true });
+    const replica = await Replica.open(this.#url, { ...options, create: options.create ?? true, type: "application/octet-stream", resend: true });
     await new Promise((resolve) => {
       replica.subscribe((change) => {
         resolve(undefined);
@@ -183,17 +183,26 @@ export class ProglogProvider extends Connector {
     });
     // Later updates depend on refused ones, so these get another attempt.
     const refused = this.#destroyed ? [] : await replica.refused();
-    apply(this.doc, undefined, refused, this);
+    this.#notify(() => apply(this.doc, undefined, refused, this));
     this.#replica = replica;
     if (hasContent || refused.length > 0) this.#queueMissing();
     // On a full disk the document can still be read.
     await this.#appendWaiting().then(() => Promise.all(refused.map(({ id }) => replica.dismiss(id)))).catch(this.#fail);
     if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
     if (this.#destroyed) return replica;
-    this.doc.emit("load", [this.doc]);
+    this.#notify(() => this.doc.emit("load", [this.doc]));
     replica.onStatus(() => this.#onStatus(replica.status));
-    this.#onStatus(replica.status);
+    this.#notify(() => this.#onStatus(replica.status));
     return replica;
+  }
+
+  /** Runs a step that calls the app's listeners. Their errors must not end the loading, or no edit would be saved. @param {() => void} step */
+  #notify(step) {
+    try {
+      step();
+    } catch (error) {
+      this.#fail(error);
+    }
   }
 
   async #destroy() {
@@ -203,6 +212,8 @@ export class ProglogProvider extends Connector {
     this.doc.off("destroy", this.#onDestroy);
     const left = this.#closePresence();
     if (this.#ownsAwareness) this.awareness.destroy();
+    // A transaction that is still running has not given its update yet.
+    if (this.doc._transactionCleanups.length > 0) this.whenLoaded.then(() => this.#queueMissing()).catch(this.#fail);
     await Promise.all([left, this.saved()]).catch(this.#fail);
     await this.#replica?.close().catch(this.#fail);
     globalThis.removeEventListener?.("pagehide", this.#onPageHide);
@@ -215,12 +226,12 @@ export class ProglogProvider extends Connector {
   #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
 
   /**
-   * Listens only to the updates of others. While a document has any such listener, Yjs encodes all that a transaction has
+   * Does not listen to the updates that it applies. While a document has any such listener, Yjs encodes all that a transaction has
    * added, even a whole summary.
    *
    * @param {Y.Transaction} transaction
    */
-  #beforeUpdate = ({ origin }) => this.doc[origin === this ? "off" : "on"]("update", this.#onUpdate);
+  #beforeUpdate = ({ origin, local }) => this.doc[origin === this && !local ? "off" : "on"]("update", this.#onUpdate);
 
   /** @param {Uint8Array} update */
   #onUpdate = (update) => {
