@@ -395,6 +395,35 @@ test("pending records do not wait for a large download, unless they may need `re
   assert.deepEqual([(await messages("ahead/plain")).slice(1), (await messages("ahead/rebased")).slice(1)], [["mine"], []]);
 });
 
+test("neither the bad token of a closed replica nor a malformed one holds back an open replica", async () => {
+  await openDevice("stale");
+  const closed = await open("stale/note", "stale", { token: "expired" });
+  await closed.append("saved");
+  await closed.close();
+  await (await open("stale/note", "stale", { token: /** @type {any} */ (undefined) })).settled();
+  assert.deepEqual(await messages("stale/note"), ["saved"]);
+  for (const [n, token] of ["\x1b[0m", "x".repeat(600_000)].entries()) {
+    const bad = await open("malformed/bad", `malformed-${n}`, { token: () => token });
+    await until(() => /HTTP does not allow/.test(`${bad.status.error}`));
+    await (await open("malformed/good", `malformed-${n}`)).settled();
+  }
+});
+
+test("a replica that is opened right after its removal keeps its records, whatever a subscriber does with them", async () => {
+  await (await open("again", "again", { online: false })).append("removed");
+  const removed = Replica.remove(`${server.url}v1/stream/again`, { directory: join(scratch.path, "again") });
+  const replica = await open("again", "again", { online: false });
+  let reversed = "";
+  replica.subscribe(({ pending }) => (reversed = `${pending.reverse().map(({ value }) => value)}`));
+  for (const value of [1, 2, 3]) await replica.append(value);
+  await removed;
+  await sync(replica);
+  assert.deepEqual(await messages("again"), [1, 2, 3]);
+  replica.disconnect();
+  for (const value of [4, 5, 6]) await replica.append(value);
+  assert.equal(reversed, "6,5,4");
+});
+
 test("a replica is not live while its records get no answer", async (t) => {
   const replica = await open("stuck", "stuck");
   await replica.settled();

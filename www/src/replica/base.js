@@ -40,6 +40,9 @@ import { Watch } from "./watch.js";
  * @property {Entry<T>[]} pending all pending records, in order
  */
 
+/** This page's removals so far. A replica that is opened later waits for them, or they would take it too. @type {unknown} */
+let removals;
+
 /**
  * A device's copy of a stream. Calls take effect in the order in which they are made.
  *
@@ -148,7 +151,7 @@ export class ReplicaBase {
    */
   subscribe(listener) {
     this.#check(listener);
-    return this.#subscribe((change) => listener(change));
+    return this.#subscribe((change) => listener({ ...change, added: [...change.added], pending: [...change.pending] }));
   }
 
   /** @param {(change: Change<T>, appended: number | undefined) => void} listener also gets the number of this page's last stored record, after a reset */
@@ -314,7 +317,7 @@ export class ReplicaBase {
    * @param {boolean} isOnline
    */
   async #open(url, homeOf, isOnline) {
-    const [target, home] = await Promise.all([targetOf(url), homeOf(this.#options)]);
+    const [target, home] = await Promise.all([targetOf(url), homeOf(this.#options), removals]);
     const client = (this.#client = await Client.take(home));
     const wish = this.#wish;
     [this.#target, this.#queue, wish.id] = [target, client.queueOf(target.name), client.newId()];
@@ -449,7 +452,12 @@ export class ReplicaBase {
  */
 export async function remove(url, options, homeOf) {
   checkReplicaOptions(options);
-  const prefix = url === null ? "" : (await targetOf(url)).name;
-  const client = await Client.take(await homeOf(options));
-  await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
+  const run = async () => {
+    const prefix = url === null ? "" : (await targetOf(url)).name;
+    const client = await Client.take(await homeOf(options));
+    await client.idle().then(() => client.connection.call("remove", [prefix])).finally(() => client.release());
+  };
+  const removal = run();
+  removals = Promise.allSettled([removals, removal]).then(() => {});
+  return removal;
 }

@@ -131,10 +131,11 @@ export class Session {
    */
   givers(name) {
     const has = (/** @type {Handle} */ { callbacks }) => callbacks?.includes(name);
-    const own = (name === "token" ? [...this.handles.values()] : this.replicas).filter(has);
+    const own = this.replicas.filter(has);
+    const lastClosed = name === "token" ? [...this.handles.values()].filter(has).slice(-1) : [];
     // The token of a closed replica may have expired, and nobody would renew it.
-    const ofDevices = own.length > 0 && this.replicas.length > 0 ? [] : [...this.#hub.devices.values()].filter(has);
-    return [...own, ...ofDevices].map(({ id, post }) => async (args = []) => {
+    const others = own.length > 0 ? [] : [...lastClosed, ...this.#hub.devices.values()].filter(has);
+    return [...own, ...others].map(({ id, post }) => async (args = []) => {
       const call = newId();
       try {
         const { result, error } = await within({ signals: [], ms: CALLBACK_MS_MAX }, () => {

@@ -8,6 +8,8 @@ import { within } from "../waiting.js";
 
 /** If a function has given no token after this time, the next replica that needs one calls its own. */
 const PATIENCE_MS = 500;
+/** The server takes no longer token. */
+const TOKEN_BYTES_MAX = 32 << 10;
 
 /** Keeps a token until it is refused. */
 export class Source {
@@ -54,8 +56,8 @@ export class Signer {
       const givers = own.length > 0 ? own : this.#borrowed();
       try {
         const text = await givers[this.#turn % givers.length]?.();
-        // The error of `Headers` would repeat the token.
-        if (text && /[\0\r\n]|[^\0-\xff]/.test(text.trim())) throw new Error("HTTP does not allow its result; check the token for line breaks");
+        // Such a token would fail the requests of all replicas, and the error of `Headers` would repeat it.
+        if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
         return { text: text?.trim(), source, asker: this, hasWorked: false };
       } catch (error) {
         this.#turn++;
