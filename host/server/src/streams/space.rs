@@ -89,6 +89,7 @@ impl Streams {
 
     /// Runs a removal. On a full disk, first frees the spare space so that metadata can be written.
     pub(crate) fn with_space<T>(&self, remove: impl FnOnce() -> Outcome<T>) -> Outcome<T> {
+        (self.settings.journal.iter()).for_each(|it| it.wait_for_attempt());
         let mut spare = lock(&self.spare);
         spare.removals += 1;
         if !self.has_spare_space(1) {

@@ -119,6 +119,19 @@ impl Journal {
         )
     }
 
+    /// On a full disk, waits until a running or overdue checkpoint has succeeded or found that it lacks space. It would
+    /// otherwise take the space that a removal frees for itself, as the first one after a start can.
+    pub(crate) fn wait_for_attempt(&self) {
+        let began = Instant::now();
+        let is_attempting = || {
+            let parts = lock(&self.parts);
+            self.has_thread.load(SeqCst) && !parts.ended.is_empty() && !parts.lacks_space
+        };
+        while is_attempting() && self.is_out_of_space() && began.elapsed() < RETRY_AFTER {
+            thread::sleep(POLL_EVERY);
+        }
+    }
+
     pub(super) fn lingers(&self, parts: &Parts) -> bool {
         !self.crowd.is_dispersed()
             && parts
