@@ -114,7 +114,14 @@ pub fn remove_records<T>(
 }
 
 /// Stores the senders of the records below `offset`, before they are removed from a server's log that is in no directory.
-pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
+/// `stream` is the part of its name after `streams/`, unless it is the log at `/`.
+pub fn keep_senders(
+    server: &Home,
+    stream: Option<&str>,
+    log: &dyn Engine,
+    offset: Offset,
+) -> Result<()> {
+    let home = &stream.map_or_else(|| server.clone(), |it| Home::of(server.backend.stream(it)));
     let Some(own) = own_start(home, Config::read(home)?.as_ref())? else {
         return Ok(());
     };

@@ -101,3 +101,15 @@ pub(crate) fn split_url(url: &str) -> Option<(&str, &str)> {
     let slash = url[last_host..].find('/');
     Some(url.split_at(slash.map_or(url.len(), |at| last_host + at)))
 }
+
+/// Splits the name or URL of a stream's log into its server's, and the part after `streams/`. Leaves any other whole.
+pub(crate) fn split_stream(log: &str) -> (&str, Option<&str>) {
+    let has_name = |server| {
+        let name = split_url(server).map_or(server, |it| it.1);
+        !name.trim_matches(['.', '/']).is_empty()
+    };
+    match log.trim_end_matches('/').rsplit_once("/streams/") {
+        Some((server, stream)) if has_name(server) => (server, Some(stream)),
+        _ => (log, None),
+    }
+}
