@@ -146,7 +146,8 @@ pub trait JoinedHome {
     /// Returns this home for the stream with this id only. It never creates a log, and never changes the files of a
     /// later stream of the same name.
     fn pinned(&self, id: u64) -> Arc<dyn HomeBackend>;
-    /// Returns the version of the files. Fails with [`ErrorKind::NotFound`] if the home is pinned to a stream that is gone.
+    /// Returns the version of the files. Fails with [`NotFound`](crate::ErrorKind::NotFound) if the home is pinned to a stream
+    /// that is gone.
     fn version(&self) -> Result<u64>;
     /// Returns the version of a file if that is higher than `version`. Transfers nothing otherwise.
     fn changed_after(&self, file: &str, version: u64) -> Result<Option<u64>>;
