@@ -203,6 +203,8 @@ export class RecordBrowser {
   async #addEarlier(search, signal) {
     const { found, reached } = await search.backward(this.#from, /** @type {Bounds} */ (this.#bounds).lowest);
     signal.throwIfAborted();
+    // Some of these records were removed during the request, so the loop reads again.
+    if (reached < (this.#bounds?.lowest ?? 0n)) return;
     const isFull = this.#list.length + found.length > ROWS_MAX;
     this.#list.addBefore(found);
     if (isFull) this.#to = (this.#list.last?.offset ?? reached) + 1n;

@@ -78,6 +78,20 @@ test("a summary and a tombstone are called by their names", async () => {
   await checkLooks("summary");
 });
 
+test("records that are removed while their answer is on its way are not shown", async () => {
+  await startServer(NATIVE);
+  await send("PUT", "stream/a", "[0, 1, 2]");
+  await newTab("#/streams");
+  await page.route(/v1\/records\/a/, async (route) => {
+    const response = await route.fetch();
+    await send("DELETE", "records/a?before=3");
+    await becomes(async () => (await facts())[0], "3");
+    await route.fulfill({ response });
+  }, { times: 1 });
+  await page.goto(`${server.url}#/streams/a`);
+  await region("a").getByText("No records from offset 3 on.").waitFor();
+});
+
 test("the shown records follow what others do to their stream, and refusals are said in the server's words", async () => {
   await startServer(NATIVE);
   await send("PUT", "stream/a", "[0, 1, 2, 3]");
