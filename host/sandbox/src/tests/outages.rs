@@ -349,22 +349,21 @@ fn no_change_is_confirmed_in_a_replaced_directory() {
 #[cfg(unix)]
 #[test]
 fn a_failure_of_the_timer_refuses_the_next_append_without_doubt() {
-    for log in Failing::both_with(Options::new().sync_interval(Duration::from_millis(1))) {
+    let is_refused_after = |log: Failing, pause| {
         assert_eq!(log.append("kept", Durability::Synced), Ok(0));
         fs::rename(log.directory(), log.root.path().join("elsewhere")).unwrap();
         assert_eq!(log.append("lost", Durability::Written), Ok(1));
-        let deadline = Instant::now() + Duration::from_secs(60);
-        let error = loop {
-            thread::sleep(Duration::from_millis(100));
-            match log
-                .engine()
-                .append_batch_with(&[], Durability::Buffered.into())
-            {
-                Ok(_) => assert!(Instant::now() < deadline, "the timer noticed nothing"),
-                Err(error) => break error.to_string(),
-            }
-        };
-        assert!(error.contains("removed or replaced"), "{error}");
-        assert!(error.contains("nothing was appended"), "{error}");
-    }
+        thread::sleep(pause);
+        let appended = (log.engine()).append_batch_with(&[], Durability::Buffered.into());
+        let error = appended.err().map(|it| it.to_string()).unwrap_or_default();
+        error.contains("removed or replaced") && error.contains("nothing was appended")
+    };
+    // An append during the timer's sync is rightly in doubt, so a slow disk needs a longer pause.
+    let mut pauses = [100, 1000, 10_000, 60_000]
+        .map(Duration::from_millis)
+        .into_iter();
+    assert!(pauses.any(|pause| {
+        let logs = Failing::both_with(Options::new().sync_interval(Duration::from_millis(1)));
+        logs.into_iter().all(|log| is_refused_after(log, pause))
+    }));
 }
