@@ -7,6 +7,7 @@ import { text } from "node:stream/consumers";
 import { run } from "node:test";
 import { spec } from "node:test/reporters";
 import { fileURLToPath } from "node:url";
+import { inspect } from "node:util";
 
 // The first files wait most of the time, and leave the processor to Firefox.
 const ALL = ["node", "pushing", "replica", "device", "search", "sync", "adapters", "liars", "wrong", "log", "order", "ship", "tabs", "replica_tabs", "moments", "package", "pack", "dist", "page", "page_streams", "page_demo", "proxies", "users", "offline", "bench"];
@@ -18,10 +19,16 @@ const FILE_MS_MAX = 15 * 60_000;
 async function runFiles(names) {
   const files = names.map((name) => fileURLToPath(new URL(`${name}.test.js`, import.meta.url)));
   const tests = run({ files, concurrency: false, timeout: FILE_MS_MAX });
-  tests.on("test:fail", () => (process.exitCode = 1));
+  /** @type {string[]} */
+  const failures = [];
+  tests.on("test:fail", ({ name, details: { error } }) => failures.push(`${name}: ${inspect(error.cause ?? error)}`));
   const report = tests.compose(new spec());
   report.pipe(process.stdout, { end: false });
   await once(report, "end");
+  if (failures.length === 0) return;
+  // .ci/test repeats this at the end of its output.
+  console.log(`failures:\n${failures.join("\n")}\ntest result of Node.js: FAILED`);
+  process.exitCode = 1;
 }
 
 if (process.env["BROWSER"] === "firefox") {
