@@ -14,7 +14,7 @@ import { Clock, Device, Host, Network } from "./world.js";
 
 /** @typedef {{ name: string, on: number, padding?: string }} Value `on` is the confirmed end that its tab had seen */
 /** @typedef {import("../../src/replica/base.js").ReplicaBase<Value>} Replica */
-/** @typedef {{ device: number, batch: string[], ids?: string[] }} Written it has ids once it is acknowledged */
+/** @typedef {{ device: number, page: Page, batch: string[], ids?: string[] }} Written it has ids once it is acknowledged */
 
 /**
  * An open replica, and what its subscriber has got.
@@ -65,6 +65,8 @@ export class Run {
   #excused = new Set();
   /** The offsets of the redacted records, until the server may have lost their redaction. @type {Map<string, number>} */
   #redacted = new Map();
+  /** The redacted records of each backup. @type {string[][]} */
+  #backedUp = [];
   #hasOneHistory = true;
   /** The devices whose disk was full. @type {Set<number>} */
   #wasFull = new Set();
@@ -170,8 +172,8 @@ export class Run {
     if (losesRecords) {
       acts.push(
         [2, "the server is cut", lose((next) => this.#cut(remove, Math.max(next - 2 - below(6), 0)))],
-        [2, "the server is backed up", () => host.restart("back up")],
-        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => (this.#redacted.clear(), this.#notes.restore(below(host.backups))))],
+        [2, "the server is backed up", () => (this.#backedUp.push([...this.#redacted.keys()]), host.restart("back up"))],
+        [host.backups > 0 ? 3 : 0, "the server is restored", lose(() => this.#restore(below(host.backups)))],
         [1, "the stream is created again", lose(() => this.#createAgain())],
       );
     }
@@ -258,7 +260,7 @@ export class Run {
     const batch = Array.from({ length: below(4) ? 1 : 2 + below(3) }, (_, n) => `<${this.#written.size + n}>`);
     const isTooLarge = below(25) === 0;
     /** @type {Written} */
-    const written = { device, batch };
+    const written = { device, page, batch };
     for (const name of batch) this.#written.set(name, written);
     if (isTooLarge) batch.forEach((name) => this.#excused.add(name));
     const records = batch.map((name, n) => {
@@ -301,6 +303,12 @@ export class Run {
   #cut(remove, last) {
     for (const [name, offset] of this.#redacted) if (offset > last) this.#redacted.delete(name);
     return remove(`after=${last}`);
+  }
+
+  /** @param {number} backup */
+  #restore(backup) {
+    for (const name of this.#redacted.keys()) if (!this.#backedUp[backup]?.includes(name)) this.#redacted.delete(name);
+    return this.#notes.restore(backup);
   }
 
   async #createAgain() {
@@ -430,9 +438,18 @@ export class Run {
     return this.#devices[device]?.ask("contents", { name, url });
   }
 
+  /** Checks that each tab's records are in the order of its appends. @param {string[]} names in the server's order */
+  #checkOrder(names) {
+    for (const page of new Set(Array.from(this.#written.values(), ({ page }) => page))) {
+      const own = names.filter((name) => this.#written.get(name)?.page === page);
+      assert.deepEqual(own, [...this.#written.keys()].filter((name) => own.includes(name)), `a tab of device ${page.device} has appended in another order`);
+    }
+  }
+
   async #checkEnd() {
     await this.#notes.checkLost(this.#pages, (result) => this.#awaited(result));
     const { names, records, later, summarized } = await this.#contents();
+    this.#checkOrder(names.filter((name) => !this.#lost.has(name)));
     for (const [n, { directory }] of this.#devices.entries()) {
       const { frames, reset, sources } = await this.#stored(n);
       assert.ok(sources.length <= 1, `device ${n} has taken itself for a backup`);
