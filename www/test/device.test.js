@@ -354,6 +354,19 @@ test("replicas with a token each share one connection, and a bad, slow or expiri
   assert.deepEqual(changes, []);
 });
 
+test("a token at its limit does not keep replicas with other tokens from the live connection", async (t) => {
+  const limited = await tokenFor(rightsTo("limited/a"));
+  await (await open("limited/a", "limited", { token: limited })).settled();
+  const other = await open("limited/b", "limited", { token: await tokenFor(rightsTo("limited/b")) });
+  await other.settled();
+  let refusals = 0;
+  intercept(t, (_, { headers }) => (new Headers(headers).get("authorization") === `Bearer ${limited}` ? (refusals++, new Response("{}", { status: 429 })) : undefined));
+  await restart(() => {});
+  await other.append("edit");
+  await other.settled();
+  assert.ok(refusals > 0);
+});
+
 test("a server that takes one token for each request gets a connection for each", async (t) => {
   const follows = watchFollows(t);
   intercept(t, (_, { body }) => (`${body}`.includes('"list"') ? new Response('{"error":"unknown field `list`"}', { status: 400 }) : undefined));

@@ -32,6 +32,8 @@ const SILENT_MS_MAX = 19_000;
 const FLOWING_MS = 2000;
 /** The server sends no larger notice on the live connection. */
 const NOTICE_BYTES_MAX = 64 << 10;
+/** The statuses of a token that is at a limit, or cannot be checked now. */
+const DELAYING = [429, 503];
 
 export class Connection {
   #link;
@@ -94,8 +96,7 @@ export class Connection {
     this.#request.abort();
     const [link, { signal }] = [this.#link, (this.#request = new AbortController())];
     [this.#followers, this.#rest, this.#next, this.#unwantedMs] = [new Map(followers.map((one) => [one.stream, one])), "", undefined, Infinity];
-    const withToken = followers.filter(({ token }) => token.text);
-    const first = /** @type {Follower} */ (withToken.find(({ token }) => token.hasWorked) ?? withToken[0] ?? followers[0]);
+    const first = signerOf(followers);
     const { isOld } = link;
     const decoder = new TextDecoder();
     let isHeard = false;
@@ -114,6 +115,7 @@ export class Connection {
         this.end();
         return link.plan(0);
       }
+      if (DELAYING.includes(answer.status)) first.token.delays++;
       checked(answer);
       if (!isHeard) throw new Passing("the server sends no events; check the URL, and that no proxy holds them back");
       this.#fail(undefined);
@@ -151,8 +153,8 @@ export class Connection {
     const follower = this.#followers.get(notice.stream);
     if (!follower) return;
     const isLast = notice.status || notice.streamClosed;
-    // After these two the server would try again, and the stream would count against its limits.
-    if (isLast && ![429, 503].includes(notice.status)) this.#followers.delete(notice.stream);
+    // After a delay the server would try again, and the stream would count against its limits.
+    if (isLast && !DELAYING.includes(notice.status)) this.#followers.delete(notice.stream);
     if (isLast) this.#link.delete(follower);
     follower.cursor = notice.streamNextOffset ?? follower.cursor;
     follower.hear({ ...notice, frames: notice.frames ? fromBase64(notice.frames) : NO_BYTES, atMs: performance.now() });
@@ -193,6 +195,12 @@ export class Connection {
     clearTimeout(this.#silence);
     this.#silence = setTimeout(() => this.#fail(new Passing(`the server has sent nothing for ${SILENT_MS_MAX / 1000} s`)), SILENT_MS_MAX);
   }
+}
+
+/** Returns the follower whose token is most likely to be accepted for the request. @param {Follower[]} followers at least one */
+function signerOf(followers) {
+  const doubt = (/** @type {Follower} */ { token }) => (token.text ? 2 * token.delays + Number(!token.hasWorked) : Infinity);
+  return followers.reduce((best, one) => (doubt(one) < doubt(best) ? one : best));
 }
 
 /**

@@ -4,7 +4,7 @@ import { Passing } from "../answer.js";
 import { within } from "../waiting.js";
 
 /** @typedef {() => Promise<string | undefined>} Giver calls a function of the application */
-/** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean }} Token */
+/** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean, delays: number }} Token */
 
 /** If a function has given no token after this time, the next replica that needs one calls its own. */
 const PATIENCE_MS = 500;
@@ -58,7 +58,7 @@ export class Signer {
         const text = await givers[this.#turn % givers.length]?.();
         // Such a token would fail the requests of all replicas, and the error of `Headers` would repeat it.
         if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
-        return { text: text?.trim(), source, asker: this, hasWorked: false };
+        return { text: text?.trim(), source, asker: this, hasWorked: false, delays: 0 };
       } catch (error) {
         this.#turn++;
         throw new Passing(`the function \`token\` has failed: ${/** @type {Error} */ (error).message}`);
