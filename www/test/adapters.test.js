@@ -94,6 +94,20 @@ test("Yjs: a provider that is destroyed before it has loaded appends nothing twi
   }
 });
 
+test("Yjs: what another provider loads first is appended only once", async () => {
+  const other = new Y.Doc();
+  other.getText("other").insert(0, "loaded");
+  for (const _ of [1, 2]) {
+    const doc = new Y.Doc();
+    const opening = openDoc("beside", "ann", {}, doc);
+    Y.applyUpdate(doc, Y.encodeStateAsUpdate(other), "another provider");
+    const { provider } = await opening;
+    await provider.settled();
+    await provider.destroy();
+    assert.equal((await (await request("GET", "removals/beside")).json()).nextOffset, 1);
+  }
+});
+
 test("Yjs: stored updates are not encoded again, and an observer's answer to one is stored", async () => {
   const ann = await openDoc("encoded", "ann");
   ann.text.insert(0, "question");
@@ -257,6 +271,7 @@ test("Yjs: after a refused update, deleting its content lets the later ones thro
   const [ann, bob] = [await openDoc("refused", "ann"), await openDoc("refused", "bob")];
   ann.text.insert(0, "x".repeat(300_000));
   await becomes(async () => (await ann.replica.refused()).length, 1);
+  await assert.rejects(ann.provider.settled(), { kind: "Refused", message: /413/ });
   ann.text.insert(300_000, "after");
   ann.text.delete(0, 300_000);
   await ann.provider.destroy();

@@ -78,6 +78,8 @@ export class ProglogProvider extends Connector {
 
   /** What the replica has. @type {Pick<Change, "summary" | "pending"> & { confirmed: Entry[] }} */
   #stored = { summary: undefined, confirmed: [], pending: [] };
+  /** Whether the document had content before this provider, or got some from another before it was loaded. */
+  #hasOtherContent;
   /** Whether the stream may lack something that the document has. */
   #mayLack = false;
   /** Whether the replica has been offline since it was last live. */
@@ -114,7 +116,8 @@ export class ProglogProvider extends Connector {
     doc.on("afterTransactionCleanup", this.#beforeUpdate);
     doc.on("destroy", this.#onDestroy);
     globalThis.addEventListener?.("pagehide", this.#onPageHide);
-    this.whenLoaded = this.#load(options, doc.store.clients.size > 0);
+    this.#hasOtherContent = doc.store.clients.size > 0;
+    this.whenLoaded = this.#load(options);
     this.whenLoaded.catch(this.#fail);
   }
 
@@ -138,13 +141,19 @@ export class ProglogProvider extends Connector {
     await this.#appendWaiting();
   }
 
-  /** Resolves when the server has all changes so far, and the document has everything that the server has. */
+  /**
+   * Resolves when the server has all changes so far, and the document has everything that the server has.
+   *
+   * @throws the reason if the server has refused a change
+   */
   async settled() {
     const replica = await this.whenLoaded;
     do {
       await this.saved();
       await replica.settled();
     } while (this.#appending);
+    const refused = (await replica.refused()).find(({ reason }) => reason.kind === "Refused");
+    if (refused && this.#missing()) throw refused.reason;
   }
 
   /**
@@ -169,11 +178,8 @@ export class ProglogProvider extends Connector {
     for (const url of [this.#url, this.#presenceUrl]) if (url) await Replica.remove(url, whose);
   }
 
-  /**
-   * @param {Omit<Options, keyof ProviderOptions>} options
-   * @param {boolean} hasContent whether the document had content before this provider
-   */
-  async #load(options, hasContent) {
+  /** @param {Omit<Options, keyof ProviderOptions>} options */
+  async #load(options) {
     const replica = await Replica.open(this.#url, { ...options, create: options.create ?? true, type: "application/octet-stream", resend: true });
     await new Promise((resolve) => {
       replica.subscribe((change) => {
@@ -185,7 +191,7 @@ export class ProglogProvider extends Connector {
     const refused = this.#destroyed ? [] : await replica.refused();
     this.#notify(() => apply(this.doc, undefined, refused, this));
     this.#replica = replica;
-    if (hasContent || refused.length > 0) this.#queueMissing();
+    if (this.#hasOtherContent || refused.length > 0) this.#queueMissing();
     // On a full disk the document can still be read.
     await this.#appendWaiting().then(() => Promise.all(refused.map(({ id }) => replica.dismiss(id)))).catch(this.#fail);
     if (this.#isOnline !== (options.online ?? true)) replica[this.#isOnline ? "connect" : "disconnect"]();
@@ -231,7 +237,12 @@ export class ProglogProvider extends Connector {
    *
    * @param {Y.Transaction} transaction
    */
-  #beforeUpdate = ({ origin, local }) => this.doc[origin === this && !local ? "off" : "on"]("update", this.#onUpdate);
+  #beforeUpdate = ({ origin, local }) => {
+    // The stream may already have what another provider loads, so that is compared instead of appended.
+    const isComparedLater = !local && origin !== this && !this.#replica;
+    this.#hasOtherContent ||= isComparedLater;
+    this.doc[isComparedLater || (!local && origin === this) ? "off" : "on"]("update", this.#onUpdate);
+  };
 
   /** @param {Uint8Array} update */
   #onUpdate = (update) => {
@@ -357,10 +368,15 @@ export class ProglogProvider extends Connector {
   }
 
   #queueMissing() {
+    const update = this.#missing();
+    if (update) this.#waiting.push(update);
+  }
+
+  /** Returns an update with what the document has, and is neither stored nor about to be. */
+  #missing() {
     const { summary, confirmed, pending } = this.#stored;
     const unstored = [...this.#unanswered, this.#waiting].flat().map((value) => ({ value }));
-    const update = missing(this.doc, summary, [...confirmed, ...pending, ...unstored]);
-    if (update) this.#waiting.push(update);
+    return missing(this.doc, summary, [...confirmed, ...pending, ...unstored]);
   }
 
   async #summarize() {
