@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 
 use super::{
     Append, Appended, ServedLog,
-    journal::Entries,
     open_logs::OpenLog,
     queue::{Queue, Worker, submit},
     writer::{Writer, flush, reopened},
@@ -28,9 +27,6 @@ use crate::{
     lock,
     metrics::METRICS,
 };
-
-/// How often a log is prepared for the journal before a request goes to the log's own files instead.
-const PREPARATIONS_MAX: u8 = 2;
 
 /// A request that waits in a queue for its commit.
 pub(crate) trait Request: Send + Sync + 'static {
@@ -59,18 +55,6 @@ pub(super) enum Way {
     Creation,
 }
 
-impl Way {
-    /// Returns the way of a request that the journal has not taken.
-    pub(super) fn after_refusal(self, has_room: bool) -> Self {
-        match self {
-            Self::Journal(refusals) if has_room && refusals < PREPARATIONS_MAX => {
-                Self::Journal(refusals + 1)
-            }
-            _ => Self::Direct,
-        }
-    }
-}
-
 impl Job {
     pub(super) fn finish(self, answer: Outcome<Appended>, now: Instant) {
         METRICS.append_answered(now - self.arrived);
@@ -79,12 +63,15 @@ impl Job {
     }
 }
 
+/// Stores an append in the journal, and returns its offsets.
+type Stage<'a> = &'a mut dyn FnMut(&mut Writer, &Append<'_>) -> Outcome<Range<Offset>>;
+
 /// One log's part of a commit. No request may be answered until the commit has finished.
 pub(crate) struct Commit<'a> {
     log: &'a ServedLog,
     writer: &'a mut Writer,
-    /// The journal's new entries, if the records go there.
-    entries: Option<&'a mut Entries>,
+    /// Set if the records go to the journal.
+    stage: Option<Stage<'a>>,
     /// Whether appends leave their sync to the end of the commit.
     shares_sync: bool,
     /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
@@ -97,12 +84,12 @@ impl<'a> Commit<'a> {
     pub(super) fn new(
         log: &'a ServedLog,
         writer: &'a mut Writer,
-        entries: Option<&'a mut Entries>,
+        stage: Option<Stage<'a>>,
     ) -> Self {
         Self {
             log,
             writer,
-            entries,
+            stage,
             shares_sync: false,
             owed: None,
             has_appended: false,
@@ -127,8 +114,8 @@ impl<'a> Commit<'a> {
             }
             return answer;
         }
-        let offsets = match (&mut self.entries, engine) {
-            (Some(entries), _) => self.log.stage(self.writer, append, entries)?,
+        let offsets = match (&mut self.stage, engine) {
+            (Some(stage), _) => stage(self.writer, append)?,
             (None, engine) => self.store(engine.ok_or(ServerError::Bug)?, append)?,
         };
         METRICS.appended(append.records);
@@ -156,7 +143,7 @@ impl<'a> Commit<'a> {
 
     /// Returns the engine. Fails with `Busy` in the journal.
     pub(crate) fn engine(&self) -> Outcome<&dyn Engine> {
-        let open = self.writer.open.as_ref().filter(|_| self.entries.is_none());
+        let open = self.writer.open.as_ref().filter(|_| self.stage.is_none());
         Ok(open.ok_or(ServerError::Busy)?.engine())
     }
 
@@ -166,7 +153,7 @@ impl<'a> Commit<'a> {
         if self.log.is_joined() && self.writer.generation.is_none() {
             return Err(self.writer.failure.clone().unwrap_or_else(reopened).into());
         }
-        (self.entries.is_none().then(|| self.log.ready(self.writer))).transpose()
+        (self.stage.is_none().then(|| self.log.ready(self.writer))).transpose()
     }
 
     fn durability(&self, append: &Append<'_>, engine: &dyn Engine) -> Durability {
@@ -315,11 +302,6 @@ impl ServedLog {
         self.describe_new(description);
         self.send(Box::new(messages), None, Way::Creation, true)
             .await
-    }
-
-    /// Counts the log as busy, and returns whether this request should go to the journal.
-    pub(crate) fn wants_journal(&self, request: &dyn Request) -> bool {
-        self.member.as_ref().is_some_and(|it| it.wants(request))
     }
 
     fn send(

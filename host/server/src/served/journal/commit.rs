@@ -13,11 +13,14 @@ use crate::{
     metrics::METRICS,
     reserve::{INODES_PER_STREAM, Space},
     served::{
-        Appended, Commit, Request, ServedLog,
+        Append, Appended, Commit, Request, ServedLog,
         commit::{Job, Way, answer},
         queue::{Queue, Worker, submit},
     },
 };
+
+/// How often a log is prepared for the journal before a request goes to the log's own files instead.
+const PREPARATIONS_MAX: u8 = 2;
 
 impl Member {
     /// Counts a closed log that is about to be read as busy, and opens the journal if many logs are. While it is open,
@@ -28,13 +31,17 @@ impl Member {
             opening => opening,
         }
     }
+}
 
+impl ServedLog {
     /// Counts the log as busy, and returns whether this request should go to the journal.
-    pub(in crate::served) fn wants(&self, request: &dyn Request) -> bool {
-        let (journal, bytes_max) = (&self.journal, self.journal.limits.append_bytes_max);
-        !self.is_apart.load(Relaxed)
-            && journal.crowd.join(self)
-            && request.journal_bytes().is_some_and(|it| it <= bytes_max)
+    pub(crate) fn wants_journal(&self, request: &dyn Request) -> bool {
+        self.member.as_ref().is_some_and(|member| {
+            let bytes_max = member.journal.limits.append_bytes_max;
+            !member.is_apart.load(Relaxed)
+                && member.journal.crowd.join(member)
+                && request.journal_bytes().is_some_and(|it| it <= bytes_max)
+        })
     }
 }
 
@@ -57,7 +64,10 @@ impl Worker for Journal {
                 Some(_) => job.finish(answer(own, &committed, Offset(0)), now),
                 None if job.way == Way::Creation => job.finish(Err(ServerError::Busy), now),
                 None => {
-                    job.way = job.way.after_refusal(has_room);
+                    job.way = match job.way {
+                        Way::Journal(n @ ..PREPARATIONS_MAX) if has_room => Way::Journal(n + 1),
+                        _ => Way::Direct,
+                    };
                     submit(&log, job, false);
                 }
             }
@@ -86,7 +96,9 @@ impl Journal {
                 && let Ok(mut writer) = log.writer.try_lock()
                 && writer.can_stage(opening)
             {
-                let mut commit = Commit::new(log, &mut writer, Some(&mut entries));
+                let mut stage =
+                    |writer: &mut _, it: &Append<'_>| log.stage(writer, it, &mut entries);
+                let mut commit = Commit::new(log, &mut writer, Some(&mut stage));
                 let staged = jobs.iter().map(|(_, job)| Some(commit.run(job)));
                 answers.extend(staged.take_while(|it| !matches!(it, Some(Err(ServerError::Busy)))));
                 let is_accepted =
