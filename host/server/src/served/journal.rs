@@ -342,8 +342,11 @@ impl Journal {
         })
     }
 
-    /// Appends entries durably. After an error they may or may not be replayed.
+    /// Appends entries durably, if there are any. After an error they may or may not be replayed.
     fn append(&self, parts: &mut Parts, entries: &Entries) -> Result<()> {
+        if entries.is_empty() {
+            return Ok(());
+        }
         parts.appended.get_or_insert_with(Instant::now);
         let appended = (self.activate(parts)).and_then(|active| self.append_to(active, entries));
         // Take the time now: a slow sync is not a pause between appends.
@@ -353,7 +356,7 @@ impl Journal {
             parts.end_active();
             self.crowd.pause();
         }
-        parts.publish_size();
+        METRICS.journal_bytes.set(parts.bytes());
         appended
     }
 
@@ -369,12 +372,8 @@ impl Journal {
             return Ok(());
         }
         active.has_twin = true;
-        let (engine, next, twin_path) = (
-            &*active.engine,
-            &mut active.next,
-            self.part_path(active.number + 1),
-        );
-        let mut original = || append(engine, entries).map(|offsets| *next = offsets.end);
+        let twin_path = self.part_path(active.number + 1);
+        let mut original = || append(&*active.engine, entries).map(|it| active.next = it.end);
         let mut copy = || {
             let twin = match &mut active.twin {
                 Some(twin) => twin,
@@ -542,9 +541,7 @@ impl Parts {
         self.ended.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    fn publish_size(&self) {
-        METRICS
-            .journal_bytes
-            .set(self.active_bytes() + self.ended_bytes());
+    fn bytes(&self) -> u64 {
+        self.active_bytes() + self.ended_bytes()
     }
 }

@@ -38,7 +38,7 @@ pub fn report_waits_to(report: fn(&str)) {
 /// [`ErrorKind::Io`] if the server cannot write the stream, or has not done so within [`WAIT_MAX`].
 pub fn wait_for_stream(directory: &Path) -> Result<()> {
     match Backlog::of_stream(directory)? {
-        Some(backlog) if backlog.has_entries() => backlog.wait(),
+        Some(backlog) if backlog.has_entries() != Some(false) => backlog.wait(),
         _ => Ok(()),
     }
 }
@@ -97,7 +97,7 @@ impl Backlog {
             return Ok(None);
         }
         Ok(Some(Self {
-            last_part: journal.parts()?.pop(),
+            last_part: journal.last_part()?,
             server: server.to_owned(),
             journal,
             stream,
@@ -108,10 +108,10 @@ impl Backlog {
         self.stream.is_none() || self.stream == directory_name(name)
     }
 
-    /// Reads the whole journal, and returns whether it may have entries of these streams now.
-    fn has_entries(&self) -> bool {
-        let names = self.journal.names();
-        names.is_none_or(|names| names.iter().any(|it| self.includes(it)))
+    /// Reads the whole journal, and returns whether it has entries of these streams now. `None` if it is damaged or cannot
+    /// be read.
+    fn has_entries(&self) -> Option<bool> {
+        Some(self.journal.names()?.iter().any(|it| self.includes(it)))
     }
 
     /// Waits until the records are in their streams' directories. Has the errors of [`wait_for_stream`].
@@ -127,7 +127,7 @@ impl Backlog {
         let (seconds_max, mut report) = (WAIT_MAX.as_secs(), REPORT.get());
         while self.is_pending() {
             if !self.journal.is_in_use() {
-                if !self.has_entries() {
+                if self.has_entries() == Some(false) {
                     break;
                 }
                 // The server may have removed its journal and created another one meanwhile.
@@ -221,17 +221,8 @@ pub(crate) fn created_streams(server: &Home) -> Result<Vec<Home>> {
 
 /// Returns whether a checkpoint is still creating the files of a stream.
 pub(crate) fn is_being_created(directory: &Path) -> bool {
-    let is_journaled = || {
-        let backlog = Backlog::of_stream(directory).ok().flatten();
-        backlog.is_some_and(|it| {
-            it.journal
-                .names()
-                .iter()
-                .flatten()
-                .any(|name| it.includes(name))
-        })
-    };
-    !has_index(directory) && is_journaled()
+    let is_journaled = || Backlog::of_stream(directory).ok()??.has_entries();
+    !has_index(directory) && is_journaled() == Some(true)
 }
 
 /// Returns whether a directory has an index, which is the last file that a new stream gets.

@@ -13,16 +13,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use proglog::Offset;
-
 use super::{CARRIED_FILE, Entries, Journal, Parts, workers::HANG};
 use crate::{
-    Error, ErrorKind, Outcome, Result, ServerError,
+    Error, ErrorKind, Result, ServerError,
     home::{SPARE_INODES, disk::failed},
     lock,
     metrics::METRICS,
     reserve::Space,
-    served::{ServedLog, Tail},
+    served::ServedLog,
 };
 
 /// How often the background thread checks whether a checkpoint is due.
@@ -115,7 +113,7 @@ impl Journal {
             last.elapsed() > QUIET
                 || parts.created >= CREATED_MAX.max(parts.dirty.len() / 2)
                 || first.elapsed() > (DELAY_MIN + DELAY_PER_LOG * logs).min(DELAY_MAX)
-                || parts.active_bytes() + parts.ended_bytes() > self.limits.bytes_max / 5 * 3,
+                || parts.bytes() > self.limits.bytes_max / 5 * 3,
         )
     }
 
@@ -215,12 +213,8 @@ impl Journal {
         self.progress.begin(0);
         between();
         let done = done.and_then(|()| self.remove_if_empty());
-        let undeleted = (lock(&self.parts).deleting().first()).map(|it| {
-            format!(
-                "the directory of the deleted stream {:?} cannot be removed",
-                it.name()
-            )
-        });
+        let undeleted = (lock(&self.parts).deleting().first().map(|it| it.name()))
+            .map(|name| format!("the directory of the deleted stream {name:?} cannot be removed"));
         let is_empty = behind.is_empty() && undeleted.is_none();
         *lock(&self.failure) = cause
             .or(done.as_ref().err().map(Error::to_string))
@@ -240,23 +234,17 @@ impl Journal {
         between: &mut dyn FnMut(),
     ) -> (Vec<Arc<ServedLog>>, Option<String>, Result<()>) {
         let (mut behind, mut first_error, mut synced) = (Vec::new(), None, Ok(()));
-        let mut leave_behind = |log: &Arc<ServedLog>, error: Option<ServerError>| {
+        let mut leave_behind = |log: &Arc<ServedLog>, cause: ServerError| {
             behind.push(Arc::clone(log));
-            let cause = error.map_or(
-                "its files are slow, or its disk does not answer".to_owned(),
-                |it| it.to_string(),
-            );
             first_error.get_or_insert(format!("{}: {cause}", log.label));
         };
         // Begin before the first write: only then does the sync report all errors of writing back.
         let file_system = (logs.len() > self.limits.synced_singly_max)
             .then(|| self.disk.file_system(&self.streams))
             .flatten();
-        let sync_all = || {
-            file_system
-                .as_ref()
-                .map_or(Ok(()), |sync| sync())
-                .map_err(|error| failed("sync", &self.streams, &error))
+        let sync_all = || match &file_system {
+            Some(sync) => sync().map_err(|error| failed("sync", &self.streams, &error)),
+            None => Ok(()),
         };
         let syncs_singly = file_system.is_none();
         for logs in logs.chunks(self.limits.logs_per_sync) {
@@ -265,9 +253,9 @@ impl Journal {
             let mut written = Vec::with_capacity(logs.len());
             for (log, result) in logs.iter().zip(results) {
                 match result {
-                    Some(Ok(true)) => written.push(Arc::clone(log)),
-                    Some(Ok(false)) => {}
-                    result => leave_behind(log, result.and_then(Outcome::err)),
+                    Ok(true) => written.push(Arc::clone(log)),
+                    Ok(false) => {}
+                    Err(error) => leave_behind(log, error),
                 }
             }
             self.progress.advance(logs.len() - written.len());
@@ -280,9 +268,7 @@ impl Journal {
             let results =
                 self.for_each(&written, move |log| log.confirm_tail(&stores, syncs_singly));
             for (log, result) in written.iter().zip(results) {
-                if !matches!(result, Some(Ok(()))) {
-                    leave_behind(log, result.and_then(Outcome::err));
-                }
+                result.unwrap_or_else(|error| leave_behind(log, error));
             }
             synced = synced.and(sync_all());
         }
@@ -316,29 +302,13 @@ impl Journal {
         for (log, member) in logs.iter().filter_map(|it| Some((it, it.member.as_ref()?))) {
             // Read the tail under this lock. Otherwise its entries could follow an entry that voids them.
             let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
-            let view = log.view.borrow();
-            let Tail {
-                description,
-                pieces,
-                ..
-            } = &view.tail;
-            (description.iter()).for_each(|it| entries.description(member, it));
-            for piece in pieces {
-                let may_be_creation = description.is_some() && piece.offsets.start == Offset(0);
-                entries.frames(member, &piece.frames, may_be_creation);
-            }
-            drop(view);
-            if !entries.is_empty() {
-                self.append(parts, &entries)?;
-            }
+            entries.tail(member, &log.view.borrow().tail);
+            self.append(parts, &entries)?;
         }
         // No new log can take such a name before this lock is free again.
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         (parts.deleting().into_iter()).for_each(|it| entries.deletion(it));
-        match entries.is_empty() {
-            true => Ok(()),
-            false => self.append(parts, &entries),
-        }
+        self.append(parts, &entries)
     }
 
     /// Replaces [`CARRIED_FILE`]. It need not be durable, because it is replaced again before any later part is removed.
@@ -364,13 +334,10 @@ impl Journal {
 
     /// Removes the oldest parts, in order: a void entry must outlast the entries that it voids.
     fn remove_parts(&self, count: usize) -> Result<()> {
-        let numbers: Vec<_> = lock(&self.parts).ended[..count]
-            .iter()
-            .map(|it| it.0)
-            .collect();
+        let ended = lock(&self.parts).ended[..count].to_vec();
         // Retire all before deleting any: a twin without a trace of its part shows that the part was lost.
         for step in [Self::retire_part, Self::delete_part] {
-            for &number in &numbers {
+            for &(number, _) in &ended {
                 let done = step(self, number);
                 done.map_err(|error| failed("remove", &self.part_path(number), &error))?;
             }
@@ -382,27 +349,20 @@ impl Journal {
         let parts = &mut *lock(&self.parts);
         parts.ended.drain(..count);
         (parts.replayed_bytes, parts.is_in_doubt) = (0, false);
-        parts.publish_size();
+        METRICS.journal_bytes.set(parts.bytes());
         METRICS.checkpoints.inc_by((count > 0).into());
         Ok(())
     }
 }
 
 fn run(journal: &Weak<Journal>) {
-    let mut pause = POLL_EVERY;
-    loop {
-        thread::sleep(mem::replace(&mut pause, POLL_EVERY));
-        let Some(journal) = journal.upgrade() else {
-            return;
-        };
-        match journal
-            .is_due()
-            .map(|is_due| is_due.then(|| journal.run_checkpoint(&mut || ())))
-        {
-            None => return,
-            Some(None | Some(Ok(true))) => {}
-            // The journal remembers the cause.
-            Some(Some(_)) => pause = RETRY_AFTER,
-        }
+    thread::sleep(POLL_EVERY);
+    while let Some(journal) = journal.upgrade()
+        && let Some(is_due) = journal.is_due()
+    {
+        // The journal remembers the cause.
+        let has_failed = is_due && journal.run_checkpoint(&mut || ()) != Ok(true);
+        drop(journal);
+        thread::sleep(if has_failed { RETRY_AFTER } else { POLL_EVERY });
     }
 }

@@ -107,10 +107,7 @@ impl Journal {
             }
             answers.resize_with(end, || None);
         }
-        let appended = match entries.is_empty() {
-            true => Ok(()),
-            false => self.append(&mut parts, &entries),
-        };
+        let appended = self.append(&mut parts, &entries);
         for (log, mut writer, is_created) in writers {
             // Nobody will know a log whose creation has failed, so it must get no files.
             if log.finish_staging(&mut writer, &appended)

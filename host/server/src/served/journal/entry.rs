@@ -57,6 +57,15 @@ impl Entries {
         self.push(DESCRIPTION, &log.key, description, true);
     }
 
+    /// Adds all that a log's files lack.
+    pub(super) fn tail(&mut self, log: &Member, tail: &Tail) {
+        (tail.description.iter()).for_each(|it| self.description(log, it));
+        for piece in &tail.pieces {
+            let may_be_creation = tail.description.is_some() && piece.offsets.start == Offset(0);
+            self.frames(log, &piece.frames, may_be_creation);
+        }
+    }
+
     pub(super) fn void(&mut self, name: &str) {
         self.push(VOID, &key(0, name), &[], true);
     }
@@ -94,11 +103,7 @@ impl Entries {
 
     /// Returns the approximate size of the entries in the journal.
     pub(super) fn bytes(&self) -> u64 {
-        let sizes = self
-            .ranges
-            .iter()
-            .map(|(key, value, _)| key.len() + value.len() + RECORD_BYTES);
-        sizes.sum::<usize>() as u64
+        (self.bytes.len() + self.ranges.len() * RECORD_BYTES) as u64
     }
 
     pub(super) fn records(&self) -> Vec<NewRecord<'_>> {
@@ -125,6 +130,7 @@ pub(super) struct Entry<'a> {
 }
 
 /// One log's entries in the journal, after a replay.
+#[derive(Default)]
 pub(crate) struct ReplayedLog {
     pub(crate) id: u64,
     pub(crate) tail: Tail,
@@ -195,19 +201,11 @@ impl<'a> Entry<'a> {
             logs.remove(name);
             return;
         }
-        let new = ReplayedLog {
-            id: self.id,
-            tail: Tail::default(),
-        };
-        let log = match logs.get_mut(name) {
-            Some(log) if log.id == self.id => log,
-            // Another id without a void entry between follows a creation that failed.
-            Some(log) => {
-                *log = new;
-                log
-            }
-            None => logs.entry(name.to_owned()).or_insert(new),
-        };
+        let log = logs.entry(name.to_owned()).or_default();
+        // Another id without a void entry between follows a creation that failed.
+        if is_other(log) {
+            (log.id, log.tail) = (self.id, Tail::default());
+        }
         let value = &*self.value;
         if self.kind == DESCRIPTION {
             log.tail.description = Some(Arc::from(value));

@@ -42,13 +42,10 @@ impl Observer {
         matches!(locked, Err(proglog::Error::Locked { .. }))
     }
 
-    /// Returns the numbers of the parts, oldest first.
-    pub(crate) fn parts(&self) -> Result<Vec<u64>> {
-        let parts = list_parts(&DISK, &self.0)?.into_iter().flatten();
-        Ok(parts
-            .filter(|(_, is_removed)| !is_removed)
-            .map(|it| it.0)
-            .collect())
+    /// Returns the number of the newest part.
+    pub(crate) fn last_part(&self) -> Result<Option<u64>> {
+        let mut parts = list_parts(&DISK, &self.0)?.into_iter().flatten();
+        Ok(parts.rfind(|(_, is_removed)| !is_removed).map(|it| it.0))
     }
 
     /// Also returns `true` if the part cannot be examined.
@@ -79,10 +76,7 @@ impl Observer {
         for _ in 0..ATTEMPTS {
             let mut names = BTreeSet::new();
             if let Some(all) = self.read(&mut |it| it.update_names(&mut names)) {
-                let is_sound = all
-                    .iter()
-                    .all(|it| !it.is_damaged && it.unreadable.is_none());
-                return is_sound.then_some(names);
+                return all.iter().all(Findings::is_sound).then_some(names);
             }
         }
         None

@@ -38,6 +38,12 @@ pub(super) struct Findings {
     next: Offset,
 }
 
+impl Findings {
+    pub(super) fn is_sound(&self) -> bool {
+        !self.is_damaged && self.unreadable.is_none()
+    }
+}
+
 /// Calls `visit` for each entry that is left of the part's durable batches, in order.
 pub(super) fn read_part(
     disk: &dyn Disk,
@@ -58,10 +64,8 @@ pub(super) fn read_part(
     while let Some(base) = bases.pop_first() {
         // Read the index first, so that it is not ahead of the store of a running server.
         let index = disk.read(&path.join(format!("{base}.index")));
-        let (index, file) = (
-            index.unwrap_or_default(),
-            path.join(format!("{base}.store")),
-        );
+        let index = index.unwrap_or_default();
+        let file = path.join(format!("{base}.store"));
         let store = twice(|| disk.read(&file)).unwrap_or_else(|error| {
             if error.kind() == NotFound {
                 found.is_damaged |= !index.is_empty();

@@ -69,7 +69,7 @@ impl Journal {
         }
         for (number, found) in all {
             let path = self.part_path(number);
-            if found.is_damaged || found.unreadable.is_some() {
+            if !found.is_sound() {
                 let message = format!(
                     "{} is damaged; the appends in its lost bytes are missing from their streams; check whether \
                      the disk is failing",
@@ -93,7 +93,7 @@ impl Journal {
         // Skip the number of the last part's twin.
         parts.last_number += 1;
         self.opening.store(parts.last_number, SeqCst);
-        parts.publish_size();
+        METRICS.journal_bytes.set(parts.bytes());
         Ok(replay)
     }
 }
@@ -162,7 +162,7 @@ pub(super) fn read_parts(
             copies.into_iter().for_each(&mut *visit);
         }
         found.is_damaged |= lacks_original;
-        let needs_twin = found.is_damaged || found.unreadable.is_some();
+        let needs_twin = !found.is_sound();
         all.push((number, found));
         if let Some(mut twin) = twin.filter(|_| has_twin) {
             rest.next();

@@ -10,11 +10,12 @@ use std::{
 };
 
 use super::Journal;
-use crate::{lock, served::ServedLog};
+use crate::{Error, ErrorKind, Outcome, lock, served::ServedLog};
 
 /// A checkpoint continues without the logs that it has waited for this long. Appends wait no longer for a checkpoint
 /// that makes no progress.
 pub(super) const HANG: Duration = Duration::from_secs(2);
+const HANGING: &str = "its files are slow, or its disk does not answer";
 /// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time. On a fast disk
 /// more threads would only fill its queue, and delay commits.
 const TICK: Duration = Duration::from_millis(10);
@@ -33,12 +34,12 @@ struct Pass<T, S> {
 }
 
 impl Journal {
-    /// Returns the result of `step` for each log, or `None` where the step hangs.
+    /// Returns the result of `step` for each log, or an error where the step hangs.
     pub(super) fn for_each<T: Send + 'static>(
         &self,
         logs: &[Arc<ServedLog>],
-        step: impl Fn(&ServedLog) -> T + Send + Sync + 'static,
-    ) -> Vec<Option<T>> {
+        step: impl Fn(&ServedLog) -> Outcome<T> + Send + Sync + 'static,
+    ) -> Vec<Outcome<T>> {
         let work = Arc::new(Pass {
             logs: logs.to_vec(),
             step,
@@ -57,10 +58,8 @@ impl Journal {
                 progressed = Instant::now();
                 self.progress.advance(steps);
             }
-            let (hangs, has_more) = (
-                progressed.elapsed() > HANG,
-                work.next.load(SeqCst) < logs.len(),
-            );
+            let hangs = progressed.elapsed() > HANG;
+            let has_more = work.next.load(SeqCst) < logs.len();
             if has_more && (hangs || steps < FAST_STEPS && threads < THREADS_MAX) {
                 let work = Arc::clone(&work);
                 // Ignore errors: the next tick tries again.
@@ -74,17 +73,17 @@ impl Journal {
             results = waited.unwrap_or_else(PoisonError::into_inner).0;
         }
         self.progress.advance(logs.len() - seen);
-        results.0.iter_mut().map(Option::take).collect()
+        let hanging = || Err(Error::new(ErrorKind::Io, HANGING).into());
+        let results = results.0.iter_mut().map(Option::take);
+        results.map(|it| it.unwrap_or_else(hanging)).collect()
     }
 }
 
 impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
     fn run(&self) {
-        loop {
-            let at = self.next.fetch_add(1, SeqCst);
-            let Some(log) = self.logs.get(at) else {
-                return;
-            };
+        while let at = self.next.fetch_add(1, SeqCst)
+            && let Some(log) = self.logs.get(at)
+        {
             // Skip a log on which a thread of an earlier checkpoint still hangs.
             let free = log
                 .member
