@@ -10,7 +10,7 @@ mod storing;
 
 use std::{ops::Range, path::Path, sync::Arc};
 
-use proglog::Offset;
+use proglog::{Offset, Record};
 
 use super::{
     Append, Member, ServedLog, Tail,
@@ -74,9 +74,8 @@ impl ServedLog {
                 frames: frames.as_bytes().into(),
             };
             self.change_tail(|tail| tail.insert(piece));
-            let times = frames.flatten().filter_map(|it| it.latest_ms());
-            (staging.next, staging.latest_ms) =
-                (offsets.end, times.last().unwrap_or(staging.latest_ms));
+            staging.next = offsets.end;
+            staging.latest_ms = latest_ms_of(frames.flatten()).unwrap_or(staging.latest_ms);
         }
         Ok(offsets)
     }
@@ -94,6 +93,10 @@ impl ServedLog {
         }
         self.has_tail()
     }
+}
+
+fn latest_ms_of(records: impl Iterator<Item = Record>) -> Option<u64> {
+    records.filter_map(|it| it.latest_ms()).last()
 }
 
 impl Staging {

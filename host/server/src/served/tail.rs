@@ -73,11 +73,7 @@ impl Tail {
 
     /// Returns all frames.
     pub(super) fn joined(&self) -> Vec<u8> {
-        let mut joined = Vec::with_capacity(self.bytes());
-        for piece in &self.pieces {
-            joined.extend_from_slice(&piece.frames);
-        }
-        joined
+        join(&self.pieces)
     }
 
     pub(crate) fn records(&self) -> impl Iterator<Item = Record> + use<> {
@@ -106,13 +102,8 @@ impl Tail {
     /// Appends the frames that the log lacks, durably. Where the log has other records at their offsets, the frames are
     /// set aside in a file beside it. Offsets that neither has become a gap.
     pub(crate) fn store(&self, engine: &dyn Engine, home: &Home) -> Result<()> {
-        let next = engine.next_offset()?;
-        let overlap = self.pieces.partition_point(|it| it.offsets.start < next);
-        let earlier = Self {
-            pieces: self.pieces[..overlap].to_vec(),
-            ..Self::default()
-        };
-        earlier.differing(engine)?.set_aside(home, "")?;
+        let differing = self.differing(engine, engine.next_offset()?)?;
+        differing.set_aside(home, "")?;
         self.append_missing(engine, |gap| {
             let message = format!(
                 "neither the log nor the journal has {}; the offsets become a gap",
@@ -136,17 +127,17 @@ impl Tail {
                 report(next..first);
                 engine.skip_to_because(first, GapCause::Lost)?;
             }
-            let frames: Vec<_> = run.iter().map(|it| &*it.frames).collect();
-            engine.append_frames(Frames::new(frames.concat()))?;
+            engine.append_frames(Frames::new(join(run)))?;
         }
         Ok(())
     }
 
-    /// Returns the records that the log should have, but has not. Records that were removed on purpose do not count.
-    pub(super) fn differing(&self, engine: &dyn Engine) -> Result<Self> {
+    /// Returns the records that the log lacks, of the pieces that begin below `end`. Records that were removed on purpose
+    /// do not count.
+    pub(super) fn differing(&self, engine: &dyn Engine, end: Offset) -> Result<Self> {
         let (mut differing, lowest) = (Self::default(), engine.lowest_offset()?);
-        let pieces = self.pieces.iter().flat_map(Piece::split);
-        for (offset, frame) in pieces.filter(|(offset, _)| *offset >= lowest) {
+        let pieces = self.pieces.iter().take_while(|it| it.offsets.start < end);
+        for (offset, frame) in pieces.flat_map(Piece::split).filter(|it| it.0 >= lowest) {
             let is_same = match engine.read(offset) {
                 Ok(record) => record.frame() == frame,
                 Err(error) => match error.kind() {
@@ -179,6 +170,10 @@ impl Tail {
         METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
         Ok(())
     }
+}
+
+fn join(pieces: &[Piece]) -> Vec<u8> {
+    Vec::from_iter(pieces.iter().map(|it| &*it.frames)).concat()
 }
 
 impl Piece {

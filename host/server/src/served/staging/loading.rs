@@ -4,7 +4,7 @@ use std::{num::NonZero, path::Path, sync::atomic::Ordering::Relaxed};
 
 use proglog::{Log, MemoryBackend, Offset, Options};
 
-use super::{Files, Staging};
+use super::{Files, Staging, latest_ms_of};
 use crate::{
     Engine, Home, Mode, Outcome, Result,
     home::disk::failed,
@@ -107,7 +107,7 @@ impl ServedLog {
                     .map_err(|error| failed("truncate", &store, &error))?;
             }
             let engine = disk.inspect_log(path)?;
-            if !stored.differing(&*engine)?.is_empty() {
+            if !stored.differing(&*engine, end.next_offset())?.is_empty() {
                 return Ok(false);
             }
             (Files::Closed(end), engine)
@@ -116,11 +116,7 @@ impl ServedLog {
         let (Some(next), Some(stored_ms)) = (tail.end_from(start), latest_ms(&*engine)?) else {
             return Ok(false);
         };
-        let latest_ms = tail
-            .records()
-            .filter_map(|it| it.latest_ms())
-            .last()
-            .unwrap_or(stored_ms);
+        let latest_ms = latest_ms_of(tail.records()).unwrap_or(stored_ms);
         if !writer.policy.files()?.load(&*engine, &tail)? {
             return Ok(false);
         }
@@ -166,15 +162,10 @@ impl ServedLog {
         &self,
         call: impl FnOnce(&dyn Engine, Bounds, Offset) -> T,
     ) -> Option<T> {
-        let (open, bounds, tail_start) = {
-            let view = self.view.borrow();
-            let tail_start = view.tail.start().unwrap_or(view.bounds.next);
-            (
-                view.open.clone(),
-                view.is_current.then(|| view.bounds.clone())?,
-                tail_start,
-            )
-        };
+        let view = self.view.borrow();
+        let bounds = view.is_current.then(|| view.bounds.clone())?;
+        let (open, tail_start) = (view.open.clone(), view.tail.start().unwrap_or(bounds.next));
+        drop(view);
         if let Some(open) = open {
             return Some(call(open.engine(), bounds, tail_start));
         }

@@ -182,18 +182,13 @@ impl Engine for Overlay {
 
     fn locate(&self, offset: Offset) -> Result<Location> {
         let mut location = self.part_with(offset).locate(offset)?;
-        if let Some(last) = self
-            .stored
-            .segments()?
-            .last()
-            .filter(|_| offset >= self.start)
+        if let Some(last) = self.stored.segments()?.last()
+            && offset >= self.start
         {
-            let before = self
-                .tail
-                .segments()?
-                .into_iter()
-                .filter(|it| it.base < location.segment);
-            location.position += last.store_bytes + before.map(|it| it.store_bytes).sum::<u64>();
+            let mut before = self.tail.segments()?;
+            before.retain(|it| it.base < location.segment);
+            location.position +=
+                last.store_bytes + before.iter().map(|it| it.store_bytes).sum::<u64>();
             location.segment = last.base;
         }
         Ok(location)

@@ -29,14 +29,12 @@ impl ServedLog {
             return Ok(false);
         };
         let writer = &mut *writer;
-        let written = self.try_to_write(writer, syncs);
-        if let Err(ServerError::Log(error)) = &written {
-            writer.fail(error);
+        match self.try_to_write(writer, syncs) {
+            Ok(true) => return Ok(true),
+            Err(ServerError::Log(error)) => writer.fail(&error),
+            _ => {}
         }
-        match written {
-            Ok(true) => Ok(true),
-            _ => self.store_or_fail(writer).map(|()| false),
-        }
+        self.store_or_fail(writer).map(|()| false)
     }
 
     /// Stores the tail through the engine. A log that cannot be written must not fill the journal with more appends.
@@ -209,11 +207,8 @@ impl ServedLog {
 
 /// Syncs files and directories, unless a sync of the whole file system will follow.
 fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> {
-    let mut paths = paths.iter().filter(|_| is_needed);
-    paths.try_for_each(|path| {
-        disk.sync(path)
-            .map_err(|error| failed("sync", path, &error))
-    })
+    let sync = |path| disk.sync(path).map_err(|it| failed("sync", path, &it));
+    (paths.iter().filter(|_| is_needed)).try_for_each(|path| sync(path))
 }
 
 #[cfg(test)]
