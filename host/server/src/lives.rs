@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 const LIVES_MAX: usize = 1000;
 
 /// A reader's place in a stream: the next offset to read, and the life of the preceding record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Cursor {
     /// 0 matches any life.
     pub(crate) life: u64,

@@ -200,7 +200,15 @@ impl ServedLog {
         use_step: Option<Duration>,
     ) -> Arc<Self> {
         let open = shared.map(|engine| OpenLog::new(engine, None));
-        let writer = Writer::new(policy, open, resting.is_settled);
+        let writer = Writer {
+            policy,
+            open,
+            generation: None,
+            is_settled: resting.is_settled,
+            is_deleted: false,
+            failure: None,
+            staging: None,
+        };
         let (mut view, is_shared) = (View::default(), writer.open.is_some());
         view.bounds.revision = random();
         if let Some(bounds) = resting.bounds {
@@ -367,13 +375,9 @@ impl ServedLog {
         is_free && (!self.has_tail() || is_failing())
     }
 
-    pub(crate) fn is_in_use(&self) -> bool {
-        self.users.load(Relaxed) > 0
-    }
-
-    /// Returns how many requests wait for new records.
-    pub(crate) fn waiting(&self) -> usize {
-        self.rounds.readers()
+    /// Returns the time since the last request, or `None` while a request is using the log.
+    pub(crate) fn unused_for(&self) -> Option<Duration> {
+        (self.users.load(Relaxed) == 0).then(|| self.idle())
     }
 }
 

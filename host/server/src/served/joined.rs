@@ -76,6 +76,14 @@ impl Need {
         }
     }
 
+    /// Like [`Need::end`], with the summary and the revision.
+    pub(crate) fn metadata() -> Self {
+        Self {
+            with_metadata: true,
+            ..Self::end()
+        }
+    }
+
     fn covers(self, other: Self) -> bool {
         self.since > other.since
             && self.is_use >= other.is_use
@@ -137,10 +145,7 @@ impl ServedLog {
             need.since = Instant::now();
             let outcome = self.finish_call(confirm(&self, need));
             // All who have waited for an outage fail with it, instead of each waiting for a timeout of its own.
-            if outcome
-                .as_ref()
-                .is_err_and(|it| it.log_kind() == Some(ErrorKind::Unavailable))
-            {
+            if matches!(&outcome, Err(it) if it.log_kind() == Some(ErrorKind::Unavailable)) {
                 (need.since, need.is_use, need.with_metadata) = (Instant::now(), true, true);
             }
             *last = Some((need, outcome.clone()));
@@ -328,9 +333,7 @@ impl ServedLog {
     /// Returns how long ago this server last used the log, if other servers may believe that it was much earlier.
     fn unshared_use(&self) -> Option<Duration> {
         let joined = self.joined.as_ref()?;
-        let ago = Some(self.idle())
-            .filter(|_| !self.is_in_use())
-            .unwrap_or_default();
+        let ago = self.unused_for().unwrap_or_default();
         let shared = match &*joined.looked.try_lock().ok()? {
             Some((began, Ok(tip))) => tip.idle + began.elapsed(),
             _ => Duration::MAX,
@@ -342,10 +345,7 @@ impl ServedLog {
 /// Follows a log while readers wait for it, and shares its use, until it rests or is deleted.
 async fn keep(log: Weak<ServedLog>, news: Arc<News>, use_step: Option<Duration>) {
     let (mut watching, mut rechecked, mut rechecks) = (None, Instant::now(), 0_u32);
-    while let Some(log) = log
-        .upgrade()
-        .filter(|it| !it.view.borrow().bounds.is_deleted)
-    {
+    while let Some(log) = log.upgrade().filter(|it| !it.is_deleted()) {
         let mut unread = 0;
         if log.waiting() > 0 {
             unread = news.unread.swap(0, SeqCst);

@@ -71,8 +71,7 @@ impl Drop for Waiting<'_> {
 /// Everything that decides the body of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key {
-    life: u64,
-    from: Offset,
+    from: Cursor,
     scope: Scope,
     bytes_max: usize,
     format: &'static str,
@@ -154,14 +153,14 @@ impl Rounds {
     fn audience(&self) -> &Audience {
         self.0.get_or_init(Box::default)
     }
-
-    /// Returns how many requests are waiting.
-    pub(super) fn readers(&self) -> usize {
-        self.0.get().map_or(0, |it| it.readers.load(SeqCst))
-    }
 }
 
 impl ServedLog {
+    /// Returns how many requests wait for new records.
+    pub(crate) fn waiting(&self) -> usize {
+        self.rounds.0.get().map_or(0, |it| it.readers.load(SeqCst))
+    }
+
     pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
         let readers = &self.rounds.audience().readers;
         readers.fetch_add(1, SeqCst);
@@ -187,15 +186,9 @@ impl ServedLog {
             let mark = |it: &Bounds| (it.lowest, it.cuts, it.revision);
             drop((view.wait_for(|it| mark(&it.bounds) != mark(&seen.bounds))).await);
         });
-        self.read_shared(
-            read,
-            seen.next,
-            seen.bounds.next,
-            stopping,
-            format,
-            Some(revised),
-        )
-        .await
+        let (from, next_min) = (seen.next, seen.bounds.next);
+        self.read_shared(read, from, next_min, stopping, format, Some(revised))
+            .await
     }
 
     /// Waits until a stream's offsets or revision differ from `seen`, or it is deleted.
@@ -218,8 +211,7 @@ impl ServedLog {
         mut timer: Option<Pin<&mut impl Future<Output = ()>>>,
     ) -> Option<(Chunk, Bytes)> {
         let key = Key {
-            life: from.life,
-            from: from.offset,
+            from,
             scope: read.scope,
             bytes_max: read.bytes_max,
             format: format.name(),
@@ -303,14 +295,7 @@ impl ServedLog {
 
     /// Returns whether a round's chunk is a right answer for a reader that has seen the log reach to `next_min`.
     fn answers(&self, key: Key, chunk: &Chunk, next_min: Offset) -> bool {
-        self.is_current(
-            chunk,
-            if key.is_final(chunk) {
-                Offset(0)
-            } else {
-                next_min
-            },
-        )
+        self.is_current(chunk, Offset(0)) && (key.is_final(chunk) || chunk.bounds.next >= next_min)
     }
 
     /// Returns whether no record of a chunk was removed since it was read, and the log then reached to `next_min`.

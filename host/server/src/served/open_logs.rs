@@ -84,18 +84,12 @@ impl ServedLog {
         }
         let is_over = || ENGINE_BYTES.load(Relaxed) > BUDGET.engine_bytes_max;
         if is_over() {
-            let keeps_memory = |log: &&Arc<Self>| {
-                log.view
-                    .borrow()
-                    .open
-                    .as_ref()
-                    .is_some_and(|it| it.bytes.load(Relaxed) > 0)
-            };
-            let logs = idle_first();
-            logs.iter()
-                .filter(keeps_memory)
-                .take_while(|_| is_over())
-                .for_each(|log| log.close_if_unused());
+            let keeps_memory = |open: &Arc<OpenLog>| open.bytes.load(Relaxed) > 0;
+            for log in idle_first().iter().take_while(|_| is_over()) {
+                if log.view.borrow().open.as_ref().is_some_and(keeps_memory) {
+                    log.close_if_unused();
+                }
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     mem,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Condvar, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -39,7 +39,7 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
         return;
     };
     let runtime = Handle::current();
-    let once = || worker.queue().work_once(|jobs| worker.carry_out(jobs));
+    let once = || worker.queue().work_once(&**worker);
     let is_done =
         if !may_block || last.jobs > 1 || runtime.runtime_flavor() != RuntimeFlavor::MultiThread {
             false
@@ -52,20 +52,16 @@ pub(crate) fn submit<W: Worker>(worker: &Arc<W>, job: W::Job, may_block: bool) {
             block_in_place(once)
         };
     if !is_done {
-        spawn_worker(worker);
-    }
-}
-
-fn spawn_worker<W: Worker>(worker: &Arc<W>) {
-    let worker = Arc::clone(worker);
-    blocking::spawn(move || {
-        loop {
-            worker.queue().gather();
-            if worker.queue().work_once(|jobs| worker.carry_out(jobs)) {
-                return;
+        let worker = Arc::clone(worker);
+        blocking::spawn(move || {
+            loop {
+                worker.queue().gather();
+                if worker.queue().work_once(&*worker) {
+                    return;
+                }
             }
-        }
-    });
+        });
+    }
 }
 
 /// The waiting jobs. Jobs that arrive while a batch runs form the next batch, and so share a sync.
@@ -117,7 +113,7 @@ impl<J> Default for Queue<J> {
 impl<J> Queue<J> {
     /// Adds a job. If the caller must start a worker, returns the last batch.
     fn add(&self, job: J) -> Option<Batch> {
-        let mut jobs = self.lock();
+        let mut jobs = lock(&self.jobs);
         jobs.waiting.push(job);
         if jobs.enough == Some(jobs.waiting.len()) {
             self.are_enough.notify_one();
@@ -128,7 +124,7 @@ impl<J> Queue<J> {
     /// Waits briefly for more jobs. Clients that were just answered often send another request at once, and those
     /// requests can then share the next sync.
     fn gather(&self) {
-        let mut jobs = self.lock();
+        let mut jobs = lock(&self.jobs);
         let all = jobs.waiting.len() + jobs.last.jobs;
         let enough = match jobs.last {
             Batch { jobs, .. } if jobs < GATHERED_MIN => 1,
@@ -143,33 +139,29 @@ impl<J> Queue<J> {
     }
 
     /// Carries out the waiting jobs. Returns whether the work has ended; if not, the caller must continue.
-    fn work_once(&self, carry_out: impl FnOnce(Vec<J>)) -> bool {
+    fn work_once(&self, worker: &impl Worker<Job = J>) -> bool {
         /// Resets the queue on a panic, so that another thread can become the worker. Waiting jobs are dropped.
         struct Working<'a, J>(&'a Queue<J>);
         impl<J> Drop for Working<'_, J> {
             fn drop(&mut self) {
                 if std::thread::panicking() {
-                    *self.0.lock() = Jobs::default();
+                    *lock(&self.0.jobs) = Jobs::default();
                 }
             }
         }
         let _working = Working(self);
-        let waiting = mem::take(&mut self.lock().waiting);
+        let waiting = mem::take(&mut lock(&self.jobs).waiting);
         let (began, count) = (Instant::now(), waiting.len());
         if count > 0 {
-            carry_out(waiting);
+            worker.carry_out(waiting);
         }
         let took = began.elapsed();
-        let mut jobs = self.lock();
+        let mut jobs = lock(&self.jobs);
         if count > 0 {
             jobs.last = Batch { jobs: count, took };
         }
         // After a shared batch more jobs are likely, and keeping the thread is cheaper than starting it again.
         jobs.is_working = !jobs.waiting.is_empty() || count > 1 && !blocking::is_simulated();
         !jobs.is_working
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Jobs<J>> {
-        lock(&self.jobs)
     }
 }

@@ -19,6 +19,7 @@ use super::{
     Bounds, Chunk, Cursor, Format, ServedLog,
     body::{LARGE_BYTES, charge},
     chunk::Rendering,
+    writer::out_of_range,
 };
 use crate::{
     Engine, Error, ErrorKind, Outcome, ServerError, budget::BUDGET, metrics::METRICS,
@@ -318,12 +319,7 @@ impl ServedLog {
                 Scope::Messages if from < offsets.start => ServerError::Removed { offsets },
                 Scope::Messages => ServerError::UnknownOffset { offsets },
                 Scope::OneRecord | Scope::Records => {
-                    let error = proglog::Error::OffsetOutOfRange {
-                        offset: from,
-                        lowest: offsets.start,
-                        next: end,
-                    }
-                    .into();
+                    let error = out_of_range(from, offsets.start, end);
                     ServerError::NoSuchRecord { error, offsets }
                 }
             });

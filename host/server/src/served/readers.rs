@@ -190,10 +190,8 @@ impl Readers {
         let before = self.all()?;
         let mut positions = Positions::clone(&before);
         let changed = Vec::from_iter(edits.iter().map(|(apply, _)| apply(&mut positions)));
-        if let Some(home) = self
-            .home
-            .as_ref()
-            .filter(|_| positions != *before || *file == FileState::Unknown)
+        if let Some(home) = &self.home
+            && (positions != *before || *file == FileState::Unknown)
         {
             *file = FileState::Unknown;
             home.write_json_if(FILE, &positions, version)?;

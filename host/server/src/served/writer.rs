@@ -56,22 +56,6 @@ pub(super) struct Written {
 }
 
 impl Writer {
-    pub(super) fn new(
-        policy: Box<dyn Policy>,
-        open: Option<Arc<OpenLog>>,
-        is_settled: bool,
-    ) -> Self {
-        Self {
-            policy,
-            open,
-            generation: None,
-            is_settled,
-            is_deleted: false,
-            failure: None,
-            staging: None,
-        }
-    }
-
     /// If an error leaves the log's content uncertain, stores the error and marks the policy's state for recovery.
     pub(super) fn note<T>(&mut self, outcome: &Outcome<T>) {
         if let Err(ServerError::Log(error)) = outcome
@@ -139,12 +123,7 @@ impl ServedLog {
             && let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?)
             && offset > next
         {
-            let error = proglog::Error::OffsetOutOfRange {
-                offset,
-                lowest,
-                next,
-            };
-            return Err(self.with_bounds(error.into(), engine));
+            return Err(self.with_bounds(out_of_range(offset, lowest, next), engine));
         }
         if let Change::Skip = change {
             self.settle(&mut writer, engine)?;
@@ -383,6 +362,14 @@ pub(crate) fn flush(engine: &dyn Engine) -> Result<()> {
             .map(drop),
         synced => synced,
     }
+}
+
+pub(super) fn out_of_range(offset: Offset, lowest: Offset, next: Offset) -> Error {
+    Error::from(proglog::Error::OffsetOutOfRange {
+        offset,
+        lowest,
+        next,
+    })
 }
 
 pub(super) fn reopened() -> Error {

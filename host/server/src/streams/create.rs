@@ -204,11 +204,7 @@ impl Streams {
                 }
             }
             if let Some(source) = &create.fork {
-                let need = Need {
-                    with_metadata: true,
-                    ..Need::end()
-                };
-                self.confirm(&source.name, need)?;
+                self.confirm(&source.name, Need::metadata())?;
             }
             let stream = self.build(name, home.clone(), create.clone());
             let stream = stream.map_err(|error| match error.log_kind() {

@@ -112,12 +112,8 @@ impl Streams {
         let bytes = |it: &Stream| it.file.usage.as_ref().map(|it| it.bytes.load(SeqCst));
         streams.sort_by_cached_key(|it| bytes(it));
         for stream in streams.iter().rev().take(CONFIRMED_PER_REVIEW) {
-            let need = Need {
-                with_metadata: true,
-                ..Need::end()
-            };
             // Ignore errors: the stream keeps its known size.
-            let _ = self.confirm(&stream.config.name, need);
+            let _ = self.confirm(&stream.config.name, Need::metadata());
         }
     }
 
