@@ -280,8 +280,7 @@ impl Streams {
             // The server may have been killed before the file was durable. Ignore errors: the disk may be full.
             let _ = config.write(home);
         }
-        self.settings.clock.note_life(config.lives.latest());
-        let stream = Stream::new(config, home.clone(), &self.settings, Origin::Files);
+        let stream = self.stored_stream(config, home.clone(), Origin::Files);
         let config = Arc::clone(&stream.config);
         // If two directories contain the same stream, serve the one that is named after the stream.
         let is_in_place = || {
@@ -301,6 +300,13 @@ impl Streams {
             lock(&self.damaged).insert(copy, Error::new(ErrorKind::Io, message));
         }
         Ok(Some(config))
+    }
+
+    /// Returns a stream that is stored already. Notes its life, and counts it for its owner.
+    fn stored_stream(&self, mut config: Config, home: Home, origin: Origin) -> Arc<Stream> {
+        self.settings.clock.note_life(config.lives.latest());
+        let usage = self.settings.accounts.count(&mut config);
+        Stream::new(config, home, &self.settings, origin, usage)
     }
 
     /// Returns whether the record header with this name holds stream state, such as a producer or the closed flag.
@@ -356,7 +362,7 @@ impl Streams {
     pub(crate) fn list(&self, visible: impl Fn(&str) -> bool, count: usize) -> Vec<Arc<Stream>> {
         let by_name = |a: &Arc<Stream>, b: &Arc<Stream>| a.config.name.cmp(&b.config.name);
         let mut streams = self.all();
-        streams.retain(|it| visible(&it.config.name) && !it.is_leaving() && !it.is_expired());
+        streams.retain(|it| visible(&it.config.name) && !it.is_ending());
         if count < streams.len() {
             streams.select_nth_unstable_by(count, by_name);
             streams.truncate(count);
@@ -372,17 +378,13 @@ impl Streams {
         streams.retain(|it| {
             it.config.retention.retain_seconds.is_some() || it.config.expiry.expires_at.is_some()
         });
+        streams.truncate(STREAMS_READ_MAX);
         let last_ms = |stream: &Arc<Stream>| {
             let log = stream.file.home.open(Mode::Read, Options::new()).ok()?;
-            log.read(Offset(log.next_offset().ok()?.0.checked_sub(1)?))
-                .ok()?
-                .appended_ms()
+            let last = Offset(log.next_offset().ok()?.0.checked_sub(1)?);
+            log.read(last).ok()?.appended_ms()
         };
-        streams
-            .iter()
-            .take(STREAMS_READ_MAX)
-            .filter_map(last_ms)
-            .max()
+        streams.iter().filter_map(last_ms).max()
     }
 
     pub(crate) fn has_any(&self) -> bool {

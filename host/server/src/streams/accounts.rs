@@ -72,12 +72,7 @@ impl Accounts {
         let account = self.of(config.owner.as_mut()?);
         account.unmeasured.fetch_add(1, SeqCst);
         let slots = &mut lock(&account.slots);
-        Some(Usage::new(
-            &account,
-            slots,
-            config.fork.is_some(),
-            UNMEASURED,
-        ))
+        Some(Usage::new(&account, slots, config, UNMEASURED))
     }
 
     /// Counts a stream that is about to be created with this size. Fails if that exceeds a limit.
@@ -90,7 +85,7 @@ impl Accounts {
         account.check_slots(slots, quota, is_fork)?;
         account.check_bytes(quota, bytes)?;
         account.bytes.fetch_add(bytes, SeqCst);
-        Ok(Some(Usage::new(&account, slots, is_fork, bytes)))
+        Ok(Some(Usage::new(&account, slots, config, bytes)))
     }
 
     /// Fails unless the account of a stream has room for more bytes.
@@ -179,7 +174,8 @@ impl Slots {
 }
 
 impl Usage {
-    fn new(account: &Arc<Account>, slots: &mut Slots, is_fork: bool, bytes: u64) -> Self {
+    fn new(account: &Arc<Account>, slots: &mut Slots, config: &Config, bytes: u64) -> Self {
+        let is_fork = config.fork.is_some();
         let slot = slots.free.pop().unwrap_or_else(|| {
             slots.streams.push(Weak::new());
             u32::try_from(slots.streams.len() - 1).unwrap_or(u32::MAX)

@@ -141,7 +141,7 @@ impl Streams {
         let Ok(usage) = self.settings.accounts.reserve(&mut config, 0) else {
             return Ok(None);
         };
-        let stream = Stream::counted(config, home, &self.settings, Origin::NewInJournal, usage);
+        let stream = Stream::new(config, home, &self.settings, Origin::NewInJournal, usage);
         let log = stream.log();
         if !log.wants_journal(&request) || !self.has_precautions.load(SeqCst) {
             return Ok(None);
@@ -249,7 +249,7 @@ impl Streams {
         let Some(stream) = self.find(name) else {
             return Ok(None);
         };
-        if !stream.is_expired() && !stream.is_leaving() {
+        if !stream.is_ending() {
             return Ok(Some(stream));
         }
         self.remove(&stream)?;
@@ -261,19 +261,13 @@ impl Streams {
 
     /// Builds a stream in a temporary home, which is renamed to the stream's name once it is complete.
     fn build(&self, name: &str, home: Home, create: Create) -> Outcome<Arc<Stream>> {
-        let source = create
-            .fork
-            .as_ref()
-            .map(|from| self.get(&from.name))
-            .transpose();
-        let source = source.map_err(|error| match error {
-            ServerError::Deleted => ServerError::protocol(
-                409,
-                "deleted",
-                "the source was deleted; fork one of its forks instead",
-            ),
-            other => other,
-        })?;
+        let source = match create.fork.as_ref().map(|from| self.get(&from.name)) {
+            Some(Err(ServerError::Deleted)) => {
+                let message = "the source was deleted; fork one of its forks instead";
+                return Err(ServerError::protocol(409, "deleted", message));
+            }
+            source => source.transpose()?,
+        };
         let source_log = source.as_ref().map(|it| it.log());
         let _no_cut = source_log.as_ref().map(|it| it.pause_maintenance());
         let mut config = create.config(name);
@@ -326,7 +320,7 @@ impl Streams {
             self.remains.adopt(&unfinished);
         }
         built?;
-        Ok(Stream::counted(
+        Ok(Stream::new(
             config,
             home,
             &self.settings,
@@ -443,28 +437,20 @@ fn is_like(config: &Config, create: &Create) -> bool {
         (own, wanted) => own.is_none() && wanted.is_none(),
     };
     let is_fork = config.fork.is_some();
-    let default_type = if is_fork {
-        &config.content_type
-    } else {
-        ANY_BYTES
-    };
+    // A fork has the type and the expiry of its source, unless it asks for others.
+    let content_type = (create.content_type.as_deref()).or((!is_fork).then_some(ANY_BYTES));
     is_same_fork
         && (create.expiry == config.expiry || is_fork && create.expiry == Expiry::default())
         && create.retention == config.retention
-        && media_type(create.content_type.as_deref().unwrap_or(default_type))
-            == media_type(&config.content_type)
+        && content_type.is_none_or(|it| media_type(it) == media_type(&config.content_type))
 }
 
 /// Turns `config` into the configuration of a fork of `source`. Returns the messages that the sub-offset selects: a
 /// prefix of the message at the fork offset or, for a JSON stream, the first values of the request at that offset.
 fn inherit(config: &mut Config, source: &Stream, from: ForkFrom) -> Outcome<Messages> {
     let bounds = source.log().inspect(|_, bounds| Ok(bounds))?;
-    let ForkFrom {
-        name,
-        cursor,
-        sub_offset,
-    } = from;
-    let cursor = cursor.unwrap_or(bounds.end().into());
+    let (name, sub_offset) = (from.name, from.sub_offset);
+    let cursor = from.cursor.unwrap_or(bounds.end().into());
     if cursor.offset > bounds.end() || !bounds.lives.has(cursor) {
         return Err(ServerError::invalid(format!(
             "Stream-Fork-Offset is not an offset of {name:?}; use an offset returned by a read"
@@ -532,11 +518,8 @@ pub(crate) fn without_state(record: &Record) -> Result<Option<Record>> {
     if !record.headers().any(|it| Streams::is_state_header(it.0)) {
         return Ok(None);
     }
-    let headers: Vec<_> = record
-        .headers()
-        .filter(|(name, _)| !Streams::is_state_header(name))
-        .map(Header::from)
-        .collect();
+    let mut headers = Vec::from_iter(record.headers().map(Header::from));
+    headers.retain(|it| !Streams::is_state_header(&it.name));
     let mut plain = NewRecord::new(record.value())
         .key(record.key().unwrap_or_default())
         .headers(&headers);

@@ -107,32 +107,26 @@ impl Streams {
 
     pub(super) fn delete_joined(&self, name: &str, ends: Option<&[Cursor]>) -> Outcome<()> {
         until_won(|| {
-            match self
-                .confirm(name, Need::end())
-                .and_then(|()| self.get(name))
-            {
-                Ok(stream) => {
-                    match stream.log().end_at(ends) {
-                        Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
-                        marked => marked?,
-                    }
-                    match self.finish_removal(&stream) {
-                        Err(ServerError::NoSuchStream) => {
-                            self.forget(&stream);
-                            Ok(())
-                        }
-                        finished => finished,
-                    }
-                }
+            let confirmed = self.confirm(name, Need::end());
+            let stream = match confirmed.and_then(|()| self.get(name)) {
                 Err(error) if error.log_kind() == Some(ErrorKind::Corrupt) => {
                     let home = home_of(self.home(), name)?;
                     home.backend.discard(0)?;
                     lock(&self.damaged).remove(&home.to_string());
                     self.find(name).inspect(|it| self.forget(it));
-                    Ok(())
+                    return Ok(());
                 }
-                Err(error) => Err(error),
+                found => found?,
+            };
+            match stream.log().end_at(ends) {
+                Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
+                marked => marked?,
             }
+            match self.finish_removal(&stream) {
+                Err(ServerError::NoSuchStream) => self.forget(&stream),
+                finished => finished?,
+            }
+            Ok(())
         })
     }
 
@@ -141,14 +135,12 @@ impl Streams {
     fn finish_removal(&self, stream: &Arc<Stream>) -> Outcome<()> {
         let home = &stream.file.home;
         stream.log().mark_deleted();
-        let is_kept = until_won(|| {
+        let is_kept: Result<bool> = until_won(|| {
             // A new fork changes the version too.
             let version = home.version()?;
             if !forks::has_forks(self.home(), home)? {
-                return home
-                    .joined()
-                    .map_or(Ok(()), |it| it.erase_if(version))
-                    .map(|()| false);
+                home.joined().map_or(Ok(()), |it| it.erase_if(version))?;
+                return Ok(false);
             }
             let mut config = stream.file.read_own()?;
             if !std::mem::replace(&mut config.is_deleted, true) {
@@ -194,7 +186,7 @@ impl Streams {
     fn register(&self, config: Config, home: Home) -> Arc<Stream> {
         self.settings.clock.note_life(config.lives.latest());
         self.find(&config.name)
-            .unwrap_or_else(|| self.cache(Stream::new(config, home, &self.settings, Origin::Files)))
+            .unwrap_or_else(|| self.cache(self.stored_stream(config, home, Origin::Files)))
     }
 
     /// Returns the cached stream of this name. One that is there already stays: only the cluster knows which is newer.

@@ -65,11 +65,11 @@ pub(super) struct StreamPolicy {
 }
 
 impl StreamPolicy {
-    pub(super) fn new(settings: Arc<Settings>, file: Arc<ConfigFile>) -> Self {
+    pub(super) fn new(settings: &Arc<Settings>, file: &Arc<ConfigFile>) -> Self {
         Self {
             config: file.get(),
             lives: Arc::new(file.get().lives.clone()),
-            file,
+            file: Arc::clone(file),
             checkpoint: Checkpoint::default(),
             summary: None,
             store_bytes: 0,
@@ -78,7 +78,7 @@ impl StreamPolicy {
             removed_bytes: 0,
             bytes_since_retention: 0,
             is_disk_full: false,
-            settings,
+            settings: Arc::clone(settings),
             following: None,
         }
     }

@@ -132,19 +132,16 @@ impl Streams {
             // Ignore errors: a leftover intent is harmless, because its record is gone.
             let _ = stream.file.update(|config| config.redacting = None);
         }
-        let mut names: Vec<_> = holders
-            .iter()
-            .map(|it| it.config.name.clone())
-            .filter(|it| visible(it))
-            .collect();
-        names.sort();
-        (copies.are_left, copies.streams) = (are_left, names);
+        let names = holders.iter().map(|it| it.config.name.clone());
+        copies.streams = names.filter(|it| visible(it)).collect();
+        copies.streams.sort();
+        copies.are_left = are_left;
         Ok(copies)
     }
 
-    /// Returns whether a redaction in `stream` also concerns this member of its family.
-    fn is_dependent(&self, member: &Stream, stream: &Arc<Stream>) -> bool {
-        member.is_deleted() || self.sources(member).any(|it| Arc::ptr_eq(&it, stream))
+    /// Returns whether a redaction in `stream` also concerns this other member of its family.
+    fn is_dependent(&self, member: &Arc<Stream>, stream: &Arc<Stream>) -> bool {
+        member.is_deleted() || self.lineage(member).any(|it| Arc::ptr_eq(&it, stream))
     }
 
     /// Deletes the kept files of the removed streams of a family. Returns whether none are left.
@@ -175,7 +172,7 @@ impl Streams {
 
     /// Returns the life in which a message was first appended. All its copies have the same.
     fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> u64 {
-        let line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+        let line = self.lineage(stream);
         let parts = line.filter(|it| it.config.sub_offsets().contains(&offset));
         let lives = parts.filter_map(|it| it.config.fork.as_ref()?.sub_offset_lives);
         let life = stream.file.get().lives.cursor(offset.next()).life;
@@ -238,7 +235,7 @@ impl Streams {
         let is_part_of = |(stream, part): (&Arc<Stream>, &Record), whole: &Record| {
             let offset = part.offset();
             // Find the stream that appended the record: the first one that did not inherit this offset.
-            let mut line = iter::once(Arc::clone(stream)).chain(self.sources(stream));
+            let mut line = self.lineage(stream);
             let origin = line.find(|it| it.config.sub_offsets().start <= offset);
             origin.is_some_and(|it| it.config.sub_offsets().contains(&offset))
                 && stream.file.get().own_start.is_none_or(|cut| offset < cut)
@@ -248,16 +245,14 @@ impl Streams {
         a.1.frame() == b.1.frame() || is_part_of(a, b.1) || is_part_of(b, a.1)
     }
 
-    /// Returns a stream's ancestors: its source, its source's source, and so on.
-    fn sources(&self, stream: &Stream) -> impl Iterator<Item = Arc<Stream>> {
-        iter::successors(self.source_of(stream), |it| self.source_of(it))
+    /// Returns a stream, its source, its source's source, and so on.
+    fn lineage(&self, stream: &Arc<Stream>) -> impl Iterator<Item = Arc<Stream>> {
+        iter::successors(Some(Arc::clone(stream)), |it| self.source_of(it))
     }
 
     /// Returns a stream, followed by all streams that may share records with it through forks.
     fn family(&self, stream: &Arc<Stream>) -> Vec<Arc<Stream>> {
-        let mut family: Vec<_> = iter::once(Arc::clone(stream))
-            .chain(self.sources(stream))
-            .collect();
+        let mut family: Vec<_> = self.lineage(stream).collect();
         // A repair may have lost the link between a fork and its source. Treat a repaired stream, or a fork whose
         // source is missing, as related to every stream.
         let is_unlinked = |it: &Arc<Stream>| {
@@ -293,11 +288,11 @@ impl Streams {
             offset < fork.config.own_start()
                 && !fork.is_leaving()
                 && visible(&fork.config.name)
-                && self.sources(fork).any(|it| Arc::ptr_eq(&it, stream))
+                && self.lineage(fork).any(|it| Arc::ptr_eq(&it, stream))
                 && (matches!(record_at(fork, offset), Ok(Some(_)))
                     || matches!(is_summarized(fork, offset), Ok(true)))
         };
-        let forks: Vec<_> = family
+        let forks: Vec<_> = family[1..]
             .iter()
             .filter(has_it)
             .map(|it| &*it.config.name)
@@ -354,23 +349,17 @@ fn is_summarized(stream: &Stream, offset: Offset) -> Outcome<bool> {
 
 /// Returns whether a record may remain in a damaged store or summary that a repair has kept.
 fn has_set_aside(stream: &Stream, record: Option<&Record>) -> bool {
-    let is_named = |path: &PathBuf, part| {
-        path.file_name()
-            .is_some_and(|it| it.to_string_lossy().contains(part))
+    let Some(Ok(files)) = stream.file.home.backend.path().map(fs::read_dir) else {
+        return false;
     };
-    let files = stream
-        .file
-        .home
-        .backend
-        .path()
-        .and_then(|it| fs::read_dir(it).ok());
     let has_it = |store: &PathBuf| {
         let both = record.and_then(|it| Some((it, fs::read(store).ok()?)));
         both.is_none_or(|(record, bytes)| memchr::memmem::find(&bytes, record.value()).is_some())
     };
-    let mut paths = files.into_iter().flatten().flatten().map(|it| it.path());
-    paths.any(|it| {
-        is_named(&it, "summary.damaged-") || is_named(&it, ".store.damaged-") && has_it(&it)
+    files.flatten().any(|file| {
+        let name = file.file_name().to_string_lossy().into_owned();
+        name.contains("summary.damaged-")
+            || name.contains(".store.damaged-") && has_it(&file.path())
     })
 }
 

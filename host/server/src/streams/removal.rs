@@ -157,9 +157,7 @@ impl Streams {
     }
 
     fn is_due(&self, stream: &Arc<Stream>) -> bool {
-        (stream.is_leaving() || stream.is_expired())
-            && !(stream.is_deleted() && self.has_forks(stream))
-            && !self.is_joined()
+        stream.is_ending() && !(stream.is_deleted() && self.has_forks(stream)) && !self.is_joined()
     }
 
     /// Returns the first error.
@@ -275,7 +273,7 @@ impl Streams {
     /// Writes [`FILE`] at a stop, which is much faster than removing the streams.
     pub(super) fn store_expired(&self) -> Outcome<()> {
         let mut streams = self.all();
-        streams.retain(|it| (it.is_leaving() || it.is_expired()) && !it.is_deleted());
+        streams.retain(|it| it.is_ending() && !it.is_deleted());
         if streams.is_empty() || self.is_joined() {
             return Ok(self.forget_expired_if(|| true)?);
         }

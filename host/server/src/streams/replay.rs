@@ -23,8 +23,7 @@ impl Streams {
             let home = home_of(self.home(), &name)?;
             if let Err(error) = self.finish_deletion(&home, id) {
                 let why = format!("{error}; the stream was deleted, and the next start removes it");
-                let member = journal.member(id, &name);
-                journal.keep_deletion(self.hold_back(name, &home, member, &why));
+                journal.keep_deletion(self.hold_back(&home, journal.member(id, &name), why));
                 homes.insert(home.to_string());
             }
         }
@@ -43,8 +42,7 @@ impl Streams {
                     let message = format!(
                         "{error}; the journal keeps the stream's newest records until the next start"
                     );
-                    let member = journal.member(id, &name);
-                    self.hold_back(name, &home, member, &message)
+                    self.hold_back(&home, journal.member(id, &name), message)
                 }
             };
             homes.insert(home.to_string());
@@ -55,17 +53,11 @@ impl Streams {
     }
 
     /// Refuses requests for a stream until the next start. Returns a log that keeps its entries in the journal.
-    fn hold_back(
-        &mut self,
-        name: String,
-        home: &Home,
-        member: Member,
-        why: &str,
-    ) -> Arc<ServedLog> {
-        let error = Error::new(ErrorKind::Io, why.to_owned());
+    fn hold_back(&mut self, home: &Home, member: Member, why: String) -> Arc<ServedLog> {
+        let error = Error::new(ErrorKind::Io, why);
         self.unreadable.push(error.to_string());
         lock(&self.damaged).insert(home.to_string(), error.clone());
-        self.held_back.insert(name, error);
+        self.held_back.insert(member.name().to_owned(), error);
         ServedLog::held_back(home.clone(), member)
     }
 
@@ -91,8 +83,7 @@ impl Streams {
         replayed.tail.description = (origin == Origin::Journal)
             .then(|| config.content(home))
             .transpose()?;
-        self.settings.clock.note_life(config.lives.latest());
-        let stream = Stream::new(config, home.clone(), &self.settings, origin);
+        let stream = self.stored_stream(config, home.clone(), origin);
         // Wake it on this thread, in parallel with the others.
         stream.log();
         Ok(Some(stream))

@@ -58,28 +58,17 @@ pub(super) enum Origin {
 }
 
 impl Stream {
-    /// Returns a stream that is stored already, and counts it for its owner.
     pub(super) fn new(
-        mut config: Config,
-        home: Home,
-        settings: &Arc<Settings>,
-        origin: Origin,
-    ) -> Arc<Self> {
-        let usage = settings.accounts.count(&mut config);
-        Self::counted(config, home, settings, origin, usage)
-    }
-
-    pub(super) fn counted(
         config: Config,
         home: Home,
         settings: &Arc<Settings>,
         origin: Origin,
         usage: Option<Usage>,
     ) -> Arc<Self> {
-        let (config, is_behind) = (
-            Arc::new(config),
-            matches!(origin, Origin::Journal | Origin::NewInJournal),
-        );
+        let config = Arc::new(config);
+        usage.iter().for_each(|it| it.link(&config));
+        settings.forks.add(&config);
+        let is_behind = matches!(origin, Origin::Journal | Origin::NewInJournal);
         let home = home.pinned(config.id);
         let resting = Resting::new(matches!(origin, Origin::New | Origin::NewInJournal));
         let stream = Arc::new(Self {
@@ -93,12 +82,6 @@ impl Stream {
             lasts_until_ms: AtomicU64::new(0),
             config,
         });
-        stream
-            .file
-            .usage
-            .iter()
-            .for_each(|it| it.link(&stream.config));
-        settings.forks.add(&stream.config);
         if stream.config.is_deleted {
             stream.log().mark_deleted();
         }
@@ -112,10 +95,7 @@ impl Stream {
             Served::Awake(log) => return Arc::clone(log),
             Served::Resting(resting) => {
                 let (Config { name, id, .. }, settings) = (&*self.config, &self.settings);
-                let policy = Box::new(StreamPolicy::new(
-                    Arc::clone(settings),
-                    Arc::clone(&self.file),
-                ));
+                let policy = Box::new(StreamPolicy::new(settings, &self.file));
                 let home = self.file.home.clone();
                 // A replay looks for a stream only in the directory that is named after it.
                 let directory = home.backend.path().and_then(|it| it.file_name()?.to_str());
@@ -221,6 +201,11 @@ impl Stream {
         self.is_leaving.load(SeqCst)
     }
 
+    /// Returns whether the stream has expired, or its deletion has begun.
+    pub(super) fn is_ending(&self) -> bool {
+        self.is_leaving() || self.is_expired()
+    }
+
     /// Returns whether the stream was deleted, and exists only for its forks.
     pub(super) fn is_deleted(&self) -> bool {
         self.is_leaving() && self.file.get().is_deleted
@@ -242,12 +227,10 @@ impl Stream {
     /// Never true on a joined server, which removes a stream when it finds it expired.
     pub(super) fn is_expired(&self) -> bool {
         let expiry = &self.config.expiry;
-        let is_due = expiry
-            .ttl_seconds
-            .is_some_and(|ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl))
-            || expiry
-                .at_ms()
-                .is_some_and(|at_ms| at_ms <= self.settings.clock.now_ms());
+        let is_unused = |ttl| self.unused_for().is_some_and(|it| it.as_secs() >= ttl);
+        let is_past = |at_ms| at_ms <= self.settings.clock.now_ms();
+        let is_due =
+            expiry.ttl_seconds.is_some_and(is_unused) || expiry.at_ms().is_some_and(is_past);
         (is_due || self.is_marked_expired()) && !self.file.home.is_joined()
     }
 }

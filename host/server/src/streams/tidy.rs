@@ -29,7 +29,7 @@ impl Streams {
         self.watch();
         self.retain_root();
         self.settings.journal.iter().for_each(|it| it.tidy());
-        let streams = self.all();
+        let mut streams = self.all();
         self.finish_operations(&streams);
         self.remove_expired(&streams);
         self.sweep_files();
@@ -42,11 +42,9 @@ impl Streams {
         let joined = self.tidy_joined(must_retain);
         let must_retain = joined.inspect_err(|it| self.note_failure(it)).is_ok() && must_retain;
         // A joined server has just learnt of further streams.
-        let streams = if self.is_joined() {
-            self.all()
-        } else {
-            streams
-        };
+        if self.is_joined() {
+            streams = self.all();
+        }
         for stream in streams.iter().take_while(|_| !self.is_stopping()) {
             if must_retain
                 && stream.config.retention.retain_seconds.is_some()
@@ -91,10 +89,7 @@ impl Streams {
 
     fn remove_expired(&self, streams: &[Arc<Stream>]) {
         *lock(&self.swept) = Instant::now();
-        let due = streams
-            .iter()
-            .filter(|it| it.is_leaving() || it.is_expired());
-        let due = Vec::from_iter(due.cloned());
+        let due = Vec::from_iter(streams.iter().filter(|it| it.is_ending()).cloned());
         let listed = Vec::from_iter(due.iter().filter(|it| it.is_marked_expired()).cloned());
         self.remove_due(due);
         let is_gone = |it: &Arc<Stream>| it.is_deleted() || !self.is_named(it);
@@ -135,11 +130,7 @@ impl Streams {
     }
 
     pub(super) fn close_logs(&self) -> Result<()> {
-        let emptied = self
-            .settings
-            .journal
-            .as_ref()
-            .map_or(Ok(()), |it| it.close());
+        let emptied = self.settings.journal.iter().try_for_each(|it| it.close());
         self.settings.is_closed.store(true, SeqCst);
         let streams: Vec<_> = mem::take(&mut *self.named()).into_values().collect();
         let streams: Vec<_> = streams.iter().filter_map(|it| it.awake_log()).collect();

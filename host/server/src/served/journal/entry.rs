@@ -34,7 +34,7 @@ pub(super) fn key(id: u64, name: &str) -> Box<str> {
 }
 
 impl Member {
-    pub(in crate::served) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.key[ID_DIGITS..]
     }
 }
