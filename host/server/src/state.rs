@@ -21,7 +21,7 @@ pub(crate) use self::{
     },
     replay::{Replay, Replayed, replay},
 };
-use crate::{Error, Outcome, Result, ServerError};
+use crate::{Error, Outcome, Result, ServerError, lives::Lives};
 
 /// Given as the first offset whose reserved headers count, this makes none count. So it is for the log at `/`.
 pub(crate) const NO_HEADERS: Offset = Offset(u64::MAX);
@@ -72,14 +72,10 @@ pub(crate) struct Sender {
 impl Sender {
     /// Returns the offsets of the records with these first and last sequences. They may be consecutive batches.
     fn find(&self, first: u64, last: u64) -> Option<Range<Offset>> {
-        let mut later = self
-            .batches
-            .iter()
-            .skip_while(|[it, _]| it.0 != first)
-            .peekable();
-        let start = later.peek()?[0].1;
+        let at = self.batches.iter().position(|[it, _]| it.0 == first)?;
+        let start = self.batches[at][0].1;
         let mut next = start;
-        for [from, to] in later {
+        for [from, to] in &self.batches[at..] {
             if std::mem::replace(&mut next, to.1.next()) != from.1 {
                 break;
             } else if to.0 == last {
@@ -107,6 +103,11 @@ pub(crate) fn drop_overridden(effects: &mut Vec<Effect>) {
 impl State {
     pub(crate) fn all_unseen() -> Offset {
         Offset(u64::MAX)
+    }
+
+    /// Notes that the state may lack producers of the records below this offset.
+    pub(crate) fn note_unseen(&mut self, below: Option<Offset>) {
+        self.unseen_below = self.unseen_below.max(below.unwrap_or_default());
     }
 
     /// Returns the offsets of the first attempt if these records of a producer are a retry, or `None` if they are new.
@@ -137,17 +138,14 @@ impl State {
     }
 
     /// Returns `true` if a request is a retry of an applied request, `false` if it is new, or an error to refuse it.
-    pub(crate) fn check(
-        &self,
-        effect: &Effect,
-        closed: impl FnOnce() -> ServerError,
-    ) -> Outcome<bool> {
-        if let Some(Closed { by, .. }) = &self.closed {
+    pub(crate) fn check(&self, effect: &Effect, lives: &Lives) -> Outcome<bool> {
+        if let Some(Closed { by, next }) = &self.closed {
             let is_retry = match &effect.producer {
                 None => effect.is_marker,
                 producer => producer == by,
             };
-            return if is_retry { Ok(true) } else { Err(closed()) };
+            let next = lives.cursor(*next);
+            return is_retry.then_some(true).ok_or(ServerError::Closed { next });
         }
         if let Some(sender @ ProducerSeq { id, epoch, seq }) = &effect.producer
             && !sender.numbers_records()
@@ -284,6 +282,11 @@ impl State {
 
     pub(crate) fn last(&self, sender: &str) -> Option<ProducerLast> {
         (self.senders.get(sender)).map(|it| ProducerLast::new(it.seq, it.offset))
+    }
+
+    /// Like [`State::last`], for the sender of an effect.
+    pub(crate) fn last_of(&self, effect: &Effect) -> Option<ProducerLast> {
+        self.last(&effect.producer.as_ref()?.id)
     }
 
     /// Returns the producers of records, with their ids as the records have them.

@@ -96,10 +96,23 @@ impl Checkpoint {
         own: Offset,
         adopted: &[Effect],
     ) -> Result<Self> {
-        let load = || Self::load_once(engine, home, own, adopted);
-        engine
-            .joined()
-            .map_or_else(load, |log| Self::load_joined(engine, log, load))
+        let Some(log) = engine.joined() else {
+            return Self::load_once(engine, home, own, adopted);
+        };
+        // Another server may write the file at any time, so repeat until a load has seen one state of the log.
+        loop {
+            let (lowest, next) = (engine.lowest_offset()?, log.published());
+            let loaded = Self::load_once(engine, home, own, adopted);
+            if loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
+                log.look()?;
+                log.catch_up()?;
+            }
+            // The effects of records that were removed meanwhile are only in a later checkpoint.
+            if (lowest, next) == (engine.lowest_offset()?, log.published()) {
+                let undo = Some(Vec::new());
+                return loaded.map(|it| Self { undo, ..it });
+            }
+        }
     }
 
     fn load_once(
@@ -134,7 +147,8 @@ impl Checkpoint {
             Offset(0) => search_start(engine, this.end.max(own).min(next))?,
             end => end.max(lowest),
         };
-        let mut unseen_below = Some(first).filter(|&it| it > seen_below);
+        this.state
+            .note_unseen(Some(first).filter(|&it| it > seen_below));
         if was_cut || was_replaced || !adopted.is_empty() {
             // If records were replaced, replay the log. Keep only the effects of removed records, which it lacks.
             let stays = |offset| offset < next && (!was_replaced || engine.read(offset).is_err());
@@ -156,11 +170,8 @@ impl Checkpoint {
         })?;
         earlier.for_each(|effect| state.apply(effect));
         let absent_below = found.absent_below.or(inherited.absent_below);
-        unseen_below = unseen_below.max(absent_below.filter(|&it| it > seen_below));
-        state.unseen_below = unseen_below
-            .unwrap_or_default()
-            .max(state.unseen_below)
-            .min(next);
+        state.note_unseen(absent_below.filter(|&it| it > seen_below));
+        state.unseen_below = state.unseen_below.min(next);
         // Joined servers must agree on the revision, so they take it from the file.
         if (is_revised || found.absent_below.is_some()) && !home.is_joined() {
             this.revise();
@@ -188,10 +199,7 @@ impl Checkpoint {
             Err(_) if is_overtaken && home.is_joined() => return Ok(None),
             found => found?,
         };
-        (self.state.unseen_below) = self
-            .state
-            .unseen_below
-            .max(found.absent_below.unwrap_or_default());
+        self.state.note_unseen(found.absent_below);
         Ok(Some(self.advance(next, found, home)).filter(|_| !is_overtaken))
     }
 
@@ -392,14 +400,8 @@ impl Checkpoint {
         // Below the lowest offset, keep only the latest effects, because no truncation can undo them.
         let mut above = removed.split_off(removed.partition_point(|it| it.offset < lowest));
         drop_overridden(removed);
-        removed.retain(|it| {
-            it.closes
-                || it.stream_seq.is_some()
-                || it
-                    .producer
-                    .as_ref()
-                    .is_some_and(|it| self.state.last(&it.id).is_some())
-        });
+        removed
+            .retain(|it| it.closes || it.stream_seq.is_some() || self.state.last_of(it).is_some());
         removed.append(&mut above);
     }
 }

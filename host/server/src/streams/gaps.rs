@@ -3,7 +3,7 @@
 
 use std::{collections::HashMap, ops::Range};
 
-use proglog::{GapCause, Offset, SegmentSummary};
+use proglog::{GapCause, Offset};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -55,15 +55,13 @@ impl Gaps {
     pub(super) fn renewed(&self, engine: &dyn Engine, bounds: &Bounds) -> Result<Self> {
         let known: HashMap<_, _> = self.segments.iter().map(|it| (it.0, &it.1)).collect();
         let (mut segments, mut start) = (Vec::new(), engine.lowest_offset()?);
-        for SegmentSummary {
-            next, store_bytes, ..
-        } in engine.segments()?
-        {
+        for segment in engine.segments()? {
+            let next = segment.next;
             let key = SegmentVersion {
                 start,
                 next,
                 life: bounds.lives.cursor(next).life,
-                store_bytes,
+                store_bytes: segment.store_bytes,
             };
             let gaps = known.get(&key).map(|it| Ok(Vec::clone(it)));
             segments.push((key, gaps.unwrap_or_else(|| find(engine, start..next))?));

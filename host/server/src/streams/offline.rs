@@ -47,10 +47,8 @@ pub fn remove_records<T>(
     if !directory.is_dir() {
         return remove();
     }
-    let (home, end) = (
-        Home::directory(EngineKind::Native, directory),
-        log.next_offset()?,
-    );
+    let home = Home::directory(EngineKind::Native, directory);
+    let end = log.next_offset()?;
     let config = Config::read(&home)?;
     let own = own_start(&home, config.as_ref())?;
     if let Some(own) = own {
@@ -72,13 +70,11 @@ pub fn remove_records<T>(
         if is_revised {
             checkpoint.revise();
         }
-        if checkpoint.note_change(log, change)? || is_revised {
+        let must_store = checkpoint.note_change(log, change)? || is_revised;
+        if must_store && checkpoint.store(log, &home).is_err() {
             // On a full disk, use the space that the server has set aside beside the log at `/`.
-            (checkpoint.store(log, &home)).or_else(|_| {
-                home.backend
-                    .set_aside(0)
-                    .and_then(|()| checkpoint.store(log, &home))
-            })?;
+            home.backend.set_aside(0)?;
+            checkpoint.store(log, &home)?;
         }
         if let Removal::At(offset) = removal {
             if summary.is_some() {

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use proglog::{GapCause, Offset, Options, Retention};
+use proglog::{GapCause, NewRecord, Offset, Options, Retention};
 
 use self::joined::Following;
 pub(super) use self::joined::{as_race, use_step};
@@ -84,12 +84,8 @@ impl StreamPolicy {
     }
 
     fn end(&self) -> Cursor {
-        self.lives.cursor(
-            self.checkpoint
-                .state
-                .closed_at()
-                .unwrap_or(self.checkpoint.next),
-        )
+        let Checkpoint { state, next, .. } = &self.checkpoint;
+        self.lives.cursor(state.closed_at().unwrap_or(*next))
     }
 
     /// Returns the answer to a request with this effect, whose messages are at `offsets`.
@@ -100,8 +96,7 @@ impl StreamPolicy {
             next: self.lives.cursor(offsets.end),
             records: 0,
             is_closed: state.closed_at().is_some(),
-            producer_seq: (effect.producer.as_ref())
-                .and_then(|it| Some(state.last(&it.id)?.sequence)),
+            producer_seq: state.last_of(effect).map(|it| it.sequence),
         }
     }
 
@@ -250,12 +245,9 @@ impl StreamPolicy {
     fn begin_cut(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
         // Check for space first: to cut, the engine must copy the segment in which the log will end.
         let segments = engine.segments()?;
-        let copied = segments
-            .iter()
-            .rfind(|it| it.base < end)
-            .map_or(0, |it| it.store_bytes);
+        let copied = segments.iter().rfind(|it| it.base < end);
         let needed = Space {
-            bytes: copied,
+            bytes: copied.map_or(0, |it| it.store_bytes),
             inodes: INODES_PER_STREAM,
         };
         if !self.file.home.backend.space().free.covers(needed) {
@@ -294,13 +286,10 @@ impl Policy for StreamPolicy {
             let message = format!(
                 "the log ends before offset {start}, but had durable records up to {end}; restore its files from a backup"
             );
-            METRICS.report_damage(
-                &self.file.home.to_string(),
-                &Error::new(ErrorKind::Corrupt, message),
-            );
+            METRICS.report_damage(&home.to_string(), &Error::new(ErrorKind::Corrupt, message));
         }
         // Ignore errors: a redaction tries again.
-        let _ = summary::remove_leftover(&self.file.home);
+        let _ = summary::remove_leftover(home);
         self.read_summary()?;
         self.changed(engine)?;
         self.note_state_size();
@@ -329,7 +318,15 @@ impl Policy for StreamPolicy {
     }
 
     fn follow(&mut self, engine: &dyn Engine) -> Outcome<bool> {
-        self.follow_records(engine)
+        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home)? else {
+            return Ok(false);
+        };
+        self.count(bytes);
+        // A summary may have replaced the records.
+        if self.following.as_ref().map(|it| it.lowest) != Some(engine.lowest_offset()?) {
+            self.follow_files(engine)?;
+        }
+        self.changed(engine).map(|()| true)
     }
 
     fn forget_from(&mut self, offset: Offset) {
@@ -352,12 +349,11 @@ impl Policy for StreamPolicy {
         } else {
             append.records
         };
-        let effect = records.last().map(|it| Effect::of_new(it, next, Offset(0)));
-        let effect = effect.unwrap_or_default();
+        let effect = last_effect(records, next);
         if let Some(offsets) = state.check_records(records)? {
             return Ok(Some(self.answer(offsets, &effect)));
         }
-        if state.check(&effect, || ServerError::Closed { next: self.end() })? {
+        if state.check(&effect, &self.lives)? {
             let end = self.end().offset;
             return Ok(Some(self.answer(end..end, &effect)));
         }
@@ -383,11 +379,7 @@ impl Policy for StreamPolicy {
 
     fn apply(&mut self, append: &Append<'_>, mut offsets: Range<Offset>) -> Appended {
         let last = Offset(offsets.end.0.saturating_sub(1));
-        let effect = append
-            .records
-            .last()
-            .map(|it| Effect::of_new(it, last, Offset(0)));
-        let effect = effect.unwrap_or_default();
+        let effect = last_effect(append.records, last);
         // Skip a retry that only the engine has recognized: it returns the offsets of the first attempt.
         if offsets.end > self.checkpoint.next {
             self.checkpoint.apply(append, offsets.clone());
@@ -482,16 +474,12 @@ impl Policy for StreamPolicy {
     }
 
     fn describe(&self, bounds: &mut Bounds) {
+        let Checkpoint { state, next, .. } = &self.checkpoint;
         // Report the closure only once its record is visible: the record may still be waiting for its sync.
-        bounds.closed_at = self
-            .checkpoint
-            .state
-            .closed_at()
-            .filter(|_| bounds.next >= self.checkpoint.next);
+        bounds.closed_at = state.closed_at().filter(|_| bounds.next >= *next);
         bounds.bytes = self.record_bytes();
         bounds.inherited_below = self.config.own_start();
-        bounds.summary =
-            (self.summary.clone()).filter(|it| it.offset <= Some(self.checkpoint.next));
+        bounds.summary = self.summary.clone().filter(|it| it.offset <= Some(*next));
         let (number, summary) = (self.checkpoint.revision.number, bounds.summary.as_ref());
         bounds.revision = self.config.id ^ number ^ summary.map_or(0, |it| it.id);
         bounds.may_have_gaps = number != 0 || self.config.fork.is_some();
@@ -579,10 +567,8 @@ impl StreamFiles for StreamPolicy {
     }
 
     fn needs_compaction(&self) -> bool {
-        let (grown, step) = (
-            self.store_bytes.saturating_sub(self.compacted_bytes),
-            self.compaction_step_bytes,
-        );
+        let grown = self.store_bytes.saturating_sub(self.compacted_bytes);
+        let step = self.compaction_step_bytes;
         // A stream that would reach a limit first must not wait so long.
         let is_short = || self.check_size(step).is_err() || self.check_owner(step).is_err();
         self.compacts_itself() && (grown >= step || grown >= step / 16 && is_short())
@@ -594,6 +580,11 @@ impl StreamFiles for StreamPolicy {
         self.checkpoint = Checkpoint::default();
         Ok(stored.unwrap_or(Ok(()))?)
     }
+}
+
+/// Returns the effect of the last of these records, if it gets this offset.
+fn last_effect(records: &[NewRecord<'_>], offset: Offset) -> Effect {
+    (records.last()).map_or_else(Effect::default, |it| Effect::of_new(it, offset, Offset(0)))
 }
 
 /// Enforces a retention, after `policy` has stored the state of the records that it removes.

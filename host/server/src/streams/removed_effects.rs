@@ -45,10 +45,8 @@ pub(crate) fn adopt_effects(
     effects: &[Effect],
     redacted: &Redacted,
 ) -> Outcome<()> {
-    let (home, own) = (
-        log.home().ok_or(ServerError::NoSuchStream)?,
-        own_start(stream),
-    );
+    let home = log.home().ok_or(ServerError::NoSuchStream)?;
+    let own = own_start(stream);
     let adopt = |engine: &dyn Engine| {
         let (lowest, next) = (engine.lowest_offset()?, engine.next_offset()?);
         let is_wanted = |it: &&Effect| {

@@ -166,10 +166,8 @@ impl Policy for RootPolicy {
 
     fn apply(&mut self, append: &Append<'_>, offsets: Range<Offset>) -> Appended {
         self.bytes_since_retention += append.bytes();
-        if let Some(checkpoint) = self
-            .checkpoint
-            .as_mut()
-            .filter(|it| it.next == offsets.start)
+        if let Some(checkpoint) = &mut self.checkpoint
+            && checkpoint.next == offsets.start
         {
             checkpoint.apply(append, offsets.clone());
             if let Some(last) = append.records.last().filter(|it| it.producer.is_some()) {

@@ -75,16 +75,10 @@ impl Settings {
 
     pub(super) fn options_of(&self, config: &Config) -> Options {
         let mut options = for_full_batches(&self.options).open_segments_max(NonZero::<u8>::MIN);
-        if let Some(bytes) = config
-            .retention
-            .retain_bytes
-            .into_iter()
-            .chain(self.limits.bytes_max)
-            .min()
-        {
-            options.segment_bytes_max = options
-                .segment_bytes_max
-                .min((bytes / 8).max(SEGMENT_BYTES_MIN));
+        let limits = [config.retention.retain_bytes, self.limits.bytes_max];
+        for bytes in limits.into_iter().flatten() {
+            let segment_bytes = (bytes / 8).max(SEGMENT_BYTES_MIN);
+            options.segment_bytes_max = options.segment_bytes_max.min(segment_bytes);
         }
         options
     }

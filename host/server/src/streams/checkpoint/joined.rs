@@ -2,33 +2,11 @@
 //! effects, so it always covers the records that any server has removed.
 
 use proglog::Offset;
-use proglog_engine::joined::JoinedLog;
 
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};
 use crate::{Engine, Home, Result, home::until_won, served::flush};
 
 impl Checkpoint {
-    /// Repeats `load` until it has seen one state of the log. Another server may write the file at any time.
-    pub(super) fn load_joined(
-        engine: &dyn Engine,
-        log: &dyn JoinedLog,
-        load: impl Fn() -> Result<Self>,
-    ) -> Result<Self> {
-        loop {
-            let (lowest, next) = (engine.lowest_offset()?, log.published());
-            let loaded = load();
-            if loaded.as_ref().is_ok_and(|it| it.missing.is_some()) {
-                log.look()?;
-                log.catch_up()?;
-            }
-            // The effects of records that were removed meanwhile are only in a later checkpoint.
-            if (lowest, next) == (engine.lowest_offset()?, log.published()) {
-                let undo = Some(Vec::new());
-                return loaded.map(|it| Self { undo, ..it });
-            }
-        }
-    }
-
     /// Ends a commit. Reverts its appends from this offset on, which were not stored.
     pub(in crate::streams) fn forget_from(&mut self, offset: Offset) {
         let undo = self.undo.iter_mut().flat_map(|it| it.drain(..).rev());

@@ -22,18 +22,6 @@ pub(super) struct Following {
 }
 
 impl StreamPolicy {
-    pub(super) fn follow_records(&mut self, engine: &dyn Engine) -> Outcome<bool> {
-        let Some(bytes) = self.checkpoint.follow(engine, &self.file.home)? else {
-            return Ok(false);
-        };
-        self.count(bytes);
-        // A summary may have replaced the records.
-        if self.following.as_ref().map(|it| it.lowest) != Some(engine.lowest_offset()?) {
-            self.follow_files(engine)?;
-        }
-        self.changed(engine).map(|()| true)
-    }
-
     /// Reads the summary and the revision again, if their files have changed.
     pub(super) fn follow_files(&mut self, engine: &dyn Engine) -> Outcome<()> {
         let home = &self.file.home;
