@@ -149,10 +149,9 @@ pub(crate) fn update(
     stored_id: &dyn Fn(&str) -> Option<Vec<u8>>,
 ) -> Result<(Response, Option<Positions>)> {
     let key_of = |id: &str| Some(key(&stored_id(id)?));
-    request
-        .files
-        .iter()
-        .try_for_each(|it| it.check(key_of(&it.id).is_some()))?;
+    for file in &request.files {
+        file.check(key_of(&file.id).is_some())?;
+    }
     let stored = match home.map_or(Ok(None), |home| home.read_json::<Positions>(FILE)) {
         // `read_json` has reported the damage. The search restores all positions whose records remain.
         Err(error) if error.kind() == ErrorKind::Corrupt => None,
@@ -160,11 +159,9 @@ pub(crate) fn update(
     };
     let is_new = stored.is_none();
     let stored = stored.unwrap_or_default();
-    let by_id = stored
-        .files
-        .iter()
-        .map(|it| (it.key().to_owned(), it.clone()));
-    let (mut files, mut from): (Files, _) = (by_id.collect(), stored.end);
+    let by_key = |it: &FilePosition| (it.key().to_owned(), it.clone());
+    let mut files: Files = stored.files.iter().map(by_key).collect();
+    let mut from = stored.end;
     let (last, mut cut) = (fingerprint_before(log, from)?, BTreeSet::new());
     if from > end || last.is_some() && stored.last.is_some() && last != stored.last {
         from = log.lowest_offset()?;
@@ -172,10 +169,8 @@ pub(crate) fn update(
         cut = forget_cut(log, end, is_in_doubt, &mut files)?;
     }
     // Read the records that the server has not seen either.
-    let (unseen, mut found) = (
-        from..state.map_or(end, |it| it.unseen_below),
-        State::default(),
-    );
+    let unseen = from..state.map_or(end, |it| it.unseen_below);
+    let mut found = State::default();
     let is_overtaken = from < log.lowest_offset()?.min(unseen.end);
     let absent_below = replay(log, unseen, NO_HEADERS, |it| found.remember(it))?.absent_below;
     if let Some(state) = state.filter(|it| !it.is_full()) {
@@ -184,11 +179,8 @@ pub(crate) fn update(
             .record_producers()
             .map(|(id, last)| (key(&id), last.offset));
         let lasts = BTreeMap::from_iter(lasts);
-        for (key, file) in files
-            .iter_mut()
-            .filter(|it| it.1.offset >= Some(state.unseen_below))
-        {
-            if lasts.get(key).copied() < file.offset {
+        for (key, file) in &mut files {
+            if file.offset >= Some(state.unseen_below) && lasts.get(key).copied() < file.offset {
                 file.rewind(false);
             }
         }
@@ -201,7 +193,7 @@ pub(crate) fn update(
         file.is_in_doubt |= file.is_open || file.origin.is_none() || cut.contains(key);
     }
     let is_loading = request.is_loading;
-    let mut response = Response::default();
+    let mut answered = Vec::new();
     for mut sent in request.files {
         let key = key_of(&sent.id).unwrap_or_default();
         sent.stored_id = Some(key.clone())
@@ -210,32 +202,30 @@ pub(crate) fn update(
         let (file, sequence) = (files.entry(key).or_default(), sent.sequence);
         file.merge(sent, log, end, is_loading)?;
         if !is_loading && file.sequence > sequence {
-            response.files.push(file.clone());
+            answered.push(file.clone());
         }
     }
     let mut files: Vec<_> = files.into_values().collect();
     let is_incomplete = forget_idle(&mut files) || is_new && is_overtaken;
-    response.incomplete_ms = is_incomplete.then_some(now_ms).or(stored.incomplete_ms);
+    let incomplete_ms = is_incomplete.then_some(now_ms).or(stored.incomplete_ms);
     let is_asked = |it: &&FilePosition| match &it.origin {
         Some(origin) => request.origins.contains(origin),
         None => !request.origins.is_empty(),
     };
-    response
-        .files
-        .extend(files.iter().filter(is_asked).cloned());
+    answered.extend(files.iter().filter(is_asked).cloned());
     // A user sees only her own files.
-    response
-        .files
-        .retain(|it| key_of(&it.id).as_deref() == Some(it.key()));
-    response
-        .files
-        .iter_mut()
-        .for_each(|it| it.stored_id.clear());
+    answered.retain(|it| key_of(&it.id).as_deref() == Some(it.key()));
+    answered.iter_mut().for_each(|it| it.stored_id.clear());
     let checkpoint = Positions {
         files,
-        incomplete_ms: response.incomplete_ms,
+        incomplete_ms,
         end,
         last: fingerprint_before(log, end)?,
+    };
+    let response = Response {
+        files: answered,
+        incomplete_ms,
+        is_json: false,
     };
     let is_changed = checkpoint != stored;
     Ok((response, is_changed.then_some(checkpoint)))
