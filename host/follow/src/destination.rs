@@ -9,7 +9,7 @@ use proglog::{AppendOptions, Durability, Header, Offset};
 use proglog_engine::{Engine, Error, ErrorKind, Result};
 use proglog_server::{
     Home, map_on_threads,
-    positions::{self, MARK_HEADER, Request, Response},
+    positions::{self, FollowerRequest, MARK_HEADER, Response},
 };
 use serde_json::json;
 
@@ -40,7 +40,7 @@ pub(crate) type Outcome = Option<Result<Range<Offset>>>;
 
 impl Destination {
     /// Stores positions, and gets others: see [`positions::exchange`].
-    pub(crate) fn exchange(&self, request: Request) -> Result<Response> {
+    pub(crate) fn exchange(&self, request: FollowerRequest) -> Result<Response> {
         let (log, now_ms) = (&*self.log, now_ns() / 1_000_000);
         if self.home.is_some() {
             return positions::exchange(log, self.home.as_ref(), request, now_ms);

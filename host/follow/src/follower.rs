@@ -11,7 +11,7 @@ use std::{
 
 use proglog::Offset;
 use proglog_engine::{Error, ErrorKind, Result, failed};
-use proglog_server::positions::{FilePosition, Request};
+use proglog_server::positions::{FilePosition, FollowerRequest};
 
 use crate::{
     context::Context,
@@ -146,7 +146,7 @@ impl<'a> Follower<'a> {
         let defaults = [host_name(), String::new()].into_iter();
         let defaults: Vec<_> = defaults.filter(|it| !origins.contains(it)).collect();
         origins.extend(defaults.clone());
-        let response = to.exchange(Request {
+        let response = to.exchange(FollowerRequest {
             files,
             origins,
             is_loading: true,
@@ -193,9 +193,9 @@ impl<'a> Follower<'a> {
             return Ok(());
         }
         let ahead = to
-            .exchange(Request {
+            .exchange(FollowerRequest {
                 files,
-                ..Request::default()
+                ..FollowerRequest::default()
             })?
             .files;
         let ahead: HashMap<_, _> = ahead.iter().map(|it| (&it.id, it)).collect();

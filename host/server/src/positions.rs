@@ -80,7 +80,7 @@ pub struct FormerTarget {
 /// The request of a follower.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Request {
+pub struct FollowerRequest {
     /// Positions to store. The log's records take precedence.
     pub files: Vec<FilePosition>,
     /// Asks for the positions of these machines, and for those of unknown machines.
@@ -123,7 +123,7 @@ type Files = BTreeMap<String, FilePosition>;
 pub fn exchange(
     log: &dyn Engine,
     home: Option<&Home>,
-    request: Request,
+    request: FollowerRequest,
     now_ms: u64,
 ) -> Result<Response> {
     let end = log.next_offset()?;
@@ -144,7 +144,7 @@ pub(crate) fn update(
     state: Option<&State>,
     end: Offset,
     home: Option<&Home>,
-    request: Request,
+    request: FollowerRequest,
     now_ms: u64,
     stored_id: &dyn Fn(&str) -> Option<Vec<u8>>,
 ) -> Result<(Response, Option<Positions>)> {

@@ -46,7 +46,7 @@ pub(crate) use self::{
     chunk::{Chunk, Format, Stored},
     commit::{Commit, Request},
     joined::Need,
-    journal::{Journal, JournalLimits, Member, Observer, ReplayedLog, Unreadable},
+    journal::{Journal, JournalLimits, Membership, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
     queue::{Queue, Worker, submit},
@@ -76,7 +76,7 @@ pub(crate) struct ServedLog {
     /// Whether the embedding program owns the engine, and may change the log without notifying the server.
     is_shared: bool,
     /// `None` for the log at `/`, and on NATS.
-    member: Option<Member>,
+    member: Option<Membership>,
     /// Set if other servers append to the log too.
     joined: Option<Box<Peers>>,
     queue: Queue<commit::Job>,
@@ -177,7 +177,7 @@ impl ServedLog {
     }
 
     /// Returns a log that cannot be opened, so that the journal carries its tail forward.
-    pub(crate) fn held_back(home: Home, member: Member) -> Arc<Self> {
+    pub(crate) fn held_back(home: Home, member: Membership) -> Arc<Self> {
         let (label, policy) = (home.to_string(), Box::new(NoPolicy));
         let resting = Resting::new(false);
         let log = Self::new(label, policy, None, Some(home), Some(member), resting, None);
@@ -195,7 +195,7 @@ impl ServedLog {
         policy: Box<dyn Policy>,
         shared: Option<Arc<Box<dyn Engine>>>,
         home: Option<Home>,
-        member: Option<Member>,
+        member: Option<Membership>,
         resting: Resting,
         use_step: Option<Duration>,
     ) -> Arc<Self> {

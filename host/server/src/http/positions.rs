@@ -22,7 +22,8 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
             ))
         })
     };
-    let (request, _memory): (positions::Request, _) = call.parse(body, false, parse).await?;
+    let (request, _memory): (positions::FollowerRequest, _) =
+        call.parse(body, false, parse).await?;
     let is_json = stream.as_ref().is_some_and(|it| it.is_json);
     let exchange = move |log: &ServedLog| -> Outcome<_> {
         // Excludes cuts and other exchanges. Appends continue.

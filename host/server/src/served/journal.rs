@@ -172,7 +172,7 @@ struct Active {
 }
 
 /// A log's membership in the journal.
-pub(crate) struct Member {
+pub(crate) struct Membership {
     pub(super) journal: Arc<Journal>,
     /// Orders the logs in a commit.
     number: u64,
@@ -220,8 +220,8 @@ impl Journal {
         }))
     }
 
-    pub(crate) fn member(self: &Arc<Self>, id: u64, name: &str) -> Member {
-        Member {
+    pub(crate) fn member(self: &Arc<Self>, id: u64, name: &str) -> Membership {
+        Membership {
             journal: Arc::clone(self),
             number: self.members.fetch_add(1, SeqCst),
             key: entry::key(id, name),
@@ -325,7 +325,7 @@ impl Journal {
 
     /// Deletes a log whose tail cannot be stored: after this, a replay removes its directory. Drops the tail.
     /// Checkpoints keep the entry until the log is [marked as deleted](ServedLog::mark_deleted).
-    pub(super) fn delete(&self, log: &Arc<ServedLog>, member: &Member) -> Result<()> {
+    pub(super) fn delete(&self, log: &Arc<ServedLog>, member: &Membership) -> Result<()> {
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         entries.deletion(member);
         self.append(parts, &entries)?;
@@ -511,14 +511,14 @@ impl Journal {
 
 impl Parts {
     /// Returns the logs that were deleted in the journal, and may still have their directories.
-    fn deleting(&mut self) -> Vec<&Member> {
+    fn deleting(&mut self) -> Vec<&Membership> {
         self.deleting.retain(|log| !log.is_deleted());
         (self.deleting.iter().filter_map(|it| it.member.as_ref())).collect()
     }
 
     /// Adds a log to the next checkpoint.
     fn list(&mut self, log: &Arc<ServedLog>) {
-        let is_new = |it: &Member| it.listed_in.swap(self.round + 1, SeqCst) != self.round + 1;
+        let is_new = |it: &Membership| it.listed_in.swap(self.round + 1, SeqCst) != self.round + 1;
         if log.member.as_ref().is_some_and(is_new) {
             self.dirty.push(Arc::clone(log));
         }

@@ -51,7 +51,7 @@ pub(super) struct Rounds(OnceLock<Box<Audience>>);
 
 #[derive(Default)]
 struct Audience {
-    rounds: Mutex<HashMap<Key, Weak<Round>>>,
+    rounds: Mutex<HashMap<RoundKey, Weak<Round>>>,
     /// The number of [`Waiting`] guards.
     readers: AtomicUsize,
 }
@@ -70,7 +70,7 @@ impl Drop for Waiting<'_> {
 
 /// Everything that decides the body of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct Key {
+struct RoundKey {
     from: Cursor,
     scope: Scope,
     bytes_max: usize,
@@ -78,7 +78,7 @@ struct Key {
     is_live: bool,
 }
 
-impl Key {
+impl RoundKey {
     /// Returns whether later appends change nothing in the answer. Answers with records also give the log's end.
     fn is_final(self, chunk: &Chunk) -> bool {
         self.scope == Scope::Messages && !chunk.is_at_end()
@@ -87,7 +87,7 @@ impl Key {
 
 struct Round {
     log: Arc<ServedLog>,
-    key: Key,
+    key: RoundKey,
     /// `None` if the read failed or found nothing, or its body was not fetched in time. Each reader then reads by itself.
     result: SetOnce<Mutex<Option<(Chunk, Bytes)>>>,
     task: OnceLock<AbortHandle>,
@@ -210,7 +210,7 @@ impl ServedLog {
         format: impl Format,
         mut timer: Option<Pin<&mut impl Future<Output = ()>>>,
     ) -> Option<(Chunk, Bytes)> {
-        let key = Key {
+        let key = RoundKey {
             from,
             scope: read.scope,
             bytes_max: read.bytes_max,
@@ -267,7 +267,7 @@ impl ServedLog {
     }
 
     /// Returns the round with this key, and whether it is new. The caller must start the task of a new round.
-    fn join(self: &Arc<Self>, key: Key, next_min: Offset) -> (Arc<Round>, bool) {
+    fn join(self: &Arc<Self>, key: RoundKey, next_min: Offset) -> (Arc<Round>, bool) {
         // Declared before the guard, because dropping a round takes the lock.
         let found;
         let mut rounds = lock(&self.rounds.audience().rounds);
@@ -294,7 +294,7 @@ impl ServedLog {
     }
 
     /// Returns whether a round's chunk is a right answer for a reader that has seen the log reach to `next_min`.
-    fn answers(&self, key: Key, chunk: &Chunk, next_min: Offset) -> bool {
+    fn answers(&self, key: RoundKey, chunk: &Chunk, next_min: Offset) -> bool {
         self.is_current(chunk, Offset(0)) && (key.is_final(chunk) || chunk.bounds.next >= next_min)
     }
 

@@ -13,7 +13,7 @@ use std::{ops::Range, path::Path, sync::Arc};
 use proglog::{Offset, Record};
 
 use super::{
-    Append, Member, ServedLog, Tail,
+    Append, Membership, ServedLog, Tail,
     journal::Entries,
     tail::Piece,
     writer::{Files, Staging, Writer},
@@ -31,7 +31,7 @@ impl Writer {
 
 impl ServedLog {
     /// Returns the log's membership, home and directory, if it can use the journal.
-    pub(super) fn journaled(&self) -> Option<(&Member, &Home, &Path)> {
+    pub(super) fn journaled(&self) -> Option<(&Membership, &Home, &Path)> {
         let home = self.home()?;
         Some((self.member.as_ref()?, home, home.backend.path()?))
     }

@@ -87,7 +87,8 @@ pub fn remove_records<T>(
     if !matches!(removal, Removal::After(_)) && directory.join(positions::FILE).exists() {
         // A follower may have been killed since it stored its positions. Ignore errors: a removal must work on a full disk.
         let now_ms = Clock::default().now_ms().unwrap_or_default();
-        let _ = positions::exchange(log, Some(&home), positions::Request::default(), now_ms);
+        let request = positions::FollowerRequest::default();
+        let _ = positions::exchange(log, Some(&home), request, now_ms);
     }
     let removed = remove()?;
     let (lowest, next) = (log.lowest_offset()?, log.next_offset()?);

@@ -7,7 +7,7 @@ use proglog::Offset;
 use super::{Config, READ_AT_ONCE, Stream, Streams, home_of, stream::Origin};
 use crate::{
     Error, ErrorKind, Home, Result, blocking, lock,
-    served::{Member, ReplayedLog, ServedLog, Unreadable},
+    served::{Membership, ReplayedLog, ServedLog, Unreadable},
 };
 
 impl Streams {
@@ -53,7 +53,7 @@ impl Streams {
     }
 
     /// Refuses requests for a stream until the next start. Returns a log that keeps its entries in the journal.
-    fn hold_back(&mut self, home: &Home, member: Member, why: String) -> Arc<ServedLog> {
+    fn hold_back(&mut self, home: &Home, member: Membership, why: String) -> Arc<ServedLog> {
         let error = Error::new(ErrorKind::Io, why);
         self.unreadable.push(error.to_string());
         lock(&self.damaged).insert(home.to_string(), error.clone());

@@ -7,7 +7,7 @@ use std::{
 
 use proglog::Offset;
 
-use super::{Entries, Journal, Member};
+use super::{Entries, Journal, Membership};
 use crate::{
     Outcome, ServerError, lock,
     metrics::METRICS,
@@ -22,7 +22,7 @@ use crate::{
 /// How often a log is prepared for the journal before a request goes to the log's own files instead.
 const PREPARATIONS_MAX: u8 = 2;
 
-impl Member {
+impl Membership {
     /// Counts a closed log that is about to be read as busy, and opens the journal if many logs are. While it is open,
     /// closed logs are read without opening them for writing. Returns the number of the opening, or 0.
     pub(in crate::served) fn opening_to_read(&self) -> u64 {

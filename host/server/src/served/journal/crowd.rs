@@ -10,7 +10,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::Member;
+use super::Membership;
 use crate::lock;
 
 /// For this many windows, the journal is used after a crowded one, and is avoided after a failure.
@@ -40,7 +40,7 @@ impl Crowd {
     }
 
     /// Counts a log as busy, and returns whether it should use the journal.
-    pub(super) fn join(&self, log: &Member) -> bool {
+    pub(super) fn join(&self, log: &Membership) -> bool {
         let now = self.now();
         if log.counted_in.swap(now, Relaxed) != now
             && self.crowded_until.load(Relaxed) < now + WINDOWS_HELD

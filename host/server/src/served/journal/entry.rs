@@ -10,7 +10,7 @@ use std::{
 
 use proglog::{Header, NewRecord, Offset, Record};
 
-use super::Member;
+use super::Membership;
 use crate::served::{Tail, tail::Piece};
 
 /// The value has the frames of one append.
@@ -33,7 +33,7 @@ pub(super) fn key(id: u64, name: &str) -> Box<str> {
     format!("{id:016x}{name}").into()
 }
 
-impl Member {
+impl Membership {
     pub(crate) fn name(&self) -> &str {
         &self.key[ID_DIGITS..]
     }
@@ -49,16 +49,16 @@ pub(in crate::served) struct Entries {
 
 impl Entries {
     /// Adds an append. The one that comes with a creation `needs_copy`, because a crash must leave both or neither.
-    pub(in crate::served) fn frames(&mut self, log: &Member, frames: &[u8], needs_copy: bool) {
+    pub(in crate::served) fn frames(&mut self, log: &Membership, frames: &[u8], needs_copy: bool) {
         self.push(FRAMES, &log.key, frames, needs_copy);
     }
 
-    pub(in crate::served) fn description(&mut self, log: &Member, description: &[u8]) {
+    pub(in crate::served) fn description(&mut self, log: &Membership, description: &[u8]) {
         self.push(DESCRIPTION, &log.key, description, true);
     }
 
     /// Adds all that a log's files lack.
-    pub(super) fn tail(&mut self, log: &Member, tail: &Tail) {
+    pub(super) fn tail(&mut self, log: &Membership, tail: &Tail) {
         (tail.description.iter()).for_each(|it| self.description(log, it));
         for piece in &tail.pieces {
             let may_be_creation = tail.description.is_some() && piece.offsets.start == Offset(0);
@@ -70,7 +70,7 @@ impl Entries {
         self.push(VOID, &key(0, name), &[], true);
     }
 
-    pub(super) fn deletion(&mut self, log: &Member) {
+    pub(super) fn deletion(&mut self, log: &Membership) {
         self.push(VOID, &log.key, &[], true);
     }
 

@@ -10,7 +10,7 @@ use crate::{
     home::disk::failed,
     lock,
     served::{
-        Bounds, Member, ServedLog, flush,
+        Bounds, Membership, ServedLog, flush,
         open_logs::{READING_DESCRIPTORS, take_descriptors},
         writer::Writer,
     },
@@ -57,7 +57,7 @@ impl ServedLog {
         Ok(writer.staging.is_some())
     }
 
-    fn is_apart(&self, member: &Member, path: &Path) -> bool {
+    fn is_apart(&self, member: &Membership, path: &Path) -> bool {
         let is_apart = member.journal.disk.is_mounted_apart(path);
         member.is_apart.store(is_apart, Relaxed);
         is_apart
