@@ -2,7 +2,7 @@
 //! readers, and the readers waiting for records. The log at `/` and each stream are served through a [`ServedLog`].
 //! This layer knows nothing about protocols or streams.
 //!
-//! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `rounds` and `view`.
+//! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `audience` and `view`.
 
 mod append;
 mod blocking_permit;
@@ -28,7 +28,7 @@ mod writer;
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, TryLockError, Weak,
+        Arc, Mutex, MutexGuard, OnceLock, TryLockError, Weak,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -58,7 +58,7 @@ pub(crate) use self::{
     tail::Tail,
     writer::flush,
 };
-use self::{joined::Peers, live::Rounds, open_logs::OpenLog, writer::Writer};
+use self::{joined::Peers, live::Audience, open_logs::OpenLog, writer::Writer};
 pub(crate) use crate::lives::{Cursor, Lives};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, error::LeavingLog, lock, random};
 
@@ -89,7 +89,8 @@ pub(crate) struct ServedLog {
     /// all later ones are hidden from readers, because their offsets could be reused after a crash.
     hidden_from: AtomicU64,
     pub(crate) readers: Readers,
-    rounds: Rounds,
+    /// Allocated for the first round or waiting reader.
+    audience: OnceLock<Box<Audience>>,
     calls: Arc<Semaphore>,
     /// The threads of the calls that wait for `maintenance`, which must not take those of the readers.
     maintenance_calls: Arc<Semaphore>,
@@ -235,7 +236,7 @@ impl ServedLog {
             hidden_from: AtomicU64::new(u64::MAX),
             readers: Readers::new(home.clone()),
             home,
-            rounds: Rounds::default(),
+            audience: OnceLock::new(),
             calls: Arc::new(Semaphore::new(calls_max)),
             maintenance_calls: Arc::new(Semaphore::new(STREAM_CALLS_MAX)),
             is_polled: AtomicBool::new(false),

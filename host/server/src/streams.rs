@@ -88,7 +88,7 @@ pub struct Streams {
     settings: Arc<Settings>,
     named: Mutex<Named>,
     /// Set if this server has joined others.
-    catalog: Option<Catalog>,
+    catalog: Option<Mutex<Catalog>>,
     /// The error of each stream that could not be read, keyed by the display name of its home.
     damaged: Mutex<BTreeMap<String, Error>>,
     claims: Arc<Claims>,

@@ -45,12 +45,9 @@ const EARLY_WAIT: Duration = Duration::from_millis(100);
 /// The tasks of the lingering rounds, oldest first, and the sizes of their bodies.
 static LINGERING: Mutex<VecDeque<(AbortHandle, usize)>> = Mutex::new(VecDeque::new());
 
-/// The rounds of one log. Allocated for the first of them.
+/// The rounds of one log.
 #[derive(Default)]
-pub(super) struct Rounds(OnceLock<Box<Audience>>);
-
-#[derive(Default)]
-struct Audience {
+pub(super) struct Audience {
     rounds: Mutex<HashMap<RoundKey, Weak<Round>>>,
     /// The number of [`Waiting`] guards.
     readers: AtomicUsize,
@@ -96,7 +93,7 @@ struct Round {
 impl Drop for Round {
     fn drop(&mut self) {
         self.task.get().inspect(|task| task.abort());
-        let mut rounds = lock(&self.log.rounds.audience().rounds);
+        let mut rounds = lock(&self.log.audience().rounds);
         // A newer round may have taken the key.
         if (rounds.get(&self.key)).is_some_and(|it| it.strong_count() == 0) {
             rounds.remove(&self.key);
@@ -149,20 +146,18 @@ impl Drop for Ending {
     }
 }
 
-impl Rounds {
-    fn audience(&self) -> &Audience {
-        self.0.get_or_init(Box::default)
-    }
-}
-
 impl ServedLog {
+    fn audience(&self) -> &Audience {
+        self.audience.get_or_init(Box::default)
+    }
+
     /// Returns how many requests wait for new records.
     pub(crate) fn waiting(&self) -> usize {
-        self.rounds.0.get().map_or(0, |it| it.readers.load(SeqCst))
+        self.audience.get().map_or(0, |it| it.readers.load(SeqCst))
     }
 
     pub(crate) fn begin_waiting(&self) -> Waiting<'_> {
-        let readers = &self.rounds.audience().readers;
+        let readers = &self.audience().readers;
         readers.fetch_add(1, SeqCst);
         self.keep();
         Waiting {
@@ -270,7 +265,7 @@ impl ServedLog {
     fn join(self: &Arc<Self>, key: RoundKey, next_min: Offset) -> (Arc<Round>, bool) {
         // Declared before the guard, because dropping a round takes the lock.
         let found;
-        let mut rounds = lock(&self.rounds.audience().rounds);
+        let mut rounds = lock(&self.audience().rounds);
         found = rounds.get(&key).and_then(Weak::upgrade);
         let is_usable = |round: &Round| match round.result.get().map(lock).as_deref() {
             None => true,

@@ -37,7 +37,7 @@ pub(crate) struct Checkpoint {
     /// The fingerprint of the record before `end`. It shows whether the log still has the same records.
     last: Option<String>,
     /// The effects of removed records, in offset order. Missing in files written by the first release.
-    removed: Option<Vec<Effect>>,
+    pub(super) removed: Option<Vec<Effect>>,
     /// Has at least the redacted offsets below the log's lowest.
     #[serde(default, skip_serializing_if = "Redacted::is_empty")]
     pub(super) redacted: Redacted,
@@ -385,10 +385,6 @@ impl Checkpoint {
         self.file_bytes = home.write_json(FILE, self)?;
         (self.is_stale, self.unstored_bytes) = (false, 0);
         Ok(())
-    }
-
-    pub(super) fn into_removed(self) -> Vec<Effect> {
-        self.removed.unwrap_or_default()
     }
 
     /// Drops the senders and removed effects that are no longer needed.

@@ -68,15 +68,13 @@ impl ServerClock {
             Err(_) => (None, Trace::after(life_at(wall_ms))),
         };
         // Trust the stored wall time once the clock is an hour past it, even if the server was stopped for that hour.
-        let trusted_ms = stored.map(|it| {
-            if wall_ms > it.wall_ms.saturating_add(HOUR_MS) {
-                it.wall_ms
-            } else {
-                it.trusted_ms
-            }
-        });
+        let trusted_ms = match stored {
+            Some(it) if wall_ms > it.wall_ms.saturating_add(HOUR_MS) => it.wall_ms,
+            Some(it) => it.trusted_ms,
+            None => wall_ms,
+        };
         let readings = Mutex::new(Readings {
-            guard: guard_from(trusted_ms.unwrap_or(wall_ms)),
+            guard: guard_from(trusted_ms),
             stored,
             last_life: 0,
             leap: wall_ms % LEAP_MAX,

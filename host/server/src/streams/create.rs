@@ -378,12 +378,8 @@ impl Streams {
             source.log().flush()?;
         }
         if lowest < end {
-            source
-                .file
-                .home
-                .backend
-                .snapshot_to(&*home.backend)
-                .transpose()?;
+            let from = &source.file.home.backend;
+            from.snapshot_to(&*home.backend).transpose()?;
         }
         let copy = self.settings.open(home, config, lowest.min(end))?;
         if copy.next_offset()? > end {

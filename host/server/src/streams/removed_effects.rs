@@ -27,7 +27,7 @@ pub(crate) fn removed_effects(log: &ServedLog, stream: Option<&Stream>) -> Outco
             }
             lost => lost?,
         };
-        let mut effects = Checkpoint::read(home)?.into_removed();
+        let mut effects = Checkpoint::read(home)?.removed.unwrap_or_default();
         let noted: HashSet<_> = effects.iter().map(|it| it.offset).collect();
         lost.retain(|it| !noted.contains(&it.offset) && engine.read(it.offset).is_err());
         effects.append(&mut lost);

@@ -21,10 +21,8 @@ const READ_PER_RUN: usize = 8;
 /// After this time, an unfinished creation or erasure counts as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-pub(in crate::streams) struct Catalog(Mutex<Scan>);
-
 #[derive(Default)]
-struct Scan {
+pub(in crate::streams) struct Catalog {
     /// The configurations up to this version were read.
     version: u64,
     /// The names without a configuration, when they were seen, and their versions then.
@@ -35,22 +33,22 @@ struct Scan {
 
 impl Catalog {
     /// Registers this server as one of several that share the storage. Returns `None` for the home of a single server.
-    pub(in crate::streams) fn join(server: &Home) -> Result<Option<Self>> {
+    pub(in crate::streams) fn join(server: &Home) -> Result<Option<Mutex<Self>>> {
         let joined = server
             .joined()
             .map(|it| it.join(&|| forks::add_all(server)));
-        Ok(joined.transpose()?.map(|()| Self(Mutex::default())))
+        Ok(joined.transpose()?.map(|()| Mutex::default()))
     }
 }
 
 impl Streams {
     /// Caches exactly the streams that exist. Does nothing on a single server.
     pub(crate) fn confirm_all(&self) -> Outcome<()> {
-        let Some(Catalog(scan)) = &self.catalog else {
+        let Some(catalog) = &self.catalog else {
             return Ok(());
         };
-        self.read_catalog(&mut lock(scan), usize::MAX)?;
-        self.prune(scan)?;
+        self.read_catalog(&mut lock(catalog), usize::MAX)?;
+        self.prune(catalog)?;
         self.confirm_each(Stream::may_have_expired)
     }
 
@@ -66,18 +64,18 @@ impl Streams {
 
     /// Caches all streams that exist, so that they count for their owners.
     pub(in crate::streams) fn count_all(&self) -> Outcome<()> {
-        (self.catalog.iter()).try_for_each(|it| self.read_catalog(&mut lock(&it.0), usize::MAX))
+        (self.catalog.iter()).try_for_each(|it| self.read_catalog(&mut lock(it), usize::MAX))
     }
 
     /// The background work that takes requests to the cluster. Stops at the first sign of an outage.
     pub(in crate::streams) fn tidy_joined(&self, must_retain: bool) -> Outcome<()> {
-        let Some(Catalog(scan)) = &self.catalog else {
+        let Some(catalog) = &self.catalog else {
             return Ok(());
         };
-        self.read_catalog(&mut lock(scan), READ_PER_RUN)?;
+        self.read_catalog(&mut lock(catalog), READ_PER_RUN)?;
         let count = self.named().len();
-        if count > 2 * lock(scan).pruned_count + 1000 {
-            self.prune(scan)?;
+        if count > 2 * lock(catalog).pruned_count + 1000 {
+            self.prune(catalog)?;
         }
         self.confirm_each(|it| {
             let is_maintained = it.is_leaving() || it.config.retention.retain_seconds.is_some();
@@ -86,7 +84,7 @@ impl Streams {
             it.may_have_expired() || must_retain && is_maintained || is_deleted_elsewhere()
         })?;
         let is_abandoned = |it: &mut (_, Instant, _)| it.1.elapsed() > ABANDONED_AFTER;
-        let abandoned = Vec::from_iter(lock(scan).unfinished.extract_if(.., is_abandoned));
+        let abandoned = Vec::from_iter(lock(catalog).unfinished.extract_if(.., is_abandoned));
         for (home, _, seen) in abandoned {
             let version = home.version()?;
             if let Some(joined) = home.joined()
@@ -99,15 +97,15 @@ impl Streams {
         Ok(())
     }
 
-    fn read_catalog(&self, scan: &mut Scan, count_max: usize) -> Outcome<()> {
+    fn read_catalog(&self, catalog: &mut Catalog, count_max: usize) -> Outcome<()> {
         let server = self.home().joined().ok_or(ServerError::Bug)?;
         for _ in 0..count_max {
-            let Some(configured) = server.configured_after(scan.version)? else {
+            let Some(configured) = server.configured_after(catalog.version)? else {
                 break;
             };
             let (version, home) = (configured.version, Home::of(configured.home));
             match configured.content {
-                None => scan.unfinished.push((home, Instant::now(), version)),
+                None => catalog.unfinished.push((home, Instant::now(), version)),
                 Some(content) => {
                     let config = match Config::parse(&content, &home) {
                         Ok(Some(config)) => Ok(Some(config)),
@@ -122,30 +120,28 @@ impl Streams {
                     }
                 }
             }
-            scan.version = version;
+            catalog.version = version;
         }
         Ok(())
     }
 
     /// Drops the streams that other servers have erased.
-    fn prune(&self, scan: &Mutex<Scan>) -> Outcome<()> {
+    fn prune(&self, catalog: &Mutex<Catalog>) -> Outcome<()> {
         let mut homes = HashSet::<_>::from_iter(self.home().streams()?.iter().map(Home::to_string));
-        for (home, ..) in &lock(scan).unfinished {
+        for (home, ..) in &lock(catalog).unfinished {
             homes.remove(&home.to_string());
         }
         self.confirm_each(|it| !homes.contains(&it.file.home.to_string()))?;
         let count = self.named().len();
-        lock(scan).pruned_count = count;
+        lock(catalog).pruned_count = count;
         Ok(())
     }
 
     fn confirm_each(&self, is_due: impl Fn(&Stream) -> bool) -> Outcome<()> {
-        let is_due = |it: &&Arc<Stream>| !*self.stopping.borrow() && is_due(it);
+        let is_due = |it: &&Arc<Stream>| !self.is_stopping() && is_due(it);
         for stream in self.all().iter().filter(is_due) {
-            unless_outage(
-                self.confirm(&stream.config.name, Need::end()),
-                &stream.file.home,
-            )?;
+            let confirmed = self.confirm(&stream.config.name, Need::end());
+            unless_outage(confirmed, &stream.file.home)?;
         }
         Ok(())
     }
