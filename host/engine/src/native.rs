@@ -97,10 +97,10 @@ where
     forward!(summaries to Self::query);
     forward!(changes to Self::change);
     forward!(long work to Self::query, Self::change);
-
-    fn append_frames(&self, frames: Frames) -> Result<()> {
-        self.change(|log| log.append_frames(frames))
-    }
+    forward!(to Self::change { fn append_frames(frames: Frames) -> (); });
+    forward!(to Self::query {
+        fn verify_with(threads_max: NonZero<usize>, seen: &mut dyn FnMut(&SegmentReport)) -> Report;
+    });
 
     fn visit_records(
         &self,
@@ -123,14 +123,6 @@ where
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
         Box::new(Following::new(&self.inner, from))
-    }
-
-    fn verify_with(
-        &self,
-        threads_max: NonZero<usize>,
-        seen: &mut dyn FnMut(&SegmentReport),
-    ) -> Result<Report> {
-        self.query(|log| log.verify_with(threads_max, seen))
     }
 
     fn clock_ahead(&self) -> Option<Duration> {

@@ -154,7 +154,8 @@ impl RemoteLog {
             content_type: Some("application/octet-stream".to_owned()),
             ..StreamSettings::default()
         };
-        RemoteStream::on(log.connection.clone()).create(&settings)?;
+        let connection = log.connection.clone();
+        RemoteStream { connection }.create(&settings)?;
         if options.initial_offset > Offset(0) {
             log.skip_to_because(options.initial_offset, GapCause::Skipped)?;
         }

@@ -108,7 +108,7 @@ pub(crate) struct State<L> {
 struct Poison {
     cause: String,
     /// Why the last attempt to reopen failed.
-    refusal: Option<Error>,
+    refusal: Option<String>,
     /// The records that the failed log had acknowledged. Set when that log is replaced by a read-only log.
     acknowledged: Option<Acknowledged>,
 }
@@ -294,7 +294,7 @@ impl<O: Opener> Reopening<O> {
         let (log, recovered) = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                poison.refusal = Some(error);
+                poison.refusal = Some(cause_of(&error));
                 return Err(state.poison.insert(poison).error());
             }
         };
@@ -376,11 +376,8 @@ impl Poison {
 
     /// Returns the error used to reject a change without attempting it.
     fn error(&self) -> Error {
-        let refusal = self.refusal.as_ref().map_or(String::new(), |error| {
-            format!(
-                ", and the log could not be opened again: {}",
-                cause_of(error)
-            )
+        let refusal = self.refusal.as_ref().map_or(String::new(), |cause| {
+            format!(", and the log could not be opened again: {cause}")
         });
         let message = format!(
             "an earlier write or sync failed ({}){refusal}; nothing was appended; try again in a second",

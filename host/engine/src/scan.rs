@@ -37,9 +37,7 @@ pub(crate) fn scan_batches<'a>(
 }
 
 /// Ends a scan after its first error, without reading any further.
-pub(crate) fn until_error<'a>(
-    mut records: impl Iterator<Item = Result<Record>> + 'a,
-) -> Records<'a> {
+pub fn until_error<'a>(mut records: impl Iterator<Item = Result<Record>> + 'a) -> Records<'a> {
     let mut failed = false;
     Box::new(iter::from_fn(move || {
         let record = if failed { None } else { records.next() }?;

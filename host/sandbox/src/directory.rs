@@ -6,7 +6,6 @@
 
 use std::{
     any::Any,
-    io,
     path::Path,
     sync::{
         Arc, Mutex,
@@ -15,7 +14,7 @@ use std::{
 };
 
 use cap_std::fs::OpenOptions;
-use proglog::{Access, Backend, FsBackend, Limitation};
+use proglog::{Access, Backend, FsBackend};
 use proglog_engine::lock;
 use wasi_common::{
     Error, ErrorExt, WasiDir,
@@ -26,7 +25,7 @@ use wasi_common::{
 };
 
 use super::files::{OpenFile, for_guest};
-use crate::{ErrorKind, Mode, Result};
+use crate::{Mode, Result};
 
 /// The directory exposed to a guest. The guest can access regular files by bare file name, but not links or
 /// subdirectories. In [`Mode::Read`] the guest cannot write.
@@ -63,10 +62,7 @@ impl GuestDir {
             Mode::Write => FsBackend::open(directory)?,
             Mode::Read => FsBackend::open_read_only(directory)?,
         };
-        let failed = |e: io::Error| {
-            let message = format!("could not open directory {}: {e}", directory.display());
-            crate::Error::new(ErrorKind::Io, message)
-        };
+        let failed = |e| proglog_engine::failed("open directory", directory, &e);
         let entries = Dir::open_ambient_dir(directory, ambient_authority()).map_err(failed)?;
         Ok(Self {
             shared: Arc::new(Shared {
@@ -110,10 +106,6 @@ impl GuestDir {
     /// a new segment.
     pub(super) fn names_made(&self) -> u64 {
         self.shared.names_made.load(Relaxed)
-    }
-
-    pub(super) fn limitations(&self) -> Vec<Limitation> {
-        self.shared.host.limitations()
     }
 
     /// Returns the total size of all files in bytes, counting each file as at least [`FILE_BYTES_MIN`].
@@ -238,9 +230,12 @@ impl WasiDir for GuestDir {
         }
         // Duplicate the descriptor instead of reopening the path, which may now refer to another file.
         let same = file.try_clone().map_err(for_guest)?;
-        let same = shared.host.adopt(same.into_std(), path);
-        let bytes_read = Arc::clone(&shared.bytes_read);
-        *lock(&shared.opened) = Some(OpenFile::new(same, read, write, bytes_read));
+        *lock(&shared.opened) = Some(OpenFile {
+            file: shared.host.adopt(same.into_std(), path),
+            reads: read,
+            writes: write,
+            bytes_read: Arc::clone(&shared.bytes_read),
+        });
         Ok(OpenResult::File(Box::new(File::from_cap_std(file))))
     }
 

@@ -20,22 +20,11 @@ use wasi_common::{Error, snapshots::preview_1::types::Errno};
 
 /// A file that the guest has open, and the operations that are allowed on it.
 pub(super) struct OpenFile {
-    file: FsFile,
-    reads: bool,
-    writes: bool,
+    pub(super) file: FsFile,
+    pub(super) reads: bool,
+    pub(super) writes: bool,
     /// Counts the bytes read from all files of the guest.
-    bytes_read: Arc<AtomicU64>,
-}
-
-impl OpenFile {
-    pub(super) fn new(file: FsFile, reads: bool, writes: bool, bytes_read: Arc<AtomicU64>) -> Self {
-        Self {
-            file,
-            reads,
-            writes,
-            bytes_read,
-        }
-    }
+    pub(super) bytes_read: Arc<AtomicU64>,
 }
 
 /// The guest's open files, keyed by file descriptor.

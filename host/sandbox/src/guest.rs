@@ -103,7 +103,7 @@ pub(super) struct Guest {
     /// The guest's handle of the open log.
     handle: i32,
     /// The offset after the last buffered record. `None` after a sync or a truncation.
-    buffered_end: Option<Offset>,
+    pub(super) buffered_end: Option<Offset>,
     opened_at: Instant,
     /// Created when retention by age first needs it.
     age_clock: Option<AgeClock>,
@@ -205,7 +205,7 @@ impl Guest {
             limit(options.record_bytes_max),
             options.initial_offset.0.cast_signed(),
         );
-        let opened = self.scan(|exports| &exports.open, params)?;
+        let opened = self.scan(1, |exports| &exports.open, params)?;
         match self.checked(opened.into())? {
             1.. => Ok(opened),
             _ => Err(returned("no handle for the log that it opened")),
@@ -330,7 +330,7 @@ impl Guest {
 
     pub(super) fn producer_last(&mut self, id: &[u8]) -> Result<Option<ProducerLast>> {
         let (ptr, len) = self.put(id)?;
-        let result = self.scan(|exports| &exports.producer_last, (self.handle, ptr, len))?;
+        let result = self.scan(1, |exports| &exports.producer_last, (self.handle, ptr, len))?;
         let last = self.bytes(result)?;
         match abi::pair(last) {
             Some([sequence, offset]) => Ok(Some(ProducerLast::new(sequence, Offset(offset)))),
@@ -342,10 +342,6 @@ impl Guest {
     /// Returns how many bytes the guest's memory has grown since instantiation. Wasm memory never shrinks.
     pub(super) fn grown_bytes(&self) -> u64 {
         (self.memory.data_size(&self.store) - self.initial_bytes) as u64
-    }
-
-    pub(super) fn buffered_end(&self) -> Option<Offset> {
-        self.buffered_end
     }
 
     pub(super) fn read(&mut self, offset: Offset) -> Result<Record> {
@@ -425,14 +421,18 @@ impl Guest {
         now_ms: Option<u64>,
     ) -> Result<()> {
         let params = self.retention_args(retention, now_ms);
-        let result = self.scan(|exports| &exports.enforce_retention, params)?;
+        let result = self.scan(1, |exports| &exports.enforce_retention, params)?;
         self.nothing(result)
     }
 
     pub(super) fn first_since(&mut self, timestamp_ms: u64) -> Result<Offset> {
         // Clamp: the ABI takes an `i64`.
         let timestamp_ms = i64::try_from(timestamp_ms).unwrap_or(i64::MAX);
-        let result = self.scan(|exports| &exports.first_since, (self.handle, timestamp_ms))?;
+        let result = self.scan(
+            1,
+            |exports| &exports.first_since,
+            (self.handle, timestamp_ms),
+        )?;
         self.offset(result)
     }
 
@@ -443,7 +443,7 @@ impl Guest {
         now_ms: Option<u64>,
     ) -> Result<Offset> {
         let params = self.retention_args(retention, now_ms);
-        let result = self.scan(|exports| &exports.retained_from, params)?;
+        let result = self.scan(1, |exports| &exports.retained_from, params)?;
         self.offset(result)
     }
 

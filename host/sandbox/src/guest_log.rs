@@ -92,10 +92,6 @@ impl GuestLog {
         self.runner.call(call)
     }
 
-    pub(super) fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.runner.change(call)
-    }
-
     /// Runs a call that appends, and enforces retention if it began a segment.
     pub(super) fn extend<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
         let runner = &self.runner;
@@ -106,7 +102,7 @@ impl GuestLog {
             return Err(error);
         }
         let names_made = runner.directory.names_made();
-        let appended = self.change(call)?;
+        let appended = runner.change(call)?;
         if has_retention && runner.directory.names_made() != names_made {
             runner.in_background(Guest::enforce_retention);
         }
@@ -146,13 +142,13 @@ impl OpenLog for GuestLog {
     }
 
     fn skip_to_because(&self, next: Offset, cause: GapCause) -> Result<()> {
-        self.change(|guest| guest.skip_to(next, cause))?;
+        self.runner.change(|guest| guest.skip_to(next, cause))?;
         self.sync_later(self.runner.options.durability);
         Ok(())
     }
 
     fn sync(&self) -> Result<()> {
-        self.change(Guest::sync)
+        self.runner.change(Guest::sync)
     }
 
     fn check_poisoned(&self) -> Result<()> {
@@ -168,7 +164,7 @@ impl OpenLog for GuestLog {
         guest.close().map_err(|fault| match fault {
             Fault::Refused(error) => error,
             Fault::Broken(reason) => {
-                let loss = runner.possible_loss(guest.buffered_end());
+                let loss = runner.possible_loss(guest.buffered_end);
                 let message = format!("the wasm module was discarded on closing: {reason}. {loss}");
                 Error::new(ErrorKind::Trapped, message)
             }
@@ -186,7 +182,7 @@ impl Runner {
             Ok(result) => Ok(result),
             Err(Fault::Refused(error)) => Err(error),
             Err(Fault::Broken(reason)) => {
-                let buffered_end = guest.buffered_end();
+                let buffered_end = guest.buffered_end;
                 drop(guest);
                 self.memory_bytes.store(0, Relaxed);
                 let outcome = self.restart(&mut slot, buffered_end);

@@ -32,11 +32,12 @@ use std::{
     time::Duration,
 };
 
-use proglog::{Frames, Limitation, Offset, Options, Record};
+use proglog::{Backend, Frames, Limitation, Offset, Options, Record};
 use proglog_engine::{
     Engine, Error, ErrorKind, Mode, Records, Result, Subscription, forward,
     outage::OutageReporter,
     reopening::{OpenLog, Reopening},
+    scan::until_error,
 };
 
 use self::{
@@ -162,7 +163,7 @@ impl WasmLog {
     }
 
     fn change<T>(&self, call: impl FnOnce(&mut Guest) -> Result<T, Fault>) -> Result<T> {
-        self.inner.change(|log| log.change(call))
+        self.inner.change(|log| log.runner.change(call))
     }
 
     fn work<T>(&self, work: impl FnOnce(&Runner) -> Result<T>) -> Result<T> {
@@ -201,7 +202,7 @@ impl Engine for WasmLog {
     }
 
     fn scan(&self, from: Offset) -> Records<'_> {
-        Box::new(WasmScan::new(self, from))
+        until_error(WasmScan::new(self, from).fuse())
     }
 
     fn subscribe(&self, from: Offset) -> Box<dyn Subscription + Send + '_> {
@@ -223,7 +224,7 @@ impl Engine for WasmLog {
 
     fn limitations(&self) -> Vec<Limitation> {
         let log = self.inner.log();
-        log.map_or(Vec::new(), |log| log.runner.directory.limitations())
+        log.map_or(Vec::new(), |log| log.runner.directory.host().limitations())
     }
 
     fn generation(&self) -> u64 {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use proglog::{Compacted, Compaction, LeftAloneReason, Offset, ProducerLast, Report};
 use proglog_engine::lock;
+use proglog_wasm::abi::Work;
 use serde::de::DeserializeOwned;
 
 use super::{
@@ -35,7 +36,7 @@ impl Runner {
 
     pub(super) fn verify(&self) -> Result<Report> {
         let _alone = lock(&self.turns.verifying);
-        self.run(Guest::begin_verification)
+        self.run(|guest| guest.begin_pass(Work::Verify))
     }
 
     pub(super) fn producer_last(&self, id: &[u8]) -> Result<Option<ProducerLast>> {
@@ -49,7 +50,7 @@ impl Runner {
             return Ok(());
         }
         let _alone = lock(&self.turns.finding_producers);
-        self.run(Guest::begin_finding_producers)
+        self.run(|guest| guest.begin_pass(Work::FindProducers))
     }
 
     fn run<T: DeserializeOwned>(

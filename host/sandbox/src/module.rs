@@ -1,6 +1,6 @@
 //! Loads the wasm module once per process.
 
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 use wasmtime::{Engine, InstancePre, Linker, Module};
 
@@ -17,16 +17,13 @@ pub(super) struct Runtime {
 impl Runtime {
     /// Returns the only runtime of the process, and starts it on the first call.
     pub(super) fn get() -> Result<&'static Self, String> {
-        static RUNTIME: OnceLock<Result<Runtime, String>> = OnceLock::new();
-        RUNTIME
-            .get_or_init(|| Self::start().map_err(|e| format!("{e:#}")))
-            .as_ref()
-            .map_err(Clone::clone)
+        static RUNTIME: LazyLock<anyhow::Result<Runtime>> = LazyLock::new(Runtime::start);
+        RUNTIME.as_ref().map_err(|e| format!("{e:#}"))
     }
 
     fn start() -> anyhow::Result<Self> {
         let engine = Engine::new(&wasm_config())?;
-        let ticker = Ticker::start(engine.weak())?;
+        let ticker = Ticker::start(engine.clone())?;
         Ok(Self { engine, ticker })
     }
 }
@@ -40,22 +37,21 @@ pub(super) struct GuestModule {
 impl GuestModule {
     /// Returns the proglog module, in the most optimized build that this processor supports.
     pub(super) fn log() -> Result<&'static Self, String> {
-        static MODULE: OnceLock<Result<GuestModule, String>> = OnceLock::new();
         /// Loads one of the files that build.rs created.
         macro_rules! load {
             ($name:literal) => {
                 // SAFETY: build.rs created these bytes with the compiler of the same wasmtime version.
-                unsafe { Self::load(include_bytes!(concat!(env!("OUT_DIR"), "/", $name))) }
+                unsafe { GuestModule::load(include_bytes!(concat!(env!("OUT_DIR"), "/", $name))) }
             };
         }
-        let load = || {
+        static MODULE: LazyLock<Result<GuestModule, String>> = LazyLock::new(|| {
             // Try the most optimized build first. wasmtime rejects any build that the processor cannot run. It also
             // rejects the empty placeholders that build.rs writes for skipped builds.
             load!("proglog-v3.cwasm")
                 .or_else(|_| load!("proglog-v2.cwasm"))
                 .or_else(|_| load!("proglog.cwasm"))
-        };
-        MODULE.get_or_init(load).as_ref().map_err(Clone::clone)
+        });
+        MODULE.as_ref().map_err(Clone::clone)
     }
 
     /// Loads a module that was compiled ahead of time.

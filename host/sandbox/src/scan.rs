@@ -15,14 +15,13 @@ const SCAN_BYTES: usize = 256 << 10;
 /// How many times in a row a scan retries after a concurrent truncation.
 const TRUNCATIONS_MAX: u32 = 8;
 
-/// An iterator over the records of a [`WasmLog`].
+/// An iterator over the records of a [`WasmLog`]. The caller must stop at its end or its first error.
 pub(super) struct WasmScan<'a> {
     log: &'a WasmLog,
     next: Offset,
     /// Frames from the guest, which has verified their checksums. The scan validates each frame as it reads it.
     frames: Frames,
     began: bool,
-    ended: bool,
 }
 
 impl<'a> WasmScan<'a> {
@@ -32,7 +31,6 @@ impl<'a> WasmScan<'a> {
             next: from,
             frames: Frames::default(),
             began: false,
-            ended: false,
         }
     }
 
@@ -76,34 +74,20 @@ impl Iterator for WasmScan<'_> {
     type Item = Result<Record>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
-            return None;
-        }
         if self.frames.is_empty() {
             match self.read_on() {
                 Ok(frames) => self.frames = frames,
-                Err(e) => {
-                    self.ended = true;
-                    return Some(Err(e));
-                }
+                Err(e) => return Some(Err(e)),
             }
         }
-        let record = match self.frames.next() {
+        self.began = true;
+        Some(match self.frames.next()? {
             // Record offsets must increase, though they may skip gaps.
-            Some(Ok(record)) if record.offset() >= self.next => {
+            Ok(record) if record.offset() >= self.next => {
                 self.next = record.offset().next();
                 Ok(record)
             }
-            Some(_) => {
-                self.ended = true;
-                Err(self.broke())
-            }
-            None => {
-                self.ended = true;
-                return None;
-            }
-        };
-        self.began = true;
-        Some(record)
+            _ => Err(self.broke()),
+        })
     }
 }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use wasmtime::EngineWeak;
+use wasmtime::Engine;
 
 /// The interval at which the engine's epoch increases while calls are running.
 const TICK: Duration = Duration::from_millis(10);
@@ -38,7 +38,7 @@ pub(super) struct Call<'a> {
 }
 
 impl Ticker {
-    pub(super) fn start(engine: EngineWeak) -> std::io::Result<Self> {
+    pub(super) fn start(engine: Engine) -> std::io::Result<Self> {
         let shared = Arc::<Shared>::default();
         let of_thread = Arc::clone(&shared);
         let spawned = thread::Builder::new()
@@ -74,21 +74,17 @@ pub(super) fn epochs(timeout: Duration) -> u64 {
 }
 
 impl Shared {
-    fn run(&self, engine: &EngineWeak) {
+    fn run(&self, engine: &Engine) {
         let mut seen = 0;
         let mut idle_ticks = 0;
         loop {
             thread::sleep(TICK);
-            let Some(engine) = engine.upgrade() else {
-                return;
-            };
             engine.increment_epoch();
             let begun = self.begun.load(SeqCst);
-            idle_ticks = if begun == seen && self.is_idle() {
-                idle_ticks + 1
-            } else {
-                0
-            };
+            idle_ticks += 1;
+            if begun != seen || !self.is_idle() {
+                idle_ticks = 0;
+            }
             seen = begun;
             if idle_ticks > IDLE_TICKS {
                 self.sleep(begun);

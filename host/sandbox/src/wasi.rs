@@ -14,10 +14,9 @@ use wasi_common::{
 use wasmtime::{Caller, Linker, Memory, StoreLimits};
 use wiggle::{GuestMemory, run_in_dummy_executor};
 
-pub(super) use super::files::range_of;
 use super::{
     directory::GuestDir,
-    files::{OpenFiles, Transfer},
+    files::{OpenFiles, Transfer, range_of},
     guest_stderr::GuestStderr,
 };
 

@@ -108,11 +108,9 @@ impl<B: Backend, O: Opener<Log = Log<B>>> Iterator for Following<'_, B, O> {
 
 impl<B: Backend, O: Opener<Log = Log<B>>> Subscription for Following<'_, B, O> {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        let deadline = Instant::now().checked_add(timeout);
+        let began = Instant::now();
         loop {
-            let left = deadline.map_or(Duration::MAX, |deadline| {
-                deadline.saturating_duration_since(Instant::now())
-            });
+            let left = timeout.saturating_sub(began.elapsed());
             match self.find(left)? {
                 Some(found) => return Ok(found),
                 None if left.is_zero() => return Ok(Next::NotYet),

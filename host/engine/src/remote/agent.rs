@@ -193,16 +193,15 @@ fn tls(access: &RemoteAccess, is_needed: bool) -> Result<ureq::tls::TlsConfig> {
     };
 
     let certificates = |file: &Path| {
-        let found = parse_pem(&read(file)?).collect::<Vec<_>>().into_iter();
-        let found = found.filter_map(|item| match item {
-            Ok(PemItem::Certificate(certificate)) => Some(certificate),
-            _ => None,
-        });
-        match found.collect::<Vec<_>>() {
-            found if found.is_empty() => {
-                Err(invalid(format!("{} has no certificate", file.display())))
+        let mut found = Vec::new();
+        for item in parse_pem(&read(file)?) {
+            if let Ok(PemItem::Certificate(certificate)) = item {
+                found.push(certificate);
             }
-            found => Ok(found),
+        }
+        match found.is_empty() {
+            true => Err(invalid(format!("{} has no certificate", file.display()))),
+            false => Ok(found),
         }
     };
     let authorities = match &access.authorities {

@@ -193,8 +193,7 @@ impl Connection {
         let mut bytes = Vec::new();
         // Ignore a body that breaks off: the status still says what happened.
         let _ = (body.into_reader().take(ERROR_BYTES_MAX)).read_to_end(&mut bytes);
-        let secret = (self.authorization.as_ref())
-            .map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned());
+        let secret = (self.authorization.as_ref()).map(|it| String::from_utf8_lossy(it.as_bytes()));
         let secret = secret.as_ref().and_then(|it| Some(it.split_once(' ')?.1));
         problem(&self.server, &head, &bytes, secret)
     }

@@ -120,17 +120,13 @@ pub struct StreamSettings {
 /// A stream on a server. It need not exist.
 #[derive(Debug)]
 pub struct RemoteStream {
-    connection: Connection,
+    pub(super) connection: Connection,
 }
 
 impl RemoteStream {
     /// Takes the URL of a stream. Sends no request yet.
     pub fn at(url: &str, access: &RemoteAccess) -> Result<Self> {
-        Connection::new(stream_address(url)?, access).map(Self::on)
-    }
-
-    pub(super) fn on(connection: Connection) -> Self {
-        Self { connection }
+        Connection::new(stream_address(url)?, access).map(|connection| Self { connection })
     }
 
     /// Returns the name, without escapes.

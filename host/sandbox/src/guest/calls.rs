@@ -8,9 +8,10 @@ use wasmtime::{Instance, Store, Trap, TypedFunc, WasmParams, WasmResults};
 use super::{Fault, Guest, Result, returned};
 use crate::{
     Error, ErrorKind,
+    files::range_of,
     module::Runtime,
     ticker,
-    wasi::{GUEST_PATH, State, bytes_of, range_of},
+    wasi::{GUEST_PATH, State, bytes_of},
 };
 
 /// The request buffer is at least `REQUEST_BYTES_MIN` long. A buffer above `REQUEST_BYTES_KEPT` is freed after use.
@@ -20,17 +21,8 @@ const REQUEST_BYTES_KEPT: u32 = 16 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 impl Guest {
-    /// Calls an export that may read the whole log once, with an extended time limit.
-    pub(super) fn scan<P: WasmParams, R: WasmResults>(
-        &mut self,
-        export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,
-        params: P,
-    ) -> Result<R> {
-        self.scans(1, export, params)
-    }
-
     /// Calls an export that may read or write the whole log up to `scans` times, with an extended time limit.
-    pub(super) fn scans<P: WasmParams, R: WasmResults>(
+    pub(super) fn scan<P: WasmParams, R: WasmResults>(
         &mut self,
         scans: u64,
         export: impl FnOnce(&Exports) -> &TypedFunc<P, R>,

@@ -48,12 +48,9 @@ impl Guest {
         self.begin(Work::Redact, [at, 0, 0], |_| 1)
     }
 
-    pub(crate) fn begin_verification(&mut self) -> Result<Begun> {
-        self.begin(Work::Verify, [0; 3], |_| 1)
-    }
-
-    pub(crate) fn begin_finding_producers(&mut self) -> Result<Begun> {
-        self.begin(Work::FindProducers, [0; 3], |_| 1)
+    /// Begins work that takes no arguments and reads the log once.
+    pub(crate) fn begin_pass(&mut self, work: Work) -> Result<Begun> {
+        self.begin(work, [0; 3], |_| 1)
     }
 
     /// `scans` returns the number of passes over a log of that many bytes.
@@ -85,7 +82,7 @@ impl Guest {
             return Err(Fault::Refused(Error::new(ErrorKind::Trapped, message)));
         }
         let (began, params) = (Instant::now(), (self.handle, begun.work as i32));
-        let result = self.scans(begun.scans, |exports| &exports.step, params)?;
+        let result = self.scan(begun.scans, |exports| &exports.step, params)?;
         if self.bytes(result)?.is_empty() {
             let timeout = self.limits.call_timeout;
             let left = begun.time_left.checked_sub(began.elapsed());
