@@ -30,21 +30,14 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
-        Self::answering(stream, b"")
-    }
-
-    /// Claims a log for all joined servers.
-    pub(super) fn share(stream: &JetStream) -> Result<Self, Fault> {
-        Self::answering(stream, JOINED)
-    }
-
     /// Returns whether joined servers have claimed a log.
     pub(super) fn is_shared(stream: &JetStream) -> bool {
         ask(stream).flatten().is_some_and(|it| it == JOINED)
     }
 
-    fn answering(stream: &JetStream, own: &'static [u8]) -> Result<Self, Fault> {
+    /// Claims a log: on a joined server for all of them, otherwise for this writer alone.
+    pub(super) fn take(stream: &JetStream) -> Result<Self, Fault> {
+        let own: &[u8] = stream.cluster.member.map_or(b"", |_| JOINED);
         let (cluster, client) = (stream.cluster.clone(), stream.cluster.client.clone());
         let (subject, answer) = (subject(stream), ask(stream));
         if let Some(Some(answer)) = &answer

@@ -115,12 +115,8 @@ impl Files {
     /// Returns the present message of a subject.
     fn only(&self, stream: &JetStream, subject: &str) -> Result<Option<Message>, Fault> {
         let (term, found) = (stream.settled_term(), stream.only(subject)?);
-        self.confirm(
-            stream,
-            term,
-            subject,
-            found.as_ref().map_or(0, |it| it.sequence),
-        )?;
+        let sequence = found.as_ref().map_or(0, |it| it.sequence);
+        self.confirm(stream, term, subject, sequence)?;
         Ok(found)
     }
 

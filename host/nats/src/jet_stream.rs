@@ -243,23 +243,20 @@ impl JetStream {
     fn status_for(&self, request: &Value) -> Result<Status, Fault> {
         let status: Status = self.api("INFO", request)?;
         // Without a leader, the answer comes from a replica, which may be stale.
-        match &status.cluster {
-            Some(Replicas { leader: None, .. }) => {
-                Err(Fault::Transient("the stream has no leader".into()))
-            }
+        let why = match &status.cluster {
+            Some(Replicas { leader: None, .. }) => "the stream has no leader",
             // A leader that is cut off goes on answering, while other servers already write through its successor.
             Some(replicas) if self.cluster.member.is_some() && !replicas.follow_their_leader() => {
-                Err(Fault::Transient(
-                    "the stream's leader has no majority".into(),
-                ))
+                "the stream's leader has no majority"
             }
             _ => {
                 if let Some(term) = status.settled_term() {
                     *lock(&self.settled_term) = Some(term);
                 }
-                Ok(status)
+                return Ok(status);
             }
-        }
+        };
+        Err(Fault::Transient(why.to_owned()))
     }
 
     /// Returns the last term that was seen to be settled.
@@ -279,17 +276,14 @@ impl JetStream {
             name,
             is_running: true,
         };
-        let Some(Replicas {
-            leader, replicas, ..
-        }) = &status.cluster
-        else {
+        let Some(nodes) = &status.cluster else {
             return vec![running(self.cluster.client.server_info().server_name)];
         };
-        let followers = replicas.iter().map(|it| Node {
+        let followers = nodes.replicas.iter().map(|it| Node {
             name: it.name.clone(),
             is_running: it.active > 0 && Duration::from_nanos(it.active) < HEARD_WITHIN,
         });
-        followers.chain(leader.clone().map(running)).collect()
+        followers.chain(nodes.leader.clone().map(running)).collect()
     }
 
     /// Returns the subjects that match `filter` and hold a message, even a damaged message.

@@ -188,7 +188,7 @@ impl HomeBackend for Joined {
             (Role::Server, Mode::Write) => {
                 let stream = self.home.find_or_create(mode, &options)?;
                 if self.server.claim.get().is_none() {
-                    let claim = stream.cluster.retry(|| Claim::share(&stream))?;
+                    let claim = stream.cluster.retry(|| Claim::take(&stream))?;
                     self.server.claim.get_or_init(|| claim);
                 }
                 stream

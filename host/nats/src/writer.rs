@@ -110,7 +110,7 @@ impl Writer {
         if writer.reader.bounds().last.sequence == 0 {
             writer.published.next = writer.options.initial_offset;
             writer.publish_empty_block()?;
-            writer.retry(|writer| writer.reader.refresh())?;
+            writer.refresh()?;
         }
         Ok(writer)
     }
@@ -154,10 +154,10 @@ impl Writer {
     /// Checks that the stream has a leader and that no other writer is using the stream.
     pub(super) fn check(&mut self) -> Result<()> {
         if self.race.is_some() {
-            return self.retry(|writer| writer.reader.refresh()).map(drop);
+            return self.refresh().map(drop);
         }
         self.settle()?;
-        let bounds = self.retry(|writer| writer.reader.refresh())?;
+        let bounds = self.refresh()?;
         if bounds.last.sequence > self.published.sequence {
             self.flush()?;
             self.claim = None;
@@ -253,11 +253,10 @@ impl Writer {
                     .send(Notice::Published(self.published.sequence));
                 Ok(())
             }
-            Err(error) if error.kind() == ErrorKind::Unavailable && self.race.is_none() => {
-                Err(error)
-            }
             Err(error) => {
-                self.discard_buffered();
+                if error.kind() != ErrorKind::Unavailable || self.race.is_some() {
+                    self.discard_buffered();
+                }
                 Err(error)
             }
         }
@@ -358,6 +357,11 @@ impl Writer {
     fn count_end(&self) {
         self.counters.next.store(self.end().next.0, SeqCst);
         self.counters.published.store(self.published.next.0, SeqCst);
+    }
+
+    /// Asks the leader for the log's bounds, with retries.
+    fn refresh(&mut self) -> Result<Bounds> {
+        self.retry(|writer| writer.reader.refresh())
     }
 
     /// Runs `attempt` with retries. During an outage, tries at most once, so that clients fail fast.

@@ -61,7 +61,7 @@ impl Writer {
     /// Advances to the end that the reader knows, unless records are buffered. Returns whether the log has ended.
     pub(crate) fn catch_up(&mut self, must_look: bool) -> Result<bool> {
         if must_look || self.has_lost() {
-            self.retry(|writer| writer.reader.refresh())?;
+            self.refresh()?;
             self.race().is_confirmed = true;
         }
         let bounds = self.reader.bounds();
@@ -91,9 +91,7 @@ impl Writer {
     pub(crate) fn confirm(&mut self) -> Result<()> {
         self.settle()?;
         self.flush()?;
-        if !self.race().is_confirmed
-            && self.retry(|writer| writer.reader.refresh())?.last.sequence > self.published.sequence
-        {
+        if !self.race().is_confirmed && self.refresh()?.last.sequence > self.published.sequence {
             self.race().is_lost = true;
             return Err(lost_race());
         }
