@@ -61,7 +61,10 @@ impl Coding {
     }
 
     /// Returns a reader of the plain bytes. UTF-16 becomes UTF-8.
-    pub fn decode(self, source: impl Read + Send + 'static) -> io::Result<Box<dyn Read + Send>> {
+    pub fn decode(
+        self,
+        mut source: impl Read + Send + 'static,
+    ) -> io::Result<Box<dyn Read + Send>> {
         Ok(match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(source)),
             Self::Zstd => Box::new(Zstd {
@@ -73,12 +76,15 @@ impl Coding {
                 let advice = format!("decode it first with `{program} FILE`");
                 return Err(io::Error::other(format!("unsupported encoding; {advice}")));
             }
-            Self::Utf16Le | Self::Utf16Be => Box::new(Utf16 {
-                source: BufReader::new(source),
-                is_big_endian: self == Self::Utf16Be,
-                is_begun: false,
-                text: Cursor::default(),
-            }),
+            Self::Utf16Le | Self::Utf16Be => {
+                // Skip the byte-order mark.
+                source.read_exact(&mut [0; 2])?;
+                Box::new(Utf16 {
+                    source: BufReader::new(source),
+                    is_big_endian: self == Self::Utf16Be,
+                    text: Cursor::default(),
+                })
+            }
         })
     }
 }
@@ -163,11 +169,10 @@ impl<R: Read> Read for Zstd<R> {
     }
 }
 
-/// Converts UTF-16 to UTF-8, without the byte-order mark. Invalid sequences become U+FFFD.
+/// Converts UTF-16 to UTF-8. Invalid sequences become U+FFFD.
 struct Utf16<R> {
     source: BufReader<R>,
     is_big_endian: bool,
-    is_begun: bool,
     text: Cursor<Vec<u8>>,
 }
 
@@ -180,47 +185,26 @@ impl<R: Read> Utf16<R> {
             // Map a trailing odd byte to an unpaired surrogate, which decodes as U+FFFD.
             _ => 0xd800,
         };
-        let is_high_surrogate = |unit: u16| (0xd800..0xdc00).contains(&unit);
+        let is_high_surrogate = |bytes: &[u8]| (0xd800..0xdc00).contains(&unit(bytes));
         let arrived = self.source.fill_buf()?.len() as u64;
         let mut bytes = Vec::new();
         (&mut self.source)
             .take((arrived & !1).max(2))
             .read_to_end(&mut bytes)?;
-        if bytes
-            .chunks(2)
-            .last()
-            .map(unit)
-            .is_some_and(is_high_surrogate)
-        {
+        if bytes.chunks(2).last().is_some_and(is_high_surrogate) {
             (&mut self.source).take(2).read_to_end(&mut bytes)?;
         }
-        let units = bytes.chunks(2).map(unit);
-        let mut characters = char::decode_utf16(units)
-            .map(|read| read.unwrap_or(char::REPLACEMENT_CHARACTER))
-            .peekable();
-        if !self.is_begun {
-            characters.next_if_eq(&'\u{feff}');
-        }
-        Ok(characters.collect())
+        let units: Vec<u16> = bytes.chunks(2).map(unit).collect();
+        Ok(String::from_utf16_lossy(&units))
     }
 }
 
 impl<R: Read> Read for Utf16<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.text.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
-            }
-            let text = self.next_text()?;
-            // Empty text means end of input, except on the first read, which may have returned only the byte-order
-            // mark.
-            if text.is_empty() && self.is_begun {
-                return Ok(0);
-            }
-            self.is_begun = true;
-            self.text = Cursor::new(text.into_bytes());
+        if self.text.fill_buf()?.is_empty() && !buffer.is_empty() {
+            self.text = Cursor::new(self.next_text()?.into_bytes());
         }
+        self.text.read(buffer)
     }
 }
 

@@ -143,23 +143,18 @@ fn append_one(
 ) -> Result<Range<Offset>> {
     let lines = &batch.lines.records;
     let mut common = settings.record.headers.to_vec();
-    common.extend(
-        settings
-            .path_header
-            .iter()
-            .map(|name| Header::new(*name, path_text(&file.path))),
-    );
+    if let Some(name) = settings.path_header {
+        common.push(Header::new(name, path_text(&file.path)));
+    }
     // Only the first line can be a piece.
     let [first, last] = [0, lines.len() - 1].map(|at| {
         let mut headers = common.clone();
-        headers.extend(
-            lines[at]
-                .piece
-                .map(|piece| Header::new(PIECE_HEADER, piece)),
-        );
-        headers.extend(
-            (at + 1 == lines.len()).then(|| Header::new(MARK_HEADER, batch.mark.to_text())),
-        );
+        if let Some(piece) = lines[at].piece {
+            headers.push(Header::new(PIECE_HEADER, piece));
+        }
+        if at + 1 == lines.len() {
+            headers.push(Header::new(MARK_HEADER, batch.mark.to_text()));
+        }
         headers
     });
     let records = lines.iter().enumerate().map(|(at, line)| {

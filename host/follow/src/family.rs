@@ -104,7 +104,7 @@ impl Family {
                     add(home.to_owned(), Some(Rotation::FORMER));
                 }
                 let entries = listing.0.iter().filter(|_| !is_current_marked);
-                for entry in entries.filter(|it| it.inode == mark.inode() && it.inode != 0) {
+                for entry in entries.filter(|it| it.inode == mark.inode && it.inode != 0) {
                     add(directory.join(&entry.name), None);
                 }
             }
@@ -125,6 +125,11 @@ impl Family {
             mark,
             delimiter: context.format.delimiter,
         })
+    }
+
+    /// Returns a rotated file under the name that it has in this listing.
+    pub(crate) fn listed(&self, file: &Part) -> Option<&Part> {
+        self.parts.iter().find(|it| it.is_same_file(file))
     }
 
     pub(crate) fn is_current(&self, part: &Part) -> bool {
@@ -150,18 +155,16 @@ impl Family {
         if part.is_compressed() && !self.mark.has_head(&part.head(WINDOW_BYTES)?) {
             return Ok(None);
         }
+        let is_stranger =
+            part.rotation.is_some() && !part.is_compressed() && !self.mark.is_of(part);
         let part = match part.open() {
             // Without a reason to believe that it is a part, an unreadable file is none.
-            Err(error) if error.kind() != io::ErrorKind::Interrupted && self.is_stranger(part) => {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted && is_stranger => {
                 return Ok(None);
             }
             opened => opened?,
         };
         Ok(self.mark.window_in(&part, self.delimiter)?.map(|_| part))
-    }
-
-    fn is_stranger(&self, part: &Part) -> bool {
-        part.rotation.is_some() && !part.is_compressed() && !self.mark.is_of(part)
     }
 
     /// Finds the part with the marked content.
@@ -217,10 +220,8 @@ impl Family {
     pub(crate) fn undated_copies(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         let is_open = !self.mark.is_short() && !self.mark.is_in_first_part();
-        for copy in self
-            .later_copies()
-            .filter(|it| is_open && !it.has_time_of_lines())
-        {
+        let is_undated = |it: &&Part| is_open && !it.has_time_of_lines();
+        for copy in self.later_copies().filter(is_undated) {
             found.extend(self.open_if_marked(copy)?.map(|it| it.part.path));
         }
         Ok(found)
@@ -345,7 +346,7 @@ impl Family {
         passed: &[Part],
         skipped: &mut Vec<&'a Part>,
     ) -> io::Result<Option<&'a Part>> {
-        let last = last.and_then(|last| self.parts.iter().find(|it| it.is_same_file(last)));
+        let last = last.and_then(|last| self.listed(last));
         let named = last.filter(|it| it.rotation.is_some());
         let mut later = Vec::new();
         for part in &self.parts {
@@ -475,12 +476,8 @@ impl Family {
     /// Returns a part with content that precedes `first`.
     pub(crate) fn before(&self, first: &Part) -> Option<&Part> {
         let is_typical = |it: &&Part| it.rotation.as_ref().is_some_and(Rotation::is_typical);
-        let parts = self
-            .parts
-            .iter()
-            .filter(is_typical)
-            .filter(|it| it.bytes > 0);
         let is_older = |it: &&Part| !self.mark.may_precede(it) || !self.mark.precedes(it);
-        parts.filter(is_older).find(|it| !it.is_same_file(first))
+        let mut older = self.parts.iter().filter(is_typical).filter(is_older);
+        older.find(|it| it.bytes > 0 && !it.is_same_file(first))
     }
 }

@@ -42,7 +42,7 @@ const DECOMPRESSED_MAX: usize = 2;
 const CONFLICTS_MAX: u32 = 100;
 
 pub(crate) struct Follower<'a> {
-    settings: &'a Settings<'a>,
+    pub(crate) settings: &'a Settings<'a>,
     arguments: Vec<Argument>,
     /// The time when the command started, and the files as they were then.
     start_ns: u64,
@@ -95,11 +95,6 @@ pub(crate) type Round = Vec<(usize, Box<Batch>)>;
 
 impl<'a> Follower<'a> {
     pub(crate) fn new(settings: &'a Settings<'a>) -> Result<Self> {
-        let (origin, other_origin) = match (settings.origin, settings.is_remote) {
-            (Some(origin), _) => (origin.to_owned(), None),
-            (None, true) => (host_name(), Some(String::new())),
-            (None, false) => (String::new(), Some(host_name())),
-        };
         let arguments = settings.files.iter().map(|it| Argument::new(it));
         let mut this = Self {
             settings,
@@ -113,7 +108,7 @@ impl<'a> Follower<'a> {
                 listings: Default::default(),
                 incomplete_ns: None,
             },
-            stored: StoredPositions::new(origin, other_origin),
+            stored: StoredPositions::new(settings.origin, settings.is_remote),
             without_origin: HashMap::new(),
             files: Vec::new(),
             next: 0,
@@ -133,15 +128,10 @@ impl<'a> Follower<'a> {
     /// Gets the positions from the log: at the start, and after a failure.
     pub(crate) fn load(&mut self, to: &Destination) -> Result<()> {
         let mut files = self.retired.clone();
-        files.extend(
-            self.files
-                .iter()
-                .map(|it| it.position(&self.stored, it.is_open)),
-        );
-        let origins = [&self.stored.origin]
-            .into_iter()
-            .chain(&self.stored.other_origin);
-        let mut origins: Vec<_> = origins.cloned().collect();
+        for turn in &self.files {
+            files.push(turn.position(&self.stored, turn.is_open));
+        }
+        let mut origins: Vec<_> = self.stored.origins().cloned().collect();
         // A run without `--origin` may have appended the same files.
         let defaults = [host_name(), String::new()].into_iter();
         let defaults: Vec<_> = defaults.filter(|it| !origins.contains(it)).collect();
@@ -183,12 +173,12 @@ impl<'a> Follower<'a> {
     /// Stores the positions that have changed. With `is_open`, also marks all files as open, or else as closed.
     pub(crate) fn store(&mut self, to: &Destination, is_open: Option<bool>) -> Result<()> {
         let wanted = |it: &Turn| is_open.unwrap_or(it.is_open) || it.is_unanswered;
-        let outdated = self
-            .files
-            .iter()
-            .filter(|it| it.file.is_changed || it.is_open != wanted(it));
         let mut files = self.retired.clone();
-        files.extend(outdated.map(|it| it.position(&self.stored, wanted(it))));
+        for turn in &self.files {
+            if turn.file.is_changed || turn.is_open != wanted(turn) {
+                files.push(turn.position(&self.stored, wanted(turn)));
+            }
+        }
         if files.is_empty() {
             return Ok(());
         }
@@ -218,12 +208,8 @@ impl<'a> Follower<'a> {
     pub(crate) fn wake(&mut self, events: &Events) {
         let now = Instant::now();
         for turn in &mut self.files {
-            if turn
-                .file
-                .watched
-                .iter()
-                .any(|it| events.files.contains(&it.identity))
-            {
+            let mut watched = turn.file.watched.iter();
+            if watched.any(|it| events.files.contains(&it.identity)) {
                 turn.wake(now);
             }
         }

@@ -84,12 +84,10 @@ impl LastLines {
             let line = line.strip_suffix(&[delimiter]).unwrap_or(line);
             let bytes = line.len() as u64 + 1;
             // The last line may have ended without a delimiter.
-            let Some(start) = end
-                .checked_sub(bytes)
-                .filter(|_| *end <= part.part.bytes + 1)
-            else {
+            if !(bytes..=part.part.bytes + 1).contains(end) {
                 return Ok(false);
-            };
+            }
+            let start = end - bytes;
             let found = part.read(start, bytes)?;
             let rest = found.strip_prefix(line);
             if rest.is_some_and(|rest| rest.is_empty() || rest == [delimiter]) {

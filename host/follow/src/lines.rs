@@ -134,15 +134,6 @@ impl Lines {
         } else {
             this.has_rest = line_bytes > 0;
         }
-        if this
-            .records
-            .first()
-            .is_some_and(|it| it.piece == Some("first"))
-        {
-            this.changes.push(Change::Split {
-                position: this.position,
-            });
-        }
         let rest = &this.bytes[this.bytes()..];
         this.are_last = this.position + this.bytes.len() as u64 == part.part.bytes
             && rest.len() <= piece_bytes
@@ -194,6 +185,10 @@ impl Lines {
     fn push(&mut self, value: Range<usize>, delimiter_bytes: usize, piece: Option<&'static str>) {
         let end = self.position + (value.end + delimiter_bytes) as u64;
         self.records.push(Line { value, end, piece });
+        if piece == Some("first") {
+            let position = self.position;
+            self.changes.push(Change::Split { position });
+        }
     }
 
     /// Adds the lines from the index `from` on, until the batch is full or a line needs special treatment.
@@ -246,10 +241,6 @@ impl Lines {
             .extend(first.map(|position| Change::Quoted { position, lines }));
     }
 
-    fn index_of(&self, position: u64) -> usize {
-        usize::try_from(position - self.position).unwrap_or(usize::MAX)
-    }
-
     /// Returns the position after the last record.
     pub(crate) fn end(&self) -> u64 {
         self.records.last().map_or(self.position, |it| it.end)
@@ -261,7 +252,7 @@ impl Lines {
 
     /// Returns how many bytes of the part the records cover.
     pub(crate) fn bytes(&self) -> usize {
-        self.index_of(self.end())
+        usize::try_from(self.end() - self.position).unwrap_or(usize::MAX)
     }
 
     /// Returns whether `tail`, read from the part just before [`Lines::end`], agrees with the lines.

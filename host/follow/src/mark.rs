@@ -29,7 +29,7 @@ pub(crate) struct Mark {
     head: u64,
     tail: u64,
     /// Without the device, whose number may change at a reboot.
-    inode: u64,
+    pub(crate) inode: u64,
     created_ns: u64,
     /// A time at or before which the last line was written.
     pub(crate) modified_ns: u64,
@@ -175,10 +175,6 @@ impl Mark {
     /// Returns whether a file was already at the followed path when that was last read.
     pub(crate) fn was_current(&self, part: &Part) -> bool {
         part.created_ns == self.current_created_ns
-    }
-
-    pub(crate) fn inode(&self) -> u64 {
-        self.inode
     }
 
     /// Returns whether a part was modified after the marked lines were.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::HashSet,
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     fs,
     path::{self, Component, Path, PathBuf},
 };
@@ -23,8 +23,10 @@ const OPTIONS: glob::MatchOptions = glob::MatchOptions {
 pub(crate) struct Argument {
     /// Absolute.
     pub(crate) path: PathBuf,
-    /// The directory before the first wildcard, and the components from there on. `None` for a file.
-    pattern: Option<(PathBuf, Vec<Wildcard>)>,
+    /// The directory before the first wildcard.
+    base: PathBuf,
+    /// The components from there on. Empty for a file.
+    rest: Vec<Wildcard>,
 }
 
 struct Wildcard {
@@ -62,27 +64,21 @@ impl Argument {
                 }),
             }
         }
-        let pattern = (!rest.is_empty()).then_some((base, rest));
-        Ok(Self { path, pattern })
+        Ok(Self { path, base, rest })
     }
 
     /// Takes the argument as the name of one file, whatever characters it has.
     pub(crate) fn make_literal(&mut self) {
-        self.pattern = None;
+        self.rest.clear();
     }
 
     pub(crate) fn is_pattern(&self) -> bool {
-        self.pattern.is_some()
+        !self.rest.is_empty()
     }
 
     pub(crate) fn matches(&self, path: &Path) -> bool {
-        let rest = self
-            .pattern
-            .as_ref()
-            .and_then(|(base, rest)| Some((path.strip_prefix(base).ok()?, rest)));
-        rest.is_some_and(|(path, rest)| {
-            matches(&path.iter().map(OsString::from).collect::<Vec<_>>(), rest)
-        })
+        let names = path.strip_prefix(&self.base).map(Vec::from_iter);
+        self.is_pattern() && names.is_ok_and(|it| matches(&it, &self.rest))
     }
 
     /// Returns the paths that match the pattern, sorted. Adds the reasons why directories could not be read to `errors`.
@@ -93,11 +89,7 @@ impl Argument {
         errors: &mut Vec<String>,
     ) -> Vec<PathBuf> {
         let mut found = Vec::new();
-        let mut open: Vec<_> = self
-            .pattern
-            .iter()
-            .map(|(base, rest)| (base.clone(), &rest[..]))
-            .collect();
+        let mut open = vec![(self.base.clone(), &self.rest[..])];
         while let Some((path, rest)) = open.pop() {
             trail.add(&path, 0);
             let Some((wildcard, after)) = rest.split_first() else {
@@ -134,13 +126,13 @@ impl Wildcard {
         self.text == "**"
     }
 
-    fn matches(&self, name: &OsString) -> bool {
+    fn matches(&self, name: &OsStr) -> bool {
         let is_match = |it: &glob::Pattern| it.matches_with(&name.to_string_lossy(), OPTIONS);
         *name == self.text || self.pattern.as_ref().is_some_and(is_match)
     }
 }
 
-fn matches(names: &[OsString], wildcards: &[Wildcard]) -> bool {
+fn matches(names: &[&OsStr], wildcards: &[Wildcard]) -> bool {
     match (names, wildcards) {
         ([_, names @ ..], [first, ..])
             if first.is_recursive() && (matches(names, wildcards) || wildcards.len() == 1) =>

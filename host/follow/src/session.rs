@@ -40,7 +40,6 @@ pub trait Caller {
 pub struct Session<'a> {
     follower: Follower<'a>,
     watcher: Watcher,
-    is_following: bool,
 }
 
 impl<'a> Session<'a> {
@@ -49,12 +48,8 @@ impl<'a> Session<'a> {
         let unwatched =
             |error| Error::new(ErrorKind::Io, format!("could not watch files: {error}"));
         let (watcher, waker) = Watcher::new().map_err(unwatched)?;
-        let this = Self {
-            follower: Follower::new(settings)?,
-            watcher,
-            is_following: settings.is_following,
-        };
-        Ok((this, waker))
+        let follower = Follower::new(settings)?;
+        Ok((Self { follower, watcher }, waker))
     }
 
     /// Appends lines until the files end or the caller stops, then closes the log. After an error, call it again with
@@ -85,6 +80,7 @@ impl<'a> Session<'a> {
     }
 
     fn append_all<C: Caller>(&mut self, to: &Destination, caller: &mut C) -> Result<(), C::Error> {
+        let is_following = self.follower.settings.is_following;
         // When the next search for files is due, and the earliest time for it.
         let (mut search, mut search_earliest) = (Some(Instant::now()), Instant::now());
         let (mut store, mut store_after, mut is_first) = (None, STORE_AFTER, true);
@@ -93,14 +89,14 @@ impl<'a> Session<'a> {
             if search.is_some_and(|it| it <= now) {
                 let trail = self.follower.discover(to, std::mem::take(&mut is_first))?;
                 let is_watched =
-                    self.is_following && self.watcher.watch_only(trail, &self.follower.watched());
+                    is_following && self.watcher.watch_only(trail, &self.follower.watched());
                 search_earliest = Instant::now() + now.elapsed() * SEARCH_SHARE;
                 let after = if is_watched {
                     SEARCH_WATCHED
                 } else {
                     SEARCH_UNWATCHED
                 };
-                search = self.is_following.then(|| search_earliest.max(now + after));
+                search = is_following.then(|| search_earliest.max(now + after));
             }
             self.append_round(to, caller)?;
             let now = Instant::now();
@@ -138,7 +134,7 @@ impl<'a> Session<'a> {
         to: &Destination,
         caller: &mut C,
     ) -> Result<(), C::Error> {
-        let watcher = Some(&mut self.watcher).filter(|_| self.is_following);
+        let watcher = Some(&mut self.watcher).filter(|_| self.follower.settings.is_following);
         let mut round = self.follower.read(to, watcher)?;
         self.pass_notes(caller);
         self.follower.open(to, &mut round)?;

@@ -21,7 +21,7 @@ pub(crate) struct StoredPositions {
     /// The machine's name in the log.
     pub(crate) origin: String,
     /// Its name if the log were opened the other way: by URL instead of by directory, or vice versa.
-    pub(crate) other_origin: Option<String>,
+    other_origin: Option<String>,
     by_id: HashMap<String, (FilePosition, Option<Mark>)>,
     ids_by_path: HashMap<String, Vec<String>>,
     /// Includes those of followed files.
@@ -38,12 +38,21 @@ pub(crate) enum Likeness {
 }
 
 impl StoredPositions {
-    pub(crate) fn new(origin: String, other_origin: Option<String>) -> Self {
+    pub(crate) fn new(origin: Option<&str>, is_remote: bool) -> Self {
+        let (origin, other_origin) = match (origin, is_remote) {
+            (Some(origin), _) => (origin.to_owned(), None),
+            (None, true) => (host_name(), Some(String::new())),
+            (None, false) => (String::new(), Some(host_name())),
+        };
         Self {
             origin,
             other_origin,
             ..Self::default()
         }
+    }
+
+    pub(crate) fn origins(&self) -> impl Iterator<Item = &String> {
+        [&self.origin].into_iter().chain(&self.other_origin)
     }
 
     pub(crate) fn insert(&mut self, position: FilePosition) {
@@ -90,12 +99,9 @@ impl StoredPositions {
             .map(|it| (it.clone(), it.origin.as_ref() == Some(&self.origin)))
             .collect();
         // Where only records mention a file, its id reveals the path.
-        for origin in [&self.origin].into_iter().chain(&self.other_origin) {
-            let position = self
-                .by_id
-                .get(&producer_id(origin, &real, 0))
-                .map(|it| &it.0);
-            let position = position.filter(|it| it.origin.is_none());
+        for origin in self.origins() {
+            let stored = self.by_id.get(&producer_id(origin, &real, 0));
+            let position = stored.map(|it| &it.0).filter(|it| it.origin.is_none());
             found.extend(position.map(|it| (it.clone(), *origin == self.origin)));
         }
         found.sort_by_key(|it| std::cmp::Reverse(it.0.offset));
@@ -133,16 +139,13 @@ impl StoredPositions {
             .by_id
             .values()
             .filter_map(|(position, mark)| Some((position, mark.as_ref()?)));
-        let is_namesake =
-            |it: &FilePosition| !it.is_gone && Path::new(&it.path).file_name() == name;
+        let is_namesake = |it: &FilePosition| Path::new(&it.path).file_name() == name;
         // Without a creation time, an inode may belong to another file by now.
         let is_same = |mark: &Mark, part: &Part| {
             mark.is_of(part) && (part.created_ns > 0 || !mark.is_short())
         };
         let directory = Some(directory_of(&current.path)).filter(|&it| it != 0);
-        let is_moved = |it: &&FilePosition| {
-            Some(it.directory) == directory && Path::new(&it.path).file_name() == name
-        };
+        let is_moved = |it: &&FilePosition| Some(it.directory) == directory && is_namesake(it);
         let positions = self.by_id.values().map(|it| &it.0);
         if let Some(position) = positions.filter(is_moved).max_by_key(|it| it.offset) {
             return Some((position.clone(), Likeness::Same));
@@ -154,14 +157,12 @@ impl StoredPositions {
         {
             return Some((position.clone(), Likeness::Same));
         }
-        let namesakes: Vec<_> = marked.filter(|it| is_namesake(it.0)).collect();
-        let parts = if namesakes.is_empty() {
-            Vec::new()
-        } else {
-            [vec![current.clone()], parts()].concat()
-        };
+        let namesakes = Vec::from_iter(marked.filter(|it| !it.0.is_gone && is_namesake(it.0)));
+        if namesakes.is_empty() {
+            return None;
+        }
         let mut best = None;
-        for part in &parts {
+        for part in [current].into_iter().chain(&parts()) {
             let head = part.head(WINDOW_BYTES).unwrap_or_default();
             for &(position, mark) in namesakes.iter().filter(|it| it.1.has_head(&head)) {
                 let has_time = part.has_copied_time() && part.modified_ns == mark.modified_ns;

@@ -37,7 +37,7 @@ impl Family {
     /// Returns whether the marked file, of which nothing was read, has given way to another and left no part.
     pub(crate) fn lacks_empty_part(&self) -> bool {
         let mut parts = self.parts.iter();
-        self.mark.inode() != 0 && !self.is_unmoved() && !parts.any(|it| self.mark.may_precede(it))
+        self.mark.inode != 0 && !self.is_unmoved() && !parts.any(|it| self.mark.may_precede(it))
     }
 
     /// Returns the files of no known naming scheme that were written after the marked lines, and either begin like the
@@ -85,15 +85,12 @@ impl Family {
 
     /// Returns whether [`Family::after`] has judged a file, or will after `next`.
     fn is_placed(&self, file: &Part, next: &Part) -> bool {
-        let mut parts = self
-            .parts
-            .iter()
-            .filter(|it| it.plain_path() == file.plain_path());
-        parts.any(|part| {
-            part.rotation.as_ref().is_some_and(|rotation| {
+        self.parts.iter().any(|part| match &part.rotation {
+            Some(rotation) if part.plain_path() == file.plain_path() => {
                 let is_later = next.rotation.is_some() && order::follows(part, next, &self.parts);
                 file.is_compressed() || self.is_expected(rotation) || is_later
-            })
+            }
+            _ => false,
         })
     }
 }

@@ -36,11 +36,7 @@ impl FollowedFile {
         let (mut family, mut last) = (self.family(context, false)?, None);
         // Do not decompress a part a second time.
         if let Some(open) = open.as_ref().filter(|it| it.is_compressed()) {
-            last = family
-                .parts
-                .iter()
-                .find(|it| it.is_same_file(open))
-                .cloned();
+            last = family.listed(open).cloned();
         }
         if last.is_none() {
             let found;
@@ -107,15 +103,16 @@ impl FollowedFile {
             if let (Some(true), Some(old)) = (rest, &self.part)
                 && (self.mark.position > 0 || !part.begins_with(old)?)
             {
-                let mut read = self.read(old, self.mark, true, current, context)?;
-                if let Read::Batch(batch) = &mut read
-                    && current.is_some_and(|it| self.mark.was_current(it))
-                {
-                    batch.notes.push(notes::torn(&old.part.path, &self.path));
-                }
-                // A blank rest is no record in a stream of JSON.
-                if !matches!(read, Read::End(_)) {
-                    return Ok(read.into_step());
+                match self.read(old, self.mark, true, current, context)? {
+                    Read::Batch(mut batch) => {
+                        if current.is_some_and(|it| self.mark.was_current(it)) {
+                            batch.notes.push(notes::torn(&old.part.path, &self.path));
+                        }
+                        return Ok(Some(Step::Batch(batch)));
+                    }
+                    Read::Changed => return Ok(None),
+                    // A blank rest is no record in a stream of JSON.
+                    Read::End(_) => {}
                 }
             }
             let is_current = family.is_current(next);
@@ -195,11 +192,8 @@ impl FollowedFile {
             if !part.part.is_quiet_for(context.quiet * DELETED_QUIETS) {
                 return Ok(self.end(None, true));
             }
-            if let Some(step) = self
-                .read(part, self.mark, true, current, context)?
-                .into_step()
-            {
-                return Ok(step);
+            if let Read::Batch(batch) = self.read(part, self.mark, true, current, context)? {
+                return Ok(Step::Batch(batch));
             }
             // Let the file system free the space.
             (self.part, self.is_drained) = (None, true);

@@ -40,13 +40,9 @@ impl FollowedFile {
         for _ in 0..ATTEMPTS {
             match self.attempt(log, context) {
                 Ok(Some(Step::Batch(mut batch))) => {
-                    batch
-                        .notes
-                        .extend(self.is_in_doubt.then(|| notes::in_doubt(&self.path)));
-                    let undated = self.undated.iter();
-                    batch
-                        .notes
-                        .extend(undated.map(|it| notes::undated(it, &self.path)));
+                    let doubt = self.is_in_doubt.then(|| notes::in_doubt(&self.path));
+                    let undated = self.undated.iter().map(|it| notes::undated(it, &self.path));
+                    batch.notes.extend(doubt.into_iter().chain(undated));
                     return Ok(Step::Batch(batch));
                 }
                 Ok(Some(step)) => return Ok(step),
@@ -75,19 +71,14 @@ impl FollowedFile {
             return Ok(Some(Step::Ended { must_poll: false }));
         }
         self.ended = None;
-        if let Some(current) = current
-            .as_ref()
-            .filter(|_| is_marked && self.part.is_none())
-        {
-            self.part = Some(current.open()?);
+        if is_marked && self.part.is_none() {
+            self.part = current.as_ref().map(Part::open).transpose()?;
         }
         self.watched = current.iter().cloned().collect();
         let mut rest = None;
         // At position 0, the current file may have been copied and truncated unnoticed.
-        if let Some(part) = self
-            .part
-            .as_ref()
-            .filter(|_| !is_marked || self.mark.position > 0)
+        if let Some(part) = &self.part
+            && (!is_marked || self.mark.position > 0)
         {
             let mut read = self.read(part, self.mark, false, current.as_ref(), context)?;
             if is_marked && !matches!(read, Read::Changed) && self.may_have_copy() {
@@ -182,31 +173,17 @@ impl FollowedFile {
         if !lines.agree_with(&window.tail) || mark.window_in(part, format.delimiter)?.is_none() {
             return Ok(Read::Changed);
         }
-        let name = current
-            .filter(|it| it.is_same_file(&part.part))
-            .unwrap_or(&part.part);
+        let same = current.filter(|it| it.is_same_file(&part.part));
+        let path = &same.unwrap_or(&part.part).path;
         Ok(Read::Batch(Box::new(Batch {
             mark: mark.advanced((&part.part, lines.end()), &window, current),
             part_number: self.part_number,
             part: None,
             first_of: None,
             is_return: false,
-            is_of_current: current.is_some_and(|it| it.is_same_file(&part.part)),
-            notes: lines
-                .changes
-                .iter()
-                .map(|it| notes::change(&name.path, it))
-                .collect(),
+            is_of_current: same.is_some(),
+            notes: Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it))),
             lines,
         })))
-    }
-}
-
-impl Read {
-    pub(super) fn into_step(self) -> Option<Step> {
-        match self {
-            Self::Batch(batch) => Some(Step::Batch(batch)),
-            _ => None,
-        }
     }
 }

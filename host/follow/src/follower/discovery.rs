@@ -69,14 +69,9 @@ impl Follower<'_> {
         let (mut paths, mut errors) = (Vec::new(), Vec::new());
         for argument in &self.arguments {
             if argument.is_pattern() {
-                let matches = argument
-                    .expand(&mut self.context.listings, trail, &mut errors)
-                    .into_iter();
-                paths.extend(
-                    matches
-                        .filter(|it| seen.insert(it.clone()))
-                        .map(|it| (it, true)),
-                );
+                let mut matches = argument.expand(&mut self.context.listings, trail, &mut errors);
+                matches.retain(|it| seen.insert(it.clone()));
+                paths.extend(matches.into_iter().map(|it| (it, true)));
             } else {
                 trail.add(&argument.path, 0);
                 paths.push((argument.path.clone(), false));
@@ -89,12 +84,9 @@ impl Follower<'_> {
     /// Brings the set of files up to date, and gives each a turn. Returns the directory entries that lead to them.
     pub(crate) fn discover(&mut self, to: &Destination, is_first: bool) -> Result<Trail> {
         // A name such as `app[1].log` stays a name while its file is rotated away.
-        for argument in self
-            .arguments
-            .iter_mut()
-            .filter(|it| is_first && it.is_pattern())
-        {
-            if !self.stored.at_path(&argument.path).is_empty() {
+        for argument in &mut self.arguments {
+            if is_first && argument.is_pattern() && !self.stored.at_path(&argument.path).is_empty()
+            {
                 argument.make_literal();
             }
         }
@@ -275,17 +267,13 @@ impl Follower<'_> {
             return;
         }
         let key = |it: &Part| (it.identity, it.created_ns);
-        let currents = self
-            .files
-            .iter()
-            .filter_map(|it| Part::readable_at(&it.file.path));
-        let mut followed: HashSet<_> = currents.map(|it| key(&it)).collect();
-        let files = self.files.iter().enumerate();
-        let by_inode: HashMap<_, _> = files.map(|(at, it)| (it.file.mark.inode(), at)).collect();
-        let files = self.files.iter();
-        let mut schemes: HashSet<_> = files
-            .map(|it| (it.file.path.clone(), it.file.mark.scheme))
-            .collect();
+        let (mut followed, mut by_inode, mut schemes) =
+            (HashSet::new(), HashMap::new(), HashSet::new());
+        for (at, Turn { file, .. }) in self.files.iter().enumerate() {
+            followed.extend(Part::readable_at(&file.path).as_ref().map(key));
+            by_inode.insert(file.mark.inode, at);
+            schemes.insert((file.path.clone(), file.mark.scheme));
+        }
         let mut parts = Vec::new();
         for (path, is_matched) in paths {
             match Part::at(&path) {
@@ -302,9 +290,8 @@ impl Follower<'_> {
         }
         // A file that is being read and has got another name reveals the naming scheme.
         for (part, _) in &parts {
-            if let Some(file) = by_inode
-                .get(&part.identity.1)
-                .map(|&at| &self.files[at].file)
+            if let Some(&at) = by_inode.get(&part.identity.1)
+                && let file = &self.files[at].file
                 && file.mark.is_of(part)
             {
                 let original = originals_of(&part.path).find(|it| it.0 == file.path);
@@ -332,16 +319,14 @@ impl Follower<'_> {
             }
         }
         // The directory of a followed file may have been moved here.
-        let homeless = self
-            .files
-            .iter()
-            .filter(|it| it.is_matched && !it.file.path.parent().is_some_and(Path::exists));
-        let homeless: Vec<_> = homeless
-            .map(|it| it.position(&self.stored, it.is_open))
-            .collect();
-        homeless
-            .iter()
-            .for_each(|it| self.stored.insert(it.clone()));
+        let mut homeless = Vec::new();
+        for turn in &self.files {
+            if turn.is_matched && !turn.file.path.parent().is_some_and(Path::exists) {
+                homeless.push(turn.file.id.clone());
+                let position = turn.position(&self.stored, turn.is_open);
+                self.stored.insert(position);
+            }
+        }
         let mut vacated = Vec::new();
         for (part, is_matched) in parts {
             let is_of_scheme = |(path, it): (_, Rotation)| {
@@ -351,13 +336,11 @@ impl Follower<'_> {
             if is_matched && (is_alias || originals_of(&part.path).any(is_of_scheme)) {
                 continue;
             }
-            let moved = by_inode
-                .get(&part.identity.1)
-                .map(|&at| &mut self.files[at]);
-            match moved.filter(|it| {
-                !is_alias && it.file.mark.is_of(&part) && it.file.mark.is_in(&part, delimiter)
-            }) {
-                Some(turn) => {
+            let has_moved =
+                |mark: &Mark| !is_alias && mark.is_of(&part) && mark.is_in(&part, delimiter);
+            match by_inode.get(&part.identity.1) {
+                Some(&at) if has_moved(&self.files[at].file.mark) => {
+                    let turn = &mut self.files[at];
                     vacated.push((turn.file.path.clone(), turn.is_matched));
                     self.at_start.remove(&turn.file.path);
                     self.stored.remove(&turn.file.id);
@@ -365,7 +348,7 @@ impl Follower<'_> {
                     turn.file.move_to(part.path);
                     (turn.is_matched, turn.missing) = (is_matched, None);
                 }
-                None => {
+                _ => {
                     let original = copies.get(&part.path);
                     self.notes
                         .extend(original.map(|it| notes::maybe_copy(&part.path, it)));
@@ -374,7 +357,7 @@ impl Follower<'_> {
             }
         }
         if !homeless.is_empty() {
-            homeless.iter().for_each(|it| self.stored.remove(&it.id));
+            homeless.iter().for_each(|id| self.stored.remove(id));
             // Of two files with one id, keep the one that was added later.
             let files = self
                 .files
@@ -423,18 +406,9 @@ impl Follower<'_> {
 
     /// Follows the files that matched a pattern earlier and have vanished, because their parts may have more lines.
     fn add_vanished(&mut self, named: &HashSet<PathBuf>) {
-        let mut unmatched = Vec::new();
-        let positions = self
-            .stored
-            .own()
-            .filter(|it| !it.is_gone && !named.contains(Path::new(&it.path)));
-        let mut positions: Vec<_> = positions.cloned().collect();
+        let mut positions: Vec<_> = self.stored.own().cloned().collect();
+        positions.retain(|it| !it.is_gone && !named.contains(Path::new(&it.path)));
         positions.sort_by_key(|it| it.offset);
-        for argument in self.arguments.iter().filter(|it| it.is_pattern()) {
-            unmatched.extend(
-                (!named.iter().any(|it| argument.matches(it))).then(|| argument.path.clone()),
-            );
-        }
         let vanished = self.files.len();
         for position in positions {
             let path = Path::new(&position.path);
@@ -445,7 +419,9 @@ impl Follower<'_> {
         // Their lines are older than those of the files that exist.
         let vanished = self.files.len() - vanished;
         self.files.rotate_right(vanished);
-        for pattern in unmatched {
+        let patterns = self.arguments.iter().filter(|it| it.is_pattern());
+        let unmatched = patterns.filter(|pattern| !named.iter().any(|it| pattern.matches(it)));
+        for pattern in Vec::from_iter(unmatched.map(|it| it.path.clone())) {
             let pattern = pattern.display();
             self.report(match self.settings.is_following {
                 false => format!("no file matches {pattern}; correct the pattern, or use --follow to wait for files"),
@@ -457,17 +433,12 @@ impl Follower<'_> {
     /// Drops the files that a pattern matched and that are gone. Returns whether there are any.
     fn retire(&mut self) -> bool {
         self.has_missing = false;
-        let is_missing = |it: &&Turn| !it.is_matched && it.missing == Some(false);
-        let missing: Vec<_> = self
-            .files
-            .iter()
-            .filter(is_missing)
-            .map(|it| it.file.path.clone())
-            .collect();
-        missing
-            .iter()
-            .filter(|it| !it.exists())
-            .for_each(|it| self.report_missing(it));
+        for at in 0..self.files.len() {
+            let turn = &self.files[at];
+            if !turn.is_matched && turn.missing == Some(false) && !turn.file.path.exists() {
+                self.report_missing(&turn.file.path.clone());
+            }
+        }
         let is_gone =
             |it: &mut Turn| it.is_matched && it.missing.is_some() && !it.file.path.exists();
         let gone: Vec<_> = self.files.extract_if(.., is_gone).collect();
