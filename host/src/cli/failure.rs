@@ -107,14 +107,6 @@ impl Failure {
         Self::with_exit(exit::OFFSET_OUT_OF_RANGE, "offset_out_of_range", message)
     }
 
-    /// Converts an error from writing to standard output.
-    pub(crate) fn of_output(error: &io::Error) -> Self {
-        if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self::with_exit(0, "output_closed", "the output was closed");
-        }
-        Self::new("io", format!("could not write to standard output: {error}"))
-    }
-
     pub(crate) fn damaged(message: impl Into<String>) -> Self {
         Self::with_exit(exit::DAMAGED, "corrupt", message)
     }
@@ -220,12 +212,9 @@ impl From<Error> for Failure {
             ErrorKind::Conflict | ErrorKind::SequenceConflict => exit::CONFLICT,
             _ => exit::FAILED,
         };
-        Self {
-            exit,
-            kind: kind_name(error.kind()),
-            message: without_error_number(in_flags(&error)),
-            cause: Some(Box::new(error)),
-        }
+        let mut failure = Self::with_exit(exit, kind_name(error.kind()), in_flags(&error));
+        failure.cause = Some(Box::new(error));
+        failure
     }
 }
 
@@ -238,7 +227,10 @@ impl From<proglog::Error> for Failure {
 /// Converts an error from writing to standard output. Verbs must not use `?` on any other I/O error.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::of_output(&error)
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            return Self::with_exit(0, "output_closed", "the output was closed");
+        }
+        Self::new("io", format!("could not write to standard output: {error}"))
     }
 }
 

@@ -16,7 +16,7 @@ use proglog_follow::{Coding, Identity, identity, is_of_log, recognize};
 use crate::cli::{
     failure::Failure,
     output::{
-        files::{file_of, printed_files},
+        files::{file_of, printed_files, regular_metadata},
         note,
         progress::Progress,
     },
@@ -147,13 +147,8 @@ impl Source {
     fn open(path: &Path) -> Result<Self, Failure> {
         if path == Path::new(STDIN) {
             let file = file_of(&io::stdin()).ok();
-            let found = file
-                .as_ref()
-                .and_then(|it| it.metadata().ok())
-                .filter(|it| it.is_file());
-            let position = file
-                .and_then(|mut it| it.stream_position().ok())
-                .unwrap_or(0);
+            let found = file.as_ref().and_then(regular_metadata);
+            let position = file.map_or(0, |mut it| it.stream_position().unwrap_or(0));
             return Ok(Self {
                 path: "standard input".into(),
                 bytes: found.as_ref().map(|it| it.len().saturating_sub(position)),
@@ -232,15 +227,12 @@ fn refuse_outputs(sources: &[Source], log: &Path) -> Result<(), Failure> {
         let found = entry.metadata().ok().as_ref().map(identity);
         written.extend(found.filter(|it| by_identity.contains_key(it) && is_of_log(&entry.path())));
     }
-    written
-        .iter()
-        .find_map(|it| by_identity.get(it))
-        .map_or(Ok(()), |path| {
-            let name = path.display();
-            Err(Failure::usage(format!(
-                "{name} is a file that this command writes; give another input"
-            )))
-        })
+    let Some(path) = written.iter().find_map(|it| by_identity.get(it)) else {
+        return Ok(());
+    };
+    let name = path.display();
+    let message = format!("{name} is a file that this command writes; give another input");
+    Err(Failure::usage(message))
 }
 
 fn send_files(sources: Vec<Source>, decode: bool, decoded: &Decoded, sender: &SyncSender<Piece>) {

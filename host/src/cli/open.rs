@@ -249,10 +249,8 @@ pub(crate) fn open_to_serve(
 ) -> Result<(Box<dyn Engine>, Home), Failure> {
     let open = |home: &Home| home.open_telling(Mode::Write, options, note);
     let (log, home) = if joins {
-        let home = engine
-            .home(directory)?
-            .to_joined()
-            .map_err(Failure::of_options)?;
+        let joined = engine.home(directory)?.to_joined();
+        let home = joined.map_err(Failure::of_options)?;
         (open(&home).map_err(Failure::of_options)?, home)
     } else {
         engine.open_in_home(directory, open)?

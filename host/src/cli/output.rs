@@ -32,7 +32,7 @@ pub(crate) fn print_report(report: &str) -> Result<(), Failure> {
     let written = out.write_all(report.as_bytes()).and_then(|()| out.flush());
     unless_closed(written).map_err(|error| {
         let _ = io::stderr().write_all(report.as_bytes());
-        Failure::of_output(&error).context("the work itself was done, as reported above")
+        Failure::from(error).context("the work itself was done, as reported above")
     })
 }
 

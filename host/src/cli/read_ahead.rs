@@ -37,11 +37,8 @@ impl ReadAhead {
     /// Returns `None` after any failure. The caller then asks the log for that offset alone, and gets the exact error.
     fn frame_at(&mut self, log: &dyn Engine, offset: Offset) -> Option<&Frame> {
         let mut is_fresh = false;
-        while self
-            .frame
-            .as_ref()
-            .is_none_or(|it| it.offsets().end <= offset)
-        {
+        let is_passed = |it: &Frame| it.offsets().end <= offset;
+        while self.frame.as_ref().is_none_or(is_passed) {
             self.frame = self.later.next_frame().and_then(Result::ok);
             if self.frame.is_none() {
                 if std::mem::replace(&mut is_fresh, true) {

@@ -103,13 +103,10 @@ pub(crate) fn report(error: &Error, command: &Command, args: &[String]) -> ExitC
 /// Adds a tip to a message if the `unknown` argument was probably meant as an option's value or as the log's directory.
 fn with_tip(what: String, verb: &Command, unknown: &str, args: &[String]) -> String {
     let takes_value = |option: &str| {
-        let mut known = verb
-            .get_arguments()
-            .filter(|arg| arg.get_action().takes_values());
-        known.any(|arg| {
-            arg.get_long()
-                .is_some_and(|long| option == format!("--{long}"))
-        })
+        let with_value = |arg: &&clap::Arg| arg.get_action().takes_values();
+        let known = verb.get_arguments().filter(with_value);
+        let mut names = known.filter_map(|arg| arg.get_long());
+        names.any(|long| option == format!("--{long}"))
     };
     let mut pairs = args.windows(2).filter(|pair| pair[1].starts_with(unknown));
     if let Some([option, _]) = pairs.find(|pair| takes_value(&pair[0])) {

@@ -19,10 +19,10 @@ pub(crate) struct Decoder {
     start: usize,
     /// How many bytes after `start` were already searched for a newline.
     searched: usize,
-    /// How many lines or frames were read so far.
-    taken: u64,
+    /// The number of the last line or frame that was read, counted from 1.
+    pub(crate) number: u64,
     /// The highest `export_end` (the offset where an export says it ends) read so far, or 0.
-    end: Offset,
+    pub(crate) declared_end: Offset,
     ended: bool,
     /// The `removed_effects` entries read so far: how a stream's removed records changed its producers and closed
     /// state.
@@ -56,16 +56,6 @@ impl Decoder {
         self.ended = true;
     }
 
-    /// Returns the number of the last line or frame that was read, counted from 1.
-    pub(crate) fn number(&self) -> u64 {
-        self.taken
-    }
-
-    /// Returns the offset at which the input should end, according to its `export_end`. 0 if it has none.
-    pub(crate) fn declared_end(&self) -> Offset {
-        self.end
-    }
-
     /// Returns the next item, or `None` if more input is needed or the input has ended.
     pub(crate) fn next(&mut self) -> Option<Result<Item, Rejection>> {
         match self.format {
@@ -85,7 +75,7 @@ impl Decoder {
             })?;
             self.effects.append(&mut effects);
             // Keep the highest end, because the input may be several concatenated exports.
-            self.end = self.end.max(end.unwrap_or(Offset(0)));
+            self.declared_end = self.declared_end.max(end.unwrap_or(Offset(0)));
             if item.is_some() {
                 return Ok(item);
             }
@@ -102,7 +92,7 @@ impl Decoder {
             None => (rest.len(), 0),
         };
         if bytes as u64 > line_bytes_max(self.record_bytes_max) {
-            self.taken += 1;
+            self.number += 1;
             return Some(Err(self.too_large("the line is too long for a record of")));
         }
         if taken == 0 {
@@ -112,10 +102,10 @@ impl Decoder {
         let line = self.start..self.start + bytes;
         self.start += taken;
         self.searched = 0;
-        self.taken += 1;
+        self.number += 1;
         let line = &self.buffer[line];
         // Some editors write a byte-order mark before the first line.
-        let is_first = self.taken == 1;
+        let is_first = self.number == 1;
         Some(Ok(if is_first { without_bom(line) } else { line }))
     }
 
@@ -124,17 +114,13 @@ impl Decoder {
         if rest.is_empty() {
             return None;
         }
-        let frame = rest.first_chunk().and_then(|&length| {
-            let bytes = u64::from_be_bytes(length);
-            if bytes > self.record_bytes_max {
-                return Some(Err(bytes));
+        let bytes = rest.first_chunk().map_or(0, |&it| u64::from_be_bytes(it));
+        let frame_bytes = usize::try_from(bytes.saturating_add(8)).unwrap_or(usize::MAX);
+        let item = match rest.get(..frame_bytes) {
+            _ if bytes > self.record_bytes_max => {
+                Err(self.too_large(&format!("its {bytes} bytes exceed")))
             }
-            // `None` here means that the frame is not complete yet.
-            let bytes = usize::try_from(bytes).ok()?;
-            rest.get(..bytes.checked_add(length.len())?).map(Ok)
-        });
-        let item = match frame {
-            Some(Ok(frame)) => {
+            Some(frame) => {
                 self.start += frame.len();
                 match Frames::new(Bytes::copy_from_slice(frame)).next_frame()? {
                     Ok(Frame::Record(record)) => Ok(Item::Record(CopiedRecord::from(&record))),
@@ -142,11 +128,10 @@ impl Decoder {
                     Err(reason) => Err(Rejection::Malformed(reason.to_string())),
                 }
             }
-            Some(Err(bytes)) => Err(self.too_large(&format!("its {bytes} bytes exceed"))),
             None if self.ended => Err(Rejection::Malformed("the frame is cut short".to_owned())),
             None => return None,
         };
-        self.taken += 1;
+        self.number += 1;
         Some(item)
     }
 

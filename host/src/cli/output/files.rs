@@ -36,9 +36,11 @@ pub(crate) fn file_of(stream: &impl Standard) -> io::Result<File> {
 /// Returns the regular files to which standard output and standard error go.
 pub(crate) fn printed_files() -> Vec<Identity> {
     let files = [file_of(&io::stdout()), file_of(&io::stderr())].into_iter();
-    let found = files.filter_map(|it| it.ok()?.metadata().ok());
-    found
-        .filter(|it| it.is_file())
-        .map(|it| identity(&it))
-        .collect()
+    let found = files.filter_map(|it| regular_metadata(&it.ok()?));
+    found.map(|it| identity(&it)).collect()
+}
+
+/// Returns the metadata of a regular file, or `None` for any other.
+pub(crate) fn regular_metadata(file: &File) -> Option<std::fs::Metadata> {
+    file.metadata().ok().filter(|it| it.is_file())
 }

@@ -33,9 +33,7 @@ impl Append {
         input.prompt("type one record per line; Ctrl-D ends the input");
         let stopped = input.listen_for_stop()?;
         let mut appender = Appender::new(self, &*to.log, is_json, &input, &stopped);
-        let done = appender
-            .find_known()
-            .and_then(|()| appender.append_all(&input));
+        let done = appender.append_all(&input);
         appender.progress.clear();
         appender.note_skipped();
         let mut appended = appender.appended;

@@ -115,8 +115,7 @@ impl Dump {
         let mut dumper = Dumper {
             log: &*log,
             out: BufWriter::new(io::stdout().lock()),
-            json: self.json,
-            segment: self.segment,
+            args: self,
             index,
             next: from,
             records_left: self.count.unwrap_or(u64::MAX),
@@ -161,9 +160,8 @@ impl Dump {
 struct Dumper<'a> {
     log: &'a dyn Engine,
     out: BufWriter<io::StdoutLock<'static>>,
-    json: bool,
-    /// With `--segment`, the base offset of the only segment to show, and its index.
-    segment: Option<Offset>,
+    args: &'a Dump,
+    /// With `--segment`, that segment's index.
     index: Option<IndexFile>,
     next: Offset,
     records_left: u64,
@@ -182,7 +180,7 @@ impl Dumper<'_> {
             if self.records_left == 0 {
                 return Ok(());
             }
-            if self.segment.is_some_and(|base| base != segment.base) {
+            if self.args.segment.is_some_and(|base| base != segment.base) {
                 continue;
             }
             // If the end of a store is damaged, `segment.next` may be beyond the next segment's base.
@@ -199,7 +197,7 @@ impl Dumper<'_> {
             // Show any gap between this segment and the next. The gap's frame is stored at the start of the next
             // segment.
             let after = segments.get(n + 1).map_or(end, |after| after.base);
-            if self.next >= end && self.next < after && self.records_left > 0 {
+            if self.next >= end {
                 self.dump_gaps(after)?;
             }
             if self.next == end && self.records_left > 0 {
@@ -335,7 +333,7 @@ impl Dumper<'_> {
 
     fn show(&mut self, item: &Item<'_>) -> io::Result<()> {
         self.met_damage |= matches!(item, Item::Damage(_));
-        if self.json {
+        if self.args.json {
             return write_json(&mut self.out, item);
         }
         let out = &mut self.out;

@@ -163,7 +163,7 @@ impl Export {
         }
         let (summary, is_printed) = (exporter.summary(from), exporter.out.names.is_none());
         let ended = exporter.encoder.finish(&mut exporter.out.writer);
-        ended.map_err(|error| exporter.out.failed(&error))?;
+        ended.map_err(|error| exporter.out.failed(error))?;
         exporter.out.finish()?;
         if exporter.last_remaining > 0 {
             note(
@@ -215,7 +215,7 @@ impl Exporter<'_> {
                             return Ok(());
                         }
                         let written = self.encoder.write_record(&mut self.out.writer, &record);
-                        written.map_err(|error| self.out.failed(&error))?;
+                        written.map_err(|error| self.out.failed(error))?;
                         self.last_remaining = record.batch_remaining();
                         self.records += 1;
                         self.progress.advance(record.frame().len() as u64);
@@ -343,7 +343,7 @@ impl Exporter<'_> {
 
     fn write_marker(&mut self, marker: Marker) -> Result<(), Failure> {
         let written = self.encoder.write_marker(&mut self.out.writer, marker);
-        written.map_err(|error| self.out.failed(&error))
+        written.map_err(|error| self.out.failed(error))
     }
 
     /// Returns the failure to report if another process removed the next record before it was exported.

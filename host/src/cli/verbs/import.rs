@@ -13,7 +13,7 @@ use proglog_host::{Engine, Error, ErrorKind, Streams};
 
 pub(super) use self::args::Import;
 use self::{
-    overlap::{Mismatch, Overlap},
+    overlap::{MISMATCH, Overlap},
     state::{Importer, Summary},
 };
 use crate::cli::{
@@ -147,18 +147,15 @@ impl Importer<'_> {
             );
             return Err(self.refuse("invalid_argument", &what));
         }
-        if let Some(expected) = self.expected
-            && first < expected
-        {
+        let expected = self.expected.unwrap_or(first);
+        if first < expected {
             let last = expected.0 - 1;
             return Err(self.bad(&format!(
                 "its offset is {first}, which is not above the previous one, {last}"
             )));
         }
         self.begin(first)?;
-        if let Some(expected) = self.expected
-            && expected < first
-        {
+        if expected < first {
             self.leave_out(expected, first)?;
         }
         match item {
@@ -214,19 +211,20 @@ impl Importer<'_> {
         Ok(last)
     }
 
-    /// Runs `compare` against the log, and converts a mismatch into a failure. Returns `None` unless `--resume` found
+    /// Runs `compare` against the log, and names the line of a mismatch. Returns `None` unless `--resume` found
     /// that the input overlaps the log.
     fn pass<T>(
         &mut self,
-        compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Mismatch>,
+        compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Failure>,
     ) -> Result<Option<T>, Failure> {
         let (Some(overlap), Some(log)) = (&mut self.overlap, &self.log) else {
             return Ok(None);
         };
         match compare(overlap, &**log) {
-            Ok(passed) => Ok(Some(passed)),
-            Err(Mismatch::Failed(failure)) => Err(failure),
-            Err(Mismatch::OutOfPlace(what)) => Err(self.refuse("out_of_place", &what)),
+            Err(failure) if failure.kind == MISMATCH => {
+                Err(self.refuse(MISMATCH, &failure.message))
+            }
+            passed => passed.map(Some),
         }
     }
 
@@ -325,9 +323,7 @@ impl Importer<'_> {
         if self.batch.is_empty() {
             return Ok(());
         }
-        self.pass(|overlap, _| overlap.finish())?;
-        self.create_log()?;
-        self.checkpoint();
+        self.prepare_write()?;
         let Some(log) = &self.log else { return Ok(()) };
         let records: Vec<NewRecord<'_>> = self.batch.iter().map(CopiedRecord::to_append).collect();
         let how = AppendOptions::from(Durability::Buffered).copied();
@@ -370,10 +366,8 @@ impl Importer<'_> {
         let Some(gap) = self.gap.take() else {
             return Ok(());
         };
-        self.pass(|overlap, _| overlap.finish())?;
-        self.create_log()?;
+        self.prepare_write()?;
         let to = gap.last.next();
-        self.checkpoint();
         if let Some(log) = &self.log {
             let skipped = log.skip_to_because(to, gap.cause);
             skipped.map_err(|error| self.append_failed(error))?;
@@ -427,7 +421,7 @@ impl Importer<'_> {
 
     /// Fails if the input ends before the `export_end` offset declared in its first line.
     fn check_end(&self) -> Result<(), Failure> {
-        let (next, end) = (self.read_to, self.decoder.declared_end());
+        let (next, end) = (self.read_to, self.decoder.declared_end);
         if next >= end {
             return Ok(());
         }
@@ -453,11 +447,14 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Called before each append. If everything is synced, saves the counts for [`Importer::recount`].
-    fn checkpoint(&mut self) {
+    /// Ends the comparison and creates the log. If everything is synced, saves the counts for [`Importer::recount`].
+    fn prepare_write(&mut self) -> Result<(), Failure> {
+        self.pass(|overlap, _| overlap.finish())?;
+        self.create_log()?;
         if self.unsynced_bytes == 0 {
             self.synced = (self.summary, self.next);
         }
+        Ok(())
     }
 
     /// Corrects the counts after a failure, because buffered records may not be in the log. Starts from the counts at

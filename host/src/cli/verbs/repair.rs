@@ -165,19 +165,19 @@ fn copy_all(from: &Path, to: &Path) -> Result<DirectoryCopy, Failure> {
 
 fn report(outcome: &Outcome, dry: bool) -> String {
     let Outcome { repair, dir, .. } = outcome;
-    let heading = outcome
-        .directory
-        .iter()
-        .map(|it| format!("stream     {}\n", visible(it.as_bytes())));
-    let files = outcome
-        .metadata
-        .iter()
-        .map(|it| format!("LOST       {}: {}\n", it.file, it.loses));
-    let lost = repair.lost.iter();
-    let lost = lost.map(|lost| format!("LOST       {}\n", lost_note(lost, dir)));
-    let others = repair.set_aside.iter();
-    let others = others.map(|other| format!("set aside  {}\n", set_aside_note(other, dir)));
-    let mut report: String = heading.chain(files).chain(lost).chain(others).collect();
+    let mut report = String::new();
+    if let Some(directory) = &outcome.directory {
+        report += &format!("stream     {}\n", visible(directory.as_bytes()));
+    }
+    for damaged in &outcome.metadata {
+        report += &format!("LOST       {}: {}\n", damaged.file, damaged.loses);
+    }
+    for lost in &repair.lost {
+        report += &format!("LOST       {}\n", lost_note(lost, dir));
+    }
+    for other in &repair.set_aside {
+        report += &format!("set aside  {}\n", set_aside_note(other, dir));
+    }
     let lost = count(repair.offsets_lost(), "record");
     let segments = count(
         (repair.rewritten.len() + repair.made.len()) as u64,
@@ -199,18 +199,9 @@ fn report(outcome: &Outcome, dry: bool) -> String {
 }
 
 fn lost_note(lost: &Lost, dir: &Path) -> String {
-    let place = lost
-        .bytes
-        .as_ref()
-        .map(|kept| kept_note(kept, lost.segment.0, dir));
-    format!(
-        "segment {}, offsets {}..={}: {}{}",
-        lost.segment,
-        lost.first,
-        lost.last,
-        lost.reason,
-        place.unwrap_or_default()
-    )
+    let (segment, first, last, reason) = (lost.segment, lost.first, lost.last, &lost.reason);
+    let place = lost.bytes.as_ref().map(|it| kept_note(it, segment.0, dir));
+    format!("segment {segment}, offsets {first}..={last}: {reason}") + &place.unwrap_or_default()
 }
 
 fn set_aside_note(other: &SetAside, dir: &Path) -> String {

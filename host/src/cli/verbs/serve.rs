@@ -257,18 +257,15 @@ impl Serve {
                 .into_iter()
                 .for_each(note);
         }
-        let reloaded = Reloaded {
-            tokens: guards.tokens.clone(),
-            #[cfg(feature = "tls")]
-            tls: tls.clone(),
-        };
+        let (tokens, certificate) = (guards.tokens.clone(), tls.clone());
+        let reload = move || reload(tokens.as_deref(), certificate.as_deref());
         let (log_of_app, streams_of_app) = (Arc::clone(&log), Arc::clone(&streams));
         let app = App::with_streams(log_of_app, self.http_options(), streams_of_app, guards);
         let app = app.with_cache_seconds(self.cache_seconds);
         let app =
             app.with_catch_up_bytes_max(self.catch_up_bytes_max.try_into().unwrap_or(usize::MAX));
         // Each has a task of its own, so that a blocked stream delays no token revocation, expiry or warning.
-        tokio::spawn(repeat(TIDY_EVERY, move || reloaded.read()));
+        tokio::spawn(repeat(TIDY_EVERY, reload));
         let chores: [(_, fn(&Streams)); 3] = [
             (TIDY_EVERY, tidy),
             (SWEEP_EVERY, Streams::sweep),
@@ -314,11 +311,8 @@ impl Serve {
                 key: key.clone(),
                 client_authorities: self.tls_client_ca.clone(),
             };
-            let tls = Tls::open(files);
-            return match tls {
-                Ok(tls) => Ok(Some(Arc::new(tls))),
-                Err(error) => Err(Failure::new("invalid_argument", error)),
-            };
+            let tls = Tls::open(files).map_err(|error| Failure::new("invalid_argument", error))?;
+            return Ok(Some(Arc::new(tls)));
         }
         Ok(None)
     }
@@ -388,22 +382,15 @@ fn warning(address: SocketAddr, is_guarded: bool, is_encrypted: bool) -> Option<
     }
 }
 
-/// Files that are read again when they change.
-#[derive(Clone)]
-struct Reloaded {
-    tokens: Option<Arc<Tokens>>,
+/// Reads the tokens and the certificate again if their files have changed.
+#[cfg_attr(not(feature = "tls"), expect(unused_variables))]
+fn reload(tokens: Option<&Tokens>, tls: Option<&Tls>) {
+    if let Some(what) = tokens.and_then(Tokens::reload) {
+        note(&what);
+    }
     #[cfg(feature = "tls")]
-    tls: Option<Arc<Tls>>,
-}
-
-impl Reloaded {
-    fn read(&self) {
-        let tokens = self.tokens.as_ref().and_then(|tokens| tokens.reload());
-        tokens.into_iter().for_each(|what| note(&what));
-        #[cfg(feature = "tls")]
-        if let Some(what) = self.tls.as_ref().and_then(|tls| tls.reload()) {
-            note(&what);
-        }
+    if let Some(what) = tls.and_then(Tls::reload) {
+        note(&what);
     }
 }
 
@@ -482,15 +469,10 @@ fn parse_host(text: &str) -> Result<String, String> {
 fn parse_origin(text: &str) -> Result<HeaderValue, String> {
     let advice = "give SCHEME://HOST or SCHEME://HOST:PORT, such as https://app.example";
     let uri: Uri = text.parse().map_err(|_| advice.to_owned())?;
-    let is_origin = match (uri.scheme_str(), uri.authority()) {
-        (Some(scheme @ ("http" | "https")), Some(authority)) => {
-            let default_port = match scheme {
-                "http" => 80,
-                _ => 443,
-            };
-            uri.port_u16() != Some(default_port)
-                && !text.contains('@')
-                && text == format!("{scheme}://{authority}").to_ascii_lowercase()
+    let is_origin = match (uri.scheme_str(), uri.authority(), uri.port_u16()) {
+        (Some("http"), _, Some(80)) | (Some("https"), _, Some(443)) => false,
+        (Some(scheme @ ("http" | "https")), Some(authority), _) => {
+            !text.contains('@') && text == format!("{scheme}://{authority}").to_ascii_lowercase()
         }
         _ => false,
     };
@@ -510,25 +492,14 @@ async fn close(
     dir: &Path,
 ) -> Done {
     let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
-    match timeout(within, closing).await {
-        Ok(Ok(closed)) => {
-            closed?;
-            Ok(ExitCode::SUCCESS)
-        }
-        _ if dir.join("streams").join(JournalOwner::DIRECTORY).exists() => Err(Failure::new(
-            "io",
-            format!(
-                "the streams were not written in time, so the journal remains; records acknowledged as synced are \
+    let message = match timeout(within, closing).await { Ok(Ok(closed)) => return Ok(closed.map(|()| ExitCode::SUCCESS)?),
+        _ if dir.join("streams").join(JournalOwner::DIRECTORY).exists() => format!("the streams were not written in time, so the journal remains; records acknowledged as synced are \
                  safe; start the server again, or run `proglog checkpoint {}`",
-                dir.display()
-            ),
-        )),
-        _ => Err(Failure::new(
-            "io",
+                dir.display()),
+_ =>
             "the log is still busy and was not closed; records acknowledged as synced are safe, and the next start \
-             checks the rest",
-        )),
-    }
+             checks the rest".to_owned(), };
+    Err(Failure::new("io", message))
 }
 
 #[cfg(test)]

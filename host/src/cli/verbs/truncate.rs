@@ -147,7 +147,7 @@ impl Truncate {
         let is_gone = |segment: &&SegmentSummary| {
             segment.base < after.start || (segment.base >= after.end && segment.base < before.end)
         };
-        let bases: Vec<Offset> = segments.iter().map(|segment| segment.base).collect();
+        let second = segments.get(1).map(|segment| segment.base);
         let segments = segments.iter().filter(is_gone).count() as u64;
         let summary = serde_json::json!({
             "removed": removed, "segments": segments,
@@ -166,7 +166,7 @@ impl Truncate {
             Some(Stretch { first, last }) if is_nats => {
                 format!("{first}..={last} ({})", count(records, "record"))
             }
-            None => format!("nothing: {}", self.limit.why_nothing(&before, &bases)),
+            None => format!("nothing: {}", self.limit.why_nothing(&before, second)),
             Some(Stretch { first, last }) => format!(
                 "{first}..={last} ({}, {})",
                 count(records, "record"),
@@ -181,8 +181,8 @@ impl Truncate {
 }
 
 impl Limit {
-    /// Returns why nothing was removed from a log whose segments begin at `bases`.
-    fn why_nothing(self, held: &Range<Offset>, bases: &[Offset]) -> String {
+    /// Returns why nothing was removed from a log whose second segment, if any, begins at `second`.
+    fn why_nothing(self, held: &Range<Offset>, second: Option<Offset>) -> String {
         if held.start == held.end {
             return "the log is empty".to_owned();
         }
@@ -193,7 +193,7 @@ impl Limit {
             return "only whole segments are removed, and the first segment is not old enough"
                 .to_owned();
         }
-        match (self.before, bases.get(1)) {
+        match (self.before, second) {
             (None, None) => "the last segment always stays, and this log has no other".to_owned(),
             (None, Some(_)) => "the log does not exceed --bytes-max".to_owned(),
             (Some(_), None) => format!(

@@ -9,7 +9,7 @@ use proglog::{
     AppendOptions, Damage, Durability, Error, GapCause, IndexState, Log, NewRecord, Offset,
     Options, Record, TornTail,
 };
-use proglog_engine::native::{files_to_read, files_to_write};
+use proglog_engine::native::{files_to_write, open_to_read};
 use proglog_host::DirectoryCopy;
 use serde::Serialize;
 
@@ -163,13 +163,11 @@ impl Upgrade {
         let log = self.engine.open_to_read(copy.path())?;
         let report = log.verify()?;
         log.close()?;
-        let mut segments = report.segments.iter();
-        if segments.all(|segment| segment.unchecked_records == 0) {
-            Ok(())
-        } else {
+        if report.segments.iter().any(|it| it.unchecked_records > 0) {
             let message = "the copy has records without a checksum, so it was not kept; try again";
-            Err(Failure::new("copy_differs", message))
+            return Err(Failure::new("copy_differs", message));
         }
+        Ok(())
     }
 }
 
@@ -281,8 +279,7 @@ impl Copier<'_> {
         let closed = log.close();
         copied?;
         closed?;
-        let files = files_to_read(copy.path())?;
-        self.compare(&Log::open_read_only_on(files, Options::new())?)
+        self.compare(&open_to_read(copy.path(), Options::new())?)
     }
 
     fn copy_all(&mut self, log: &Log) -> Result<(), Failure> {
@@ -359,7 +356,8 @@ impl Copier<'_> {
             let record = record?;
             self.progress.advance(record.frame().len() as u64);
             let copied = copied.next().transpose()?;
-            if !copied.is_some_and(|copied| is_same(&record, &copied)) {
+            let original = CopiedRecord::from(&record);
+            if !copied.is_some_and(|it| original.difference(&it).is_none() && it.is_checked()) {
                 return Err(changed(record.offset()));
             }
         }
@@ -371,17 +369,9 @@ impl Copier<'_> {
 }
 
 /// Returns the sound records of a log.
-fn undamaged<B: proglog::Backend>(
-    log: &Log<B>,
-) -> impl Iterator<Item = Result<Record, Failure>> + '_ {
-    log.scan(..).filter_map(|record| match record {
-        Err(Error::Corrupt { .. }) => None,
-        record => Some(record.map_err(Failure::from)),
-    })
-}
-
-fn is_same(record: &Record, copied: &Record) -> bool {
-    CopiedRecord::from(record).difference(copied).is_none() && copied.is_checked()
+fn undamaged<B: proglog::Backend>(log: &Log<B>) -> impl Iterator<Item = proglog::Result<Record>> {
+    let is_damaged = |it: &proglog::Result<Record>| matches!(it, Err(Error::Corrupt { .. }));
+    log.scan(..).filter(move |it| !is_damaged(it))
 }
 
 fn changed(offset: Offset) -> Failure {

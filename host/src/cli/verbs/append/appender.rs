@@ -79,14 +79,6 @@ impl<'a> Appender<'a> {
         }
     }
 
-    pub(super) fn find_known(&mut self) -> Result<(), Failure> {
-        if let Some(id) = &self.append.producer_id {
-            let sequence = self.append.producer_sequence;
-            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, self.stopped)?;
-        }
-        Ok(())
-    }
-
     pub(super) fn note_skipped(&self) {
         if self.passed_over > 0 {
             let skipped = count(self.passed_over, self.append.noun());
@@ -108,10 +100,8 @@ impl<'a> Appender<'a> {
     /// Names a line by its file and its number there. `before` is the number of lines before it in all files.
     fn place(&self, before: u64) -> String {
         let file = self.file_starts.partition_point(|&start| start <= before) - 1;
-        let (number, name) = (
-            before - self.file_starts[file] + 1,
-            name_of(self.append.files.get(file)),
-        );
+        let number = before - self.file_starts[file] + 1;
+        let name = name_of(self.append.files.get(file));
         format!("{} {number} of {name}", self.append.noun())
     }
 
@@ -167,6 +157,10 @@ impl<'a> Appender<'a> {
     }
 
     pub(super) fn append_all(&mut self, input: &Input) -> Done {
+        if let Some(id) = &self.append.producer_id {
+            let sequence = self.append.producer_sequence;
+            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, self.stopped)?;
+        }
         loop {
             if let Some(exit) = self.stopped.exit() {
                 self.append_whole()?;
@@ -287,13 +281,11 @@ impl<'a> Appender<'a> {
             if self.is_json && not_json.is_none() {
                 not_json = check_json(value).err().map(|why| (before, why));
             }
-            let record = self.append.new_record(value, before)?;
-            batch.push(
-                match self.pipe.as_ref().filter(|_| record.producer.is_none()) {
-                    Some(pipe) => record.producer(&pipe.producer_id, before),
-                    None => record,
-                },
-            );
+            let mut record = self.append.new_record(value, before)?;
+            if let (Some(pipe), None) = (&self.pipe, record.producer) {
+                record = record.producer(&pipe.producer_id, before);
+            }
+            batch.push(record);
         }
         let blank = (records - batch.len()) as u64;
         let offsets = match &not_json {

@@ -52,19 +52,12 @@ pub(super) fn until_answered(
         match (append(), is_unsent) {
             (Err(error), _) if is_outage(&error) && stopped.exit().is_none() => {
                 if is_unsent.is_none() {
-                    progress.note(
-                        &Failure::from(error.clone())
-                            .context("trying again until it works")
-                            .message,
-                    );
+                    let failure = Failure::from(error.clone());
+                    progress.note(&failure.context("trying again until it works").message);
                 }
                 is_unsent = Some(is_unsent != Some(false) && error.is_refusal());
-                thread::sleep(
-                    error
-                        .retry_after()
-                        .unwrap_or_default()
-                        .clamp(RETRY_AFTER, 20 * RETRY_AFTER),
-                );
+                let wait = error.retry_after().unwrap_or_default();
+                thread::sleep(wait.clamp(RETRY_AFTER, 20 * RETRY_AFTER));
             }
             (Err(error), Some(false)) => return Err(error.with_refusal(false)),
             (Ok(offsets), Some(_)) => {

@@ -1,5 +1,7 @@
 //! Finds the records that a producer has already appended, so that an append can be repeated.
 
+use std::iter::Peekable;
+
 use proglog::{Offset, ProducerLast, Record};
 use proglog_host::{Engine, Result};
 
@@ -9,9 +11,7 @@ use crate::cli::{output::progress::Progress, signals::Stopped, skip_damaged::Ski
 pub(super) struct ProducerHistory<'a> {
     /// The id as the records have it.
     id: Vec<u8>,
-    records: SkipDamaged<'a>,
-    /// A record that was already read, but whose sequence was not requested yet.
-    next: Option<Record>,
+    records: Peekable<SkipDamaged<'a>>,
     /// The producer's last record.
     pub(super) last: ProducerLast,
 }
@@ -44,23 +44,18 @@ impl<'a> ProducerHistory<'a> {
         let start = start.max(log.lowest_offset()?);
         Ok(Some(Self {
             id,
-            records: SkipDamaged::new(log, start..last.offset.next()),
-            next: None,
+            records: SkipDamaged::new(log, start..last.offset.next()).peekable(),
             last,
         }))
     }
 
     /// Returns the record with the given `sequence`, or `None` if it was removed, is damaged or never existed.
     pub(super) fn record(&mut self, sequence: u64) -> Result<Option<Record>> {
-        while let Some(record) = self.next.take().map(Ok).or_else(|| self.records.next()) {
+        let is_later = |it: &Record| sequence_of(it, &self.id) > Some(sequence);
+        while let Some(record) = self.records.next_if(|it| !it.as_ref().is_ok_and(is_later)) {
             let record = record?;
-            match sequence_of(&record, &self.id) {
-                Some(found) if found == sequence => return Ok(Some(record)),
-                Some(found) if found > sequence => {
-                    self.next = Some(record);
-                    break;
-                }
-                _ => {}
+            if sequence_of(&record, &self.id) == Some(sequence) {
+                return Ok(Some(record));
             }
         }
         Ok(None)

@@ -41,10 +41,9 @@ impl<'a> Output<'a> {
                 return Err(Failure::usage(message));
             }
             Some(path) => {
-                let made =
-                    unfinished_file(path).map_err(|error| Failure::io("create", path, &error));
-                made.map(|it| it.into_parts())
-                    .map(|(file, name)| (file, Some((path, name))))?
+                let failed = |error| Failure::io("create", path, &error);
+                let (file, name) = unfinished_file(path).map_err(failed)?.into_parts();
+                (file, Some((path, name)))
             }
         };
         if format == Format::Binary && file.is_terminal() {
@@ -67,7 +66,7 @@ impl<'a> Output<'a> {
 
     /// Writes the rest of the buffer. Syncs a file to stable storage, and only then gives it its name.
     pub(super) fn finish(mut self) -> Result<(), Failure> {
-        self.writer.flush().map_err(|error| self.failed(&error))?;
+        self.writer.flush().map_err(|error| self.failed(error))?;
         let Some((path, unfinished)) = self.names else {
             return Ok(());
         };
@@ -83,10 +82,10 @@ impl<'a> Output<'a> {
         File::open(directory_of(path)).map_or(Ok(()), |it| it.sync_all().map_err(unsynced))
     }
 
-    pub(super) fn failed(&self, error: &io::Error) -> Failure {
+    pub(super) fn failed(&self, error: io::Error) -> Failure {
         match self.names {
-            Some((path, _)) => Failure::io("write", path, error),
-            None => Failure::of_output(error),
+            Some((path, _)) => Failure::io("write", path, &error),
+            None => error.into(),
         }
     }
 }

@@ -37,7 +37,7 @@ impl Importer<'_> {
 
     /// Returns a failure that names the most recently read line or frame.
     pub(super) fn refuse(&self, kind: &'static str, what: &str) -> Failure {
-        let (noun, number) = (self.import.format.noun(), self.decoder.number());
+        let (noun, number) = (self.import.format.noun(), self.decoder.number);
         let after = self.expected.and_then(|next| next.0.checked_sub(1));
         let after = after.map_or(String::new(), |last| format!(", after record {last},"));
         let coding = self.input.coding();

@@ -63,12 +63,11 @@ impl TokenArgs {
     pub(super) fn open(&self) -> Result<Option<Tokens>, Failure> {
         let invalid = |error| Failure::new("invalid_argument", error);
         let of_file = self.tokens.clone().map(Tokens::open).transpose();
-        Ok(
-            match (of_file.map_err(invalid)?, self.provider().map_err(invalid)?) {
-                (Some(tokens), Some(provider)) => Some(tokens.with_provider(provider)),
-                (tokens, provider) => tokens.or(provider.map(Tokens::of_provider)),
-            },
-        )
+        let of_file = of_file.map_err(invalid)?;
+        Ok(match (of_file, self.provider().map_err(invalid)?) {
+            (Some(tokens), Some(provider)) => Some(tokens.with_provider(provider)),
+            (tokens, provider) => tokens.or(provider.map(Tokens::of_provider)),
+        })
     }
 
     fn provider(&self) -> Result<Option<IdentityProvider>, String> {
