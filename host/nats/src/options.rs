@@ -27,6 +27,9 @@ pub struct NatsOptions {
     pub timeout: Duration,
     /// The memory for records that were recently appended or read, shared by all logs of a connection. 64 MiB by default.
     pub cache_bytes: u64,
+    /// Reports damage that fails no call.
+    #[doc(hidden)]
+    pub warn: fn(&str),
 }
 
 impl Default for NatsOptions {
@@ -42,6 +45,7 @@ impl Default for NatsOptions {
             assume_synced: false,
             timeout: Duration::from_secs(20),
             cache_bytes: 64 << 20,
+            warn: |message| tracing::warn!("{message}"),
         }
     }
 }

@@ -102,9 +102,17 @@ impl Producers {
 }
 
 impl Removed {
+    /// Reads [`FILE`]. A damaged one is reported and left out: the log still has the producers of its own records.
     fn read(reader: &Reader) -> Result<Self> {
-        let content = reader.home.read(FILE)?.unwrap_or_default();
-        let this: Self = serde_json::from_slice(&content).unwrap_or_default();
+        let Some(content) = reader.home.read(FILE)? else {
+            return Ok(Self::default());
+        };
+        let this: Self = serde_json::from_slice(&content).unwrap_or_else(|error| {
+(reader.stream.cluster.options.warn)(&format!(
+                "{}/{FILE} is damaged: {error}; the producers are rebuilt from the records, so a retry of a batch whose \
+                 records were removed may be appended again; restore the file from a backup",
+                reader.home));
+Self::default() });
         // A file beyond the log's end is that of an earlier log with this name.
         let is_own =
             this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;

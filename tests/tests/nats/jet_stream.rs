@@ -260,6 +260,43 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
 
 /// While a node is away, it may be an earlier leader that answers reads from its own store.
 #[test]
+fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
+    let nodes = Nodes::start(1, SYNCED);
+    // A server creates the stream of the metadata files.
+    Served::start(&nodes, "--dir shop").process.kill();
+    let open = || {
+        let mut log = None;
+        wait_until("the log is free", || {
+            log = nodes.home("shop").open(Mode::Write, Options::new()).ok();
+            log.is_some()
+        });
+        log.unwrap()
+    };
+    let (log, batch) = (open(), [NewRecord::new("kept").producer("p", 0)]);
+    log.append_batch(&[NewRecord::new("removed")]).unwrap();
+    let offsets = log.append_batch(&batch).unwrap();
+    log.truncate_before(offsets.start).unwrap();
+    log.close().unwrap();
+
+    let notes = || {
+        let mut append = nodes.proglog("append shop --engine nats --producer-id p /dev/null");
+        let output = append.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(!notes().contains("producers.json"));
+    let file = "proglog.files.shop.shop.producers%2Ejson.0";
+    for (content, is_damaged) in [(r#"{"end":1,"producers":[]}"#, false), ("{\"end", true)] {
+        assert!(nodes.request(file, "Proglog: 1\r\n", content.as_bytes())["seq"].is_u64());
+        assert_eq!(
+            notes().contains("shop/producers.json is damaged"),
+            is_damaged
+        );
+    }
+    assert_eq!(open().append_batch(&batch).unwrap(), offsets);
+}
+
+#[test]
 fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
     let mut nodes = Nodes::start(3, SYNCED);
     let words = format!(

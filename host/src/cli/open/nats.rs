@@ -76,6 +76,7 @@ impl NatsArgs {
         options.bytes_max = self.nats_bytes_max;
         options.cache_bytes = self.nats_cache_bytes.unwrap_or(0);
         options.timeout = self.nats_timeout;
+        options.warn = crate::cli::output::note;
         options.credentials.clone_from(&self.nats_credentials);
         options.authorities.clone_from(&self.nats_ca);
         options.certificate = self.nats_cert.clone().zip(self.nats_key.clone());
