@@ -32,8 +32,8 @@ use tower::{ServiceExt, service_fn};
 
 use self::framing::{Incoming, outgoing};
 use self::messages::{
-    ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ProduceRequest,
-    ProduceResponse, Record, Server as ServerMessage,
+    ConsumeRequest, ConsumeResponse, GetServersRequest, GetServersResponse, ListedServer,
+    ProduceRequest, ProduceResponse, Record,
 };
 use super::{
     Server,
@@ -244,7 +244,7 @@ pub(super) async fn get_servers(call: Call) -> Outcome<HttpResponse> {
     let (_, request) = Client::of(call)?;
     let host = || request.headers().get(header::HOST)?.to_str().ok();
     let authority = request.uri().authority().map(|it| it.as_str());
-    let server = ServerMessage {
+    let server = ListedServer {
         id: "proglog".to_owned(),
         rpc_addr: authority.or_else(host).unwrap_or_default().to_owned(),
         is_leader: true,

@@ -36,10 +36,10 @@ const SOCKETS_MAX: usize = 256;
 
 /// The groups of a server. Each has a task that will remove it.
 #[derive(Default)]
-pub(in crate::http) struct Groups(Mutex<HashMap<Key, Vec<Member>>>);
+pub(in crate::http) struct Groups(Mutex<HashMap<GroupKey, Vec<IdleReader>>>);
 
 /// The address of the log, and the life and offset of the cursor. The group's task keeps the log alive.
-type Key = (usize, u64, Offset);
+type GroupKey = (usize, u64, Offset);
 
 /// The event that the members of a group wait for.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ pub(super) struct Group {
     pub(super) from: Cursor,
 }
 
-struct Member {
+struct IdleReader {
     loan: Loan,
     client_cursor: Option<u64>,
     left: oneshot::Sender<Left>,
@@ -70,7 +70,7 @@ impl Group {
     /// loan, but then nobody knows where the reader is. The same holds if this returns `None`.
     pub(super) async fn follow(self, lender: &Lender, client_cursor: Option<u64>) -> Option<Left> {
         let ((loan, _lent), (left, has_left)) = (lender.lend(), oneshot::channel());
-        self.join(vec![Member {
+        self.join(vec![IdleReader {
             loan,
             client_cursor,
             left,
@@ -78,12 +78,12 @@ impl Group {
         has_left.await.ok()
     }
 
-    fn key(&self) -> Key {
+    fn key(&self) -> GroupKey {
         let Cursor { life, offset } = self.from;
         (Arc::as_ptr(&self.log).addr(), life, offset)
     }
 
-    fn join(self, mut members: Vec<Member>) {
+    fn join(self, mut members: Vec<IdleReader>) {
         match lock(&self.server.groups.0).entry(self.key()) {
             Entry::Occupied(mut group) => return group.get_mut().append(&mut members),
             Entry::Vacant(group) => drop(group.insert(members)),
@@ -118,7 +118,7 @@ impl Group {
     }
 
     /// Sends a chunk's events. The members that took them join the next group.
-    fn send(mut self, members: Vec<Member>, chunk: &Chunk, events: &Bytes) {
+    fn send(mut self, members: Vec<IdleReader>, chunk: &Chunk, events: &Bytes) {
         let (common, mut staying) = (chunk_of(&[events]), Vec::with_capacity(members.len()));
         for member in members {
             let sent = match for_cursor(chunk, events, member.client_cursor) {
@@ -138,7 +138,7 @@ impl Group {
     }
 }
 
-impl Member {
+impl IdleReader {
     fn leave(self, left: Left) {
         // Ignore an error: the response has ended.
         let _ = self.left.send(left);

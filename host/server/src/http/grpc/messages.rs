@@ -45,11 +45,12 @@ pub(super) struct GetServersRequest {}
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct GetServersResponse {
     #[prost(message, repeated, tag = "1")]
-    pub(super) servers: Vec<Server>,
+    pub(super) servers: Vec<ListedServer>,
 }
 
+/// The message `Server`.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(super) struct Server {
+pub(super) struct ListedServer {
     #[prost(string, tag = "1")]
     pub(super) id: String,
     #[prost(string, tag = "2")]

@@ -267,7 +267,7 @@ fn the_messages_are_those_of_the_proto_file() {
     let names = as_text("Record", all.encode_to_vec()).into_iter();
     let names: Vec<_> = names.map(|(name, _)| name).collect();
     assert_eq!(names, ["value", "offset", "term", "type"]);
-    let server = Server {
+    let server = ListedServer {
         id: "a".to_owned(),
         rpc_addr: "b".to_owned(),
         is_leader: true,
