@@ -1,6 +1,6 @@
 //! The table of all routes: each one's path, the rights and the freshness that it needs, its handler and its description.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter, sync::LazyLock};
 
 use axum::{
     body::HttpBody,
@@ -17,20 +17,20 @@ use super::{
     call::{Answer, Call, Params},
     durable, health,
     joined::{self, Fresh},
-    openapi, page, positions, readers, records, ship, summaries, tokens,
+    json_response, openapi, page, positions, readers, records, ship, summaries, tokens,
 };
 use crate::{Outcome, ServerError, access::Right};
 
 pub(super) struct Route {
-    pub(super) method: Method,
+    method: Method,
     /// A path that ends with `[/{*name}]` defines two routes: one for the log at `/`, and one for the named stream.
-    pub(super) path: &'static str,
+    path: &'static str,
     /// The token must have one of these rights to the log. An empty list accepts any valid token. `None` makes the
     /// route public.
     rights: Option<&'static [Right]>,
     fresh: Fresh,
     handler: fn(Call) -> Answer,
-    pub(super) description: &'static str,
+    description: &'static str,
 }
 
 const PUBLIC: Option<&[Right]> = None;
@@ -57,7 +57,7 @@ macro_rules! routes {
 }
 
 /// The routes below `/v1/` exist only on a server with streams.
-pub(super) const REST: &[Route] = routes! {
+const REST: &[Route] = routes! {
     GET    "/"                               READ           Log      book::read,        "Read a record";
     POST   "/"                               APPEND         Any      book::append,      "Append a record";
     GET    "/records"                        READ           Log      records::frames,   "Read records as they are stored";
@@ -66,7 +66,7 @@ pub(super) const REST: &[Route] = routes! {
     GET    "/healthz"                        PUBLIC         Any      health::health,    "Check whether the log takes appends";
     GET    "/readyz"                         PUBLIC         Any      health::readiness, "Check whether to send requests here";
     GET    "/metrics"                        ANY_TOKEN      Any      health::metrics,   "Get metrics for Prometheus";
-    GET    "/openapi.json"                   PUBLIC         Any      openapi::document, "Get this document";
+    GET    "/openapi.json"                   PUBLIC         Any      describe,          "Get this document";
     GET    "/v1/token"                       ANY_TOKEN      Any      tokens::describe,  "Get the name and the rights of the request's token";
     POST   "/v1/tokens"                      ANY_TOKEN      Any      tokens::issue,     "Make a short-lived token";
     GET    "/v1/streams"                     ANY_TOKEN      Any      durable::list,     "List the streams that the token may read";
@@ -108,6 +108,16 @@ const GRPC: &[Route] = routes! {
 };
 #[cfg(not(feature = "grpc"))]
 const GRPC: &[Route] = &[];
+
+static OPENAPI: LazyLock<Option<String>> = LazyLock::new(|| {
+    let each = |it: &'static Route| it.paths().map(|path| (&it.method, path, it.description));
+    Some(openapi::build(REST.iter().flat_map(each))?.to_string())
+});
+
+async fn describe(_: Call) -> Outcome<Response> {
+    let document = OPENAPI.as_deref().ok_or(ServerError::Bug)?;
+    Ok(json_response(StatusCode::OK, document.into()))
+}
 
 /// Finds the route of a request.
 pub(super) struct Routes {
@@ -176,11 +186,10 @@ impl Routes {
                     "the {name} in the path is not valid UTF-8"
                 )));
             };
-            *if name == "name" {
-                &mut params.name
-            } else {
-                &mut params.other
-            } = value.into_owned();
+            match name {
+                "name" => params.name = value.into_owned(),
+                _ => params.other = value.into_owned(),
+            }
         }
         Target::Route(route, params)
     }
@@ -203,19 +212,10 @@ fn not_allowed(method: &Method, mut allowed: Vec<&str>) -> Target {
 }
 
 impl Route {
-    pub(super) fn paths(&self) -> impl Iterator<Item = String> {
-        let (plain, named) = self
-            .path
-            .split_once('[')
-            .map_or((self.path, None), |(plain, name)| {
-                (plain, name.strip_suffix(']'))
-            });
-        [
-            Some(plain.to_owned()),
-            named.map(|name| format!("{plain}{name}")),
-        ]
-        .into_iter()
-        .flatten()
+    fn paths(&self) -> impl Iterator<Item = String> {
+        let (plain, optional) = self.path.split_once('[').unwrap_or((self.path, ""));
+        let named = optional.strip_suffix(']').map(|it| [plain, it].concat());
+        iter::once(plain.to_owned()).chain(named)
     }
 
     /// Checks the request's rights, and returns the future of its answer.
@@ -282,5 +282,17 @@ impl Route {
         {
             *control = HeaderValue::from_static("private, no-cache");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_route_has_an_operation_and_each_operation_a_route() {
+        assert!(OPENAPI.is_some());
+        let file: serde_json::Value = serde_json::from_str(include_str!("openapi.json")).unwrap();
+        assert_eq!(file["operations"].as_object().unwrap().len(), REST.len());
     }
 }
