@@ -24,7 +24,6 @@ use super::{
     Guards, HttpOptions, Server, access,
     call::Call,
     cors::{self, Grant},
-    forwarded::Encrypted,
     routes::Target,
     socket::Lender,
 };
@@ -37,7 +36,9 @@ use crate::{Engine, Streams, metrics::METRICS};
 #[derive(Clone)]
 pub struct App {
     handler: Handler,
-    pub(super) is_encrypted: bool,
+    /// Set if connections are encrypted.
+    #[cfg(feature = "tls")]
+    pub(super) tls: Option<Arc<super::Tls>>,
 }
 
 #[derive(Clone)]
@@ -61,10 +62,8 @@ impl App {
         streams: Arc<Streams>,
         guards: Guards,
     ) -> Self {
-        Self {
-            handler: Handler::Own(Server::new(engine, options, Some(streams), guards)),
-            is_encrypted: false,
-        }
+        let server = Server::new(engine, options, Some(streams), guards);
+        Self::new(Handler::Own(server))
     }
 
     /// Lets caches reuse the messages of a stream for this many seconds without asking the server. Removed messages may
@@ -88,20 +87,26 @@ impl App {
     }
 
     pub(super) fn of(router: Router) -> Self {
+        Self::new(Handler::Foreign(router))
+    }
+
+    fn new(handler: Handler) -> Self {
         Self {
-            handler: Handler::Foreign(router),
-            is_encrypted: false,
+            handler,
+            #[cfg(feature = "tls")]
+            tls: None,
         }
     }
 
     /// Answers a request. `lender` is that of the connection, if it has HTTP/1 without encryption.
     pub(super) fn answer(
         &self,
-        mut request: Request,
+        #[cfg_attr(not(feature = "tls"), expect(unused_mut))] mut request: Request,
         lender: Option<&Lender>,
     ) -> impl Future<Output = Result<Response, Infallible>> + use<> {
-        if self.is_encrypted {
-            request.extensions_mut().insert(Encrypted);
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            request.extensions_mut().insert(super::forwarded::Encrypted);
         }
         match &self.handler {
             Handler::Own(server) => Either::Left(server.answer(request, lender.cloned())),

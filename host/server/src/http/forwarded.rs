@@ -10,6 +10,7 @@ use axum::http::{
 
 /// A request extension that marks requests received over TLS.
 #[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "tls"), allow(dead_code))]
 pub(super) struct Encrypted;
 
 /// Returns the request's URL, without its query.

@@ -73,15 +73,11 @@ impl App {
         stop: impl Future<Output = ()>,
         grace: Duration,
     ) -> bool {
-        serve_within(
-            Limits::new(),
-            listener,
-            Security::default(),
-            self,
-            stop,
-            grace,
-        )
-        .await
+        let limits = Limits {
+            connections_max: BUDGET.connections_max,
+            write_wait: WRITE_WAIT,
+        };
+        serve_within(limits, listener, self, stop, grace).await
     }
 
     /// Serves the routes like [`serve_tls`].
@@ -93,22 +89,10 @@ impl App {
         stop: impl Future<Output = ()>,
         grace: Duration,
     ) -> bool {
-        self.is_encrypted = true;
-        serve_within(
-            Limits::new(),
-            listener,
-            Security(Some(tls)),
-            self,
-            stop,
-            grace,
-        )
-        .await
+        self.tls = Some(tls);
+        self.serve(listener, stop, grace).await
     }
 }
-
-/// The TLS settings, if connections are encrypted.
-#[derive(Clone, Default)]
-struct Security(#[cfg(feature = "tls")] Option<Arc<super::Tls>>);
 
 #[derive(Clone, Copy)]
 struct Limits {
@@ -116,19 +100,9 @@ struct Limits {
     write_wait: Duration,
 }
 
-impl Limits {
-    fn new() -> Self {
-        Self {
-            connections_max: BUDGET.connections_max,
-            write_wait: WRITE_WAIT,
-        }
-    }
-}
-
 async fn serve_within(
     limits: Limits,
     listener: TcpListener,
-    security: Security,
     app: App,
     stop: impl Future<Output = ()>,
     grace: Duration,
@@ -151,10 +125,10 @@ async fn serve_within(
         // Without a write timeout, a client that never reads would hold its connection slot and its response's memory
         // forever.
         stream.set_write_timeout(Some(limits.write_wait));
-        let (watcher, app, security) = (stopping.subscribe(), app.clone(), security.clone());
+        let (watcher, app) = (stopping.subscribe(), app.clone());
         connections.spawn(async move {
             let _connected = Counted::new(&METRICS.connections);
-            tenant::connection(security.serve(Box::pin(stream), app, watcher)).await;
+            tenant::connection(serve_connection(Box::pin(stream), app, watcher)).await;
             drop(place);
         });
         while connections.try_join_next().is_some() {}
@@ -167,37 +141,31 @@ async fn serve_within(
     finished
 }
 
-impl Security {
-    /// Answers the requests of a connection. The future is boxed so that it is compiled once in this crate, not in each
-    /// caller of [`serve`] at that caller's optimisation level.
-    fn serve(
-        self,
-        stream: Pin<Box<TimeoutStream<Socket>>>,
-        app: App,
-        watcher: watch::Receiver<()>,
-    ) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        Box::pin(async move {
-            #[cfg(feature = "tls")]
-            if let Some(tls) = self.0 {
-                // Boxed, so that it takes no memory afterwards.
-                let accepting = Box::pin(async {
-                    let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
-                    timeout(HANDSHAKE_WAIT, accepting)
-                        .await
-                        .ok()?
-                        .ok()
-                        .map(Box::new)
-                });
-                // Ignore a failed handshake: the client has left, or has no acceptable certificate.
-                if let Some(stream) = accepting.await {
-                    answer(stream, None, app, watcher).await;
-                }
-                return;
+/// Answers the requests of a connection. The future is boxed so that it is compiled once in this crate, not in each
+/// caller of [`serve`] at that caller's optimisation level.
+fn serve_connection(
+    stream: Pin<Box<TimeoutStream<Socket>>>,
+    app: App,
+    watcher: watch::Receiver<()>,
+) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+    Box::pin(async move {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &app.tls {
+            // Boxed, so that it takes no memory afterwards.
+            let accepting = Box::pin(async {
+                let accepting = tokio_rustls::TlsAcceptor::from(tls.config()).accept(stream);
+                let accepted = timeout(HANDSHAKE_WAIT, accepting).await.ok()?;
+                accepted.ok().map(Box::new)
+            });
+            // Ignore a failed handshake: the client has left, or has no acceptable certificate.
+            if let Some(stream) = accepting.await {
+                answer(stream, None, app, watcher).await;
             }
-            let lender = stream.get_ref().lender();
-            answer(Box::new(stream), Some(lender), app, watcher).await;
-        })
-    }
+            return;
+        }
+        let lender = stream.get_ref().lender();
+        answer(Box::new(stream), Some(lender), app, watcher).await;
+    })
 }
 
 /// Speaks HTTP/2 if the client begins with its preface, and otherwise HTTP/1. Once `watcher` changes, lets the running
@@ -260,7 +228,7 @@ mod tests {
         time::timeout,
     };
 
-    use super::{App, Limits, Security, serve_within};
+    use super::{App, Limits, serve_within};
     use crate::budget::Charged;
 
     const CONNECTIONS: u32 = 3;
@@ -354,7 +322,6 @@ mod tests {
         let server = tokio::spawn(serve_within(
             limits,
             listener,
-            Security::default(),
             App::of(app),
             stopped,
             Duration::ZERO,
