@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use super::call::Call;
+use super::{call::Call, cors::allowed_origin, forwarded};
 use crate::{
     Outcome, ServerError,
     access::{Right, URL_SECONDS_MAX, missing_token},
@@ -54,16 +54,12 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
         caller.require_any(rights, call.log_name())?;
     }
     let headers = &call.head.headers;
-    let is_allowed = || {
-        headers
-            .get(header::ORIGIN)
-            .is_some_and(|it| call.server.options.allowed_origins.contains(it))
-    };
+    let is_allowed = || allowed_origin(&call.server, headers).is_some();
     if !call.head.method.is_safe() && is_cross_origin(headers) && !is_allowed() {
         let page = headers.get(header::ORIGIN).and_then(|it| it.to_str().ok());
         let (page, own) = (
             page.unwrap_or("another site"),
-            super::forwarded::origin_of(&call.head),
+            forwarded::origin_of(&call.head),
         );
         let message = format!(
             "a page of {page} may not change the logs at {own}; allow its origin with `proglog serve --allow-origin`, \
@@ -96,7 +92,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
         (None, Some(origin)) => {
             // A page of another site cannot send a proxy's headers without a preflight.
             origin.split_once("://").map(|(_, authority)| authority) != text(&header::HOST)
-                && origin != super::forwarded::origin(headers, origin.starts_with("https:"))
+                && origin != forwarded::origin(headers, origin.starts_with("https:"))
         }
         (None, None) => false,
     }

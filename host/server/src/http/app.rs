@@ -153,7 +153,7 @@ impl Server {
         let at_once = |response: Response| Either::Right(ready(response));
         let answer = match access::check_host(&self.hosts, request.headers()) {
             Err(error) => at_once(error.into_response()),
-            Ok(()) if request.method() == Method::OPTIONS && grant.is_used() => {
+            Ok(()) if request.method() == Method::OPTIONS && grant.is_some() => {
                 at_once(cors::preflight(self))
             }
             Ok(()) => match self.routes.find(&request) {
@@ -167,7 +167,9 @@ impl Server {
             let mut response = answer.await;
             let (status, bytes) = (response.status(), response.body().size_hint().exact());
             let headers = response.headers_mut();
-            grant.add_to(headers);
+            if let Some(grant) = grant {
+                grant.add_to(headers);
+            }
             // No cache stores the empty answer to an append.
             if !(is_post && bytes == Some(0)) {
                 let no_store = const { HeaderValue::from_static("no-store") };

@@ -6,75 +6,79 @@ use std::sync::LazyLock;
 
 use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, header},
-    response::Response,
+    response::{IntoResponse, Response},
 };
 
-use super::{Server, conditions::add_vary, durable};
+use super::{
+    Server,
+    conditions::add_vary,
+    durable::{HEADERS, SentIn},
+    records,
+};
 
 /// How long a browser may cache the answer to a preflight request, in seconds.
-const PREFLIGHT_AGE: HeaderValue = HeaderValue::from_static("3600");
+const PREFLIGHT_AGE: &str = "3600";
 /// Allows a page from the internet to reach a server on its user's own machine.
 const ALLOW_PRIVATE_NETWORK: HeaderName =
     HeaderName::from_static("access-control-allow-private-network");
 
-static ALLOWED: LazyLock<HeaderValue> = LazyLock::new(|| list(&durable::allowed_headers()));
-static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| list(&durable::exposed_headers()));
+/// The request headers that pages of other origins may send.
+static ALLOWED: LazyLock<String> = LazyLock::new(|| {
+    let others = "cache-control,content-encoding,content-type,authorization,if-match,if-none-match";
+    list(others, SentIn::Request)
+});
+/// The response headers that they may read.
+static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
+    let standard = "age,content-encoding,retry-after,www-authenticate,etag,location";
+    let others = format!("{standard},{},{}", records::NEXT_OFFSET, records::SKIPPED);
+    // A static value is cloned without counting references.
+    HeaderValue::from_static(list(&others, SentIn::Response).leak())
+});
 
-/// Returns a static value, which is cloned without counting references.
-fn list(names: &[HeaderName]) -> HeaderValue {
-    let names: Vec<_> = names.iter().map(HeaderName::as_str).collect();
-    HeaderValue::from_static(names.join(",").leak())
+/// Adds the protocol's headers to a list of `others`.
+fn list(others: &str, sent_in: SentIn) -> String {
+    let sent = (HEADERS.iter()).filter(|(_, it)| *it == sent_in || *it == SentIn::Both);
+    let names: Vec<_> = sent.map(|(name, _)| *name).collect();
+    format!("{others},{}", names.join(","))
 }
 
-/// What the answer to a request must say about its origin.
-pub(super) enum Grant {
-    /// The server allows no other origins.
-    Unused,
-    Refused,
-    Allowed(HeaderValue),
-}
+/// What the answer to a request must say about its origin. Has that origin if it is allowed.
+pub(super) struct Grant(Option<HeaderValue>);
 
 impl Grant {
-    pub(super) fn of(server: &Server, request: &HeaderMap) -> Self {
-        let allowed = &server.options.allowed_origins;
-        if allowed.is_empty() {
-            return Self::Unused;
-        }
-        let origin = request.get(header::ORIGIN);
-        (origin.filter(|it| allowed.contains(it)).cloned()).map_or(Self::Refused, Self::Allowed)
-    }
-
-    pub(super) fn is_used(&self) -> bool {
-        !matches!(self, Self::Unused)
+    /// Returns `None` if the server allows no other origins.
+    pub(super) fn of(server: &Server, request: &HeaderMap) -> Option<Self> {
+        let is_used = !server.options.allowed_origins.is_empty();
+        is_used.then(|| Self(allowed_origin(server, request).cloned()))
     }
 
     pub(super) fn add_to(self, headers: &mut HeaderMap) {
-        match self {
-            Self::Unused => return,
-            Self::Refused => {}
-            Self::Allowed(origin) => {
-                headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-                headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED.clone());
-            }
+        if let Some(origin) = self.0 {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, EXPOSED.clone());
         }
         add_vary(headers, const { HeaderValue::from_static("origin") });
     }
 }
 
+/// Returns the request's origin if the server's options list it.
+pub(super) fn allowed_origin<'a>(
+    server: &Server,
+    request: &'a HeaderMap,
+) -> Option<&'a HeaderValue> {
+    (request.get(header::ORIGIN)).filter(|it| server.options.allowed_origins.contains(it))
+}
+
 pub(super) fn preflight(server: &Server) -> Response {
     let (methods, names) = match server.streams {
-        Some(_) => ("GET,HEAD,POST,PUT,DELETE", ALLOWED.clone()),
-        None => ("GET,POST", header::CONTENT_TYPE.into()),
+        Some(_) => ("GET,HEAD,POST,PUT,DELETE", ALLOWED.as_str()),
+        None => ("GET,POST", "content-type"),
     };
-    let mut response = Response::default();
-    response.headers_mut().extend([
-        (
-            header::ACCESS_CONTROL_ALLOW_METHODS,
-            HeaderValue::from_static(methods),
-        ),
+    [
+        (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
         (header::ACCESS_CONTROL_ALLOW_HEADERS, names),
         (header::ACCESS_CONTROL_MAX_AGE, PREFLIGHT_AGE),
-        (ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true")),
-    ]);
-    response
+        (ALLOW_PRIVATE_NETWORK, "true"),
+    ]
+    .into_response()
 }

@@ -30,12 +30,7 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{
-    call::Call,
-    conditions, forwarded, joined, json,
-    query::Query,
-    records::{self, add_skipped},
-};
+use super::{call::Call, conditions, forwarded, joined, json, query::Query, records::add_skipped};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
@@ -48,28 +43,47 @@ use crate::{
 /// The first segment of the names that the protocol reserves.
 const RESERVED: &str = "__ds";
 
-const NEXT_OFFSET: HeaderName = HeaderName::from_static("stream-next-offset");
-const UP_TO_DATE: HeaderName = HeaderName::from_static("stream-up-to-date");
-const CLOSED: HeaderName = HeaderName::from_static("stream-closed");
-const CURSOR: HeaderName = HeaderName::from_static("stream-cursor");
-const SEQ: HeaderName = HeaderName::from_static("stream-seq");
-const TTL: HeaderName = HeaderName::from_static("stream-ttl");
-const EXPIRES_AT: HeaderName = HeaderName::from_static("stream-expires-at");
-const RETAIN_BYTES: HeaderName = HeaderName::from_static("stream-retain-bytes");
-const RETAIN_SECONDS: HeaderName = HeaderName::from_static("stream-retain-seconds");
-const COMPACT: HeaderName = HeaderName::from_static("stream-compact");
-const TOMBSTONE_SECONDS: HeaderName = HeaderName::from_static("stream-tombstone-seconds");
-const FORKED_FROM: HeaderName = HeaderName::from_static("stream-forked-from");
-const FORK_OFFSET: HeaderName = HeaderName::from_static("stream-fork-offset");
-const FORK_SUB_OFFSET: HeaderName = HeaderName::from_static("stream-fork-sub-offset");
-const SSE_DATA_ENCODING: HeaderName = HeaderName::from_static("stream-sse-data-encoding");
-const PRODUCER_ID: HeaderName = HeaderName::from_static("producer-id");
-const PRODUCER_EPOCH: HeaderName = HeaderName::from_static("producer-epoch");
-const PRODUCER_SEQ: HeaderName = HeaderName::from_static("producer-seq");
-const EXPECTED_SEQ: HeaderName = HeaderName::from_static("producer-expected-seq");
-const RECEIVED_SEQ: HeaderName = HeaderName::from_static("producer-received-seq");
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
+/// The messages that have a header.
+#[derive(PartialEq, Eq)]
+pub(super) enum SentIn {
+    Request,
+    Response,
+    Both,
+}
+
+/// Defines a constant for each header of the protocol, and lists them all for CORS.
+macro_rules! headers {
+    ($($constant:ident $name:literal $sent_in:ident;)*) => {
+        $(const $constant: HeaderName = HeaderName::from_static($name);)*
+        pub(super) const HEADERS: &[(&str, SentIn)] = &[$(($name, SentIn::$sent_in)),*];
+    };
+}
+
+headers! {
+    NEXT_OFFSET       "stream-next-offset"       Response;
+    UP_TO_DATE        "stream-up-to-date"        Response;
+    CLOSED            "stream-closed"            Both;
+    CURSOR            "stream-cursor"            Response;
+    SEQ               "stream-seq"               Request;
+    TTL               "stream-ttl"               Both;
+    EXPIRES_AT        "stream-expires-at"        Both;
+    RETAIN_BYTES      "stream-retain-bytes"      Both;
+    RETAIN_SECONDS    "stream-retain-seconds"    Both;
+    COMPACT           "stream-compact"           Both;
+    TOMBSTONE_SECONDS "stream-tombstone-seconds" Both;
+    FORKED_FROM       "stream-forked-from"       Request;
+    FORK_OFFSET       "stream-fork-offset"       Request;
+    FORK_SUB_OFFSET   "stream-fork-sub-offset"   Request;
+    SSE_DATA_ENCODING "stream-sse-data-encoding" Response;
+    PRODUCER_ID       "producer-id"              Request;
+    PRODUCER_EPOCH    "producer-epoch"           Both;
+    PRODUCER_SEQ      "producer-seq"             Both;
+    EXPECTED_SEQ      "producer-expected-seq"    Response;
+    RECEIVED_SEQ      "producer-received-seq"    Response;
+    LAST_EVENT_ID     "last-event-id"            Request;
+}
+
+const NOSNIFF: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 const TRUE: HeaderValue = HeaderValue::from_static("true");
 
@@ -304,60 +318,4 @@ pub(super) fn add_security_headers(headers: &mut HeaderMap, is_empty: bool) {
         RESOURCE_POLICY,
         const { HeaderValue::from_static("same-origin") },
     );
-}
-
-/// Returns the request headers that pages of other origins may send.
-pub(super) fn allowed_headers() -> Vec<HeaderName> {
-    vec![
-        header::CACHE_CONTROL,
-        header::CONTENT_ENCODING,
-        header::CONTENT_TYPE,
-        header::AUTHORIZATION,
-        header::IF_MATCH,
-        header::IF_NONE_MATCH,
-        LAST_EVENT_ID,
-        SEQ,
-        TTL,
-        EXPIRES_AT,
-        RETAIN_BYTES,
-        RETAIN_SECONDS,
-        COMPACT,
-        TOMBSTONE_SECONDS,
-        CLOSED,
-        FORKED_FROM,
-        FORK_OFFSET,
-        FORK_SUB_OFFSET,
-        PRODUCER_ID,
-        PRODUCER_EPOCH,
-        PRODUCER_SEQ,
-    ]
-}
-
-/// Returns the response headers that pages of other origins may read.
-pub(super) fn exposed_headers() -> Vec<HeaderName> {
-    vec![
-        header::AGE,
-        header::CONTENT_ENCODING,
-        header::RETRY_AFTER,
-        header::WWW_AUTHENTICATE,
-        header::ETAG,
-        header::LOCATION,
-        NEXT_OFFSET,
-        records::NEXT_OFFSET,
-        records::SKIPPED,
-        UP_TO_DATE,
-        CLOSED,
-        CURSOR,
-        TTL,
-        EXPIRES_AT,
-        RETAIN_BYTES,
-        RETAIN_SECONDS,
-        COMPACT,
-        TOMBSTONE_SECONDS,
-        SSE_DATA_ENCODING,
-        PRODUCER_EPOCH,
-        PRODUCER_SEQ,
-        EXPECTED_SEQ,
-        RECEIVED_SEQ,
-    ]
 }
