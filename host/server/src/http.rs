@@ -18,6 +18,7 @@ mod error;
 mod forwarded;
 #[cfg(feature = "grpc")]
 mod grpc;
+mod headers;
 mod health;
 mod http1;
 mod http2;

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, uri::Authority};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 
-use super::{call::Call, cors::allowed_origin, forwarded};
+use super::{call::Call, cors::allowed_origin, forwarded, headers::ascii};
 use crate::{
     Outcome, ServerError,
     access::{Right, URL_SECONDS_MAX, missing_token},
@@ -56,11 +56,8 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
     let headers = &call.head.headers;
     let is_allowed = || allowed_origin(&call.server, headers).is_some();
     if !call.head.method.is_safe() && is_cross_origin(headers) && !is_allowed() {
-        let page = headers.get(header::ORIGIN).and_then(|it| it.to_str().ok());
-        let (page, own) = (
-            page.unwrap_or("another site"),
-            forwarded::origin_of(&call.head),
-        );
+        let page = ascii(headers, header::ORIGIN).unwrap_or("another site");
+        let own = forwarded::origin_of(&call.head);
         let message = format!(
             "a page of {page} may not change the logs at {own}; allow its origin with `proglog serve --allow-origin`, \
              or, behind a proxy, send X-Forwarded-Host"
@@ -86,7 +83,7 @@ pub(super) fn ask_for_bearer(headers: &mut HeaderMap) {
 /// without a preflight, so without this check any site could append to a log on this machine. The rule follows Go's
 /// `http.CrossOriginProtection`. Only browsers send `Sec-Fetch-Site` or `Origin`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
+    let text = |name: &HeaderName| ascii(headers, name);
     match (text(&FETCH_SITE), text(&header::ORIGIN)) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
@@ -138,14 +135,7 @@ fn without_token(uri: &Uri) -> Option<Uri> {
 /// Refuses requests for hosts that are not in the list. This prevents DNS rebinding, which would let another site's
 /// page send same-origin requests to this server.
 pub(super) fn check_host(hosts: &[String], headers: &HeaderMap) -> Outcome<()> {
-    let asked = || {
-        headers
-            .get(header::HOST)?
-            .to_str()
-            .ok()?
-            .parse::<Authority>()
-            .ok()
-    };
+    let asked = || ascii(headers, header::HOST)?.parse().ok();
     let is_listed = |asked: Authority| hosts.iter().any(|it| it.eq_ignore_ascii_case(asked.host()));
     if hosts.is_empty() || asked().is_some_and(is_listed) {
         return Ok(());

@@ -9,7 +9,7 @@ use axum::{
     response::Response,
 };
 
-use super::{Server, query::Query, socket::Lender, upload::Upload};
+use super::{Server, headers::elements, query::Query, socket::Lender, upload::Upload};
 use crate::{
     Outcome, ServerError,
     access::{Caller, LogName, Owner, Right},
@@ -81,11 +81,9 @@ impl Call {
             header::IF_MATCH,
             header::IF_NONE_MATCH,
         ] {
-            (self.head.headers).extend(
-                all.get_all(&name)
-                    .iter()
-                    .map(|it| (name.clone(), it.clone())),
-            );
+            for value in all.get_all(&name) {
+                self.head.headers.append(&name, value.clone());
+            }
         }
     }
 
@@ -135,15 +133,7 @@ impl Call {
     }
 
     pub(super) fn accepts(&self, content_type: &str) -> bool {
-        let lists = self
-            .head
-            .headers
-            .get_all(header::ACCEPT)
-            .iter()
-            .filter_map(|it| it.to_str().ok());
-        lists
-            .flat_map(|it| it.split(','))
-            .any(|it| it.trim().starts_with(content_type))
+        elements(&self.head.headers, header::ACCEPT).any(|it| it.starts_with(content_type))
     }
 
     /// Receives a body without records, of at most [`SMALL_BODY_BYTES`].

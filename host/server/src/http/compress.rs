@@ -12,7 +12,7 @@ use flate2::{Compression, write::GzEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tokio::sync::Semaphore;
 
-use super::conditions::add_vary;
+use super::headers::{add_vary, elements};
 pub(super) use super::unpack::Coding;
 use crate::{
     blocking,
@@ -43,9 +43,7 @@ impl Coding {
     /// Returns the coding with the highest weight in `Accept-Encoding`. Prefers gzip, whose encoder is faster.
     fn accepted(request: &HeaderMap) -> Option<Self> {
         let weight_of = |name: &str| {
-            let lists = request.get_all(header::ACCEPT_ENCODING).iter();
-            let mut items = (lists.filter_map(|it| it.to_str().ok())).flat_map(|it| it.split(','));
-            items.find_map(|item| {
+            elements(request, header::ACCEPT_ENCODING).find_map(|item| {
                 let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
                 let weight = weight
                     .split_once('=')

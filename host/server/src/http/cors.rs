@@ -11,8 +11,8 @@ use axum::{
 
 use super::{
     Server,
-    conditions::add_vary,
     durable::{HEADERS, SentIn},
+    headers::add_vary,
     records,
 };
 

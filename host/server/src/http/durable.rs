@@ -30,7 +30,10 @@ pub(super) use self::{
     read::read,
     request::{cursor_text, parse_cursor},
 };
-use super::{call::Call, conditions, forwarded, joined, json, query::Query, records::add_skipped};
+use super::{
+    call::Call, conditions, forwarded, headers::set, joined, json, query::Query,
+    records::add_skipped,
+};
 use crate::{
     Outcome, ServerError, Streams,
     access::{LogName, Right},
@@ -131,8 +134,7 @@ pub(super) async fn create(mut call: Call) -> Outcome<Response> {
     if !is_new {
         return Ok(headers.into_response());
     }
-    let location = forwarded::url(&call.head);
-    headers.extend(HeaderValue::from_str(&location).map(|url| (header::LOCATION, url)));
+    set(&mut headers, header::LOCATION, forwarded::url(&call.head));
     Ok((StatusCode::CREATED, headers).into_response())
 }
 
@@ -172,7 +174,7 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
         true => StatusCode::NOT_MODIFIED,
         false => StatusCode::OK,
     };
-    headers.extend(HeaderValue::try_from(etag).map(|it| (header::ETAG, it)));
+    set(&mut headers, header::ETAG, etag);
     let (expiry, retention) = (&stream.config.expiry, &stream.config.retention);
     for (name, number) in [
         (TTL, expiry.ttl_seconds),
@@ -184,12 +186,9 @@ pub(super) async fn head(call: Call) -> Outcome<Response> {
     }
     let by_key = (COMPACT, HeaderValue::from_static("key"));
     headers.extend(retention.compact_tombstone_seconds.map(|_| by_key));
-    headers.extend(
-        expiry
-            .expires_at
-            .as_ref()
-            .and_then(|at| Some((EXPIRES_AT, at.parse().ok()?))),
-    );
+    if let Some(time) = &expiry.expires_at {
+        set(&mut headers, EXPIRES_AT, time);
+    }
     Ok((status, headers).into_response())
 }
 
@@ -263,25 +262,15 @@ fn list_visible(
 /// Returns the response headers that report a stream's content type and end offset.
 fn describe(stream: &Stream, bounds: &Bounds) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    headers.extend(
-        stream
-            .config
-            .content_type
-            .parse()
-            .map(|value| (header::CONTENT_TYPE, value)),
-    );
-    add_next(
-        &mut headers,
-        bounds.lives.cursor(bounds.end()),
-        bounds.closed_at.is_some(),
-    );
+    let content_type = &stream.config.content_type;
+    set(&mut headers, header::CONTENT_TYPE, content_type);
+    let end = bounds.lives.cursor(bounds.end());
+    add_next(&mut headers, end, bounds.closed_at.is_some());
     headers
 }
 
 pub(super) fn add_next(headers: &mut HeaderMap, next: Cursor, is_closed: bool) {
-    if let Ok(next) = HeaderValue::from_bytes(&cursor_bytes(next)) {
-        headers.insert(NEXT_OFFSET, next);
-    }
+    set(headers, NEXT_OFFSET, &cursor_bytes(next)[..]);
     if is_closed {
         headers.insert(CLOSED, TRUE);
     }

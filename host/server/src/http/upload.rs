@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use http_body_util::BodyExt;
 use tokio::time::{Instant, timeout};
 
-use super::unpack::Coding;
+use super::{headers::ascii, unpack::Coding};
 use crate::{
     Outcome, ServerError,
     budget::{Charged, Pool},
@@ -40,9 +40,8 @@ impl Upload {
     /// length that the client announced.
     pub(super) async fn receive(self, head: &Parts, mut body: Body) -> Outcome<Charged> {
         let headers = &head.headers;
-        let announced = headers
-            .get(header::CONTENT_LENGTH)
-            .and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+        let announced =
+            ascii(headers, header::CONTENT_LENGTH).and_then(|it| it.parse::<u64>().ok());
         let coding = match announced.is_some_and(|bytes| bytes > self.bytes_max as u64) {
             true => Err(self.too_large()),
             false => Coding::of(headers),

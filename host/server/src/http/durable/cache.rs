@@ -2,7 +2,7 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::SystemTime};
 
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::{HeaderMap, header};
 use proglog::Offset;
 
 use super::{cursor_text, parse_cursor};
@@ -10,7 +10,7 @@ use crate::{
     Outcome,
     http::{
         call::Call,
-        conditions::{add_vary, tags},
+        headers::{add_vary, elements, set},
     },
     served::{Bounds, Cursor},
 };
@@ -39,7 +39,7 @@ pub(in crate::http) fn expected_ends(request: &HeaderMap) -> Outcome<Option<Vec<
         return Ok(None);
     }
     let mut ends = Vec::new();
-    for tag in tags(request, header::IF_MATCH) {
+    for tag in elements(request, header::IF_MATCH) {
         match tag.strip_prefix('"').map(|it| it.trim_end_matches('"')) {
             _ if tag == "*" => return Ok(None),
             _ if tag.starts_with("W/\"") => {}
@@ -65,8 +65,8 @@ pub(super) fn allow_reuse(call: &Call, seconds_max: u32, headers: &mut HeaderMap
         }
         None => "public",
     };
-    let control = HeaderValue::try_from(format!("{scope}, max-age={seconds}"));
-    headers.extend(control.map(|it| (header::CACHE_CONTROL, it)));
+    let control = format!("{scope}, max-age={seconds}");
+    set(headers, header::CACHE_CONTROL, control);
     true
 }
 

@@ -19,7 +19,7 @@ use crate::{
     Outcome, ServerError,
     access::while_valid,
     budget::BUDGET,
-    http::{LINES, call::Call, compress::Coding, conditions, query::Query},
+    http::{LINES, call::Call, compress::Coding, conditions, headers::set, query::Query},
     served::{Read, Scope, Start},
 };
 
@@ -119,12 +119,12 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
             etag.insert_str(0, "W/");
         }
         let is_unmodified = conditions::is_unmodified(request, &etag)?;
-        headers.extend(HeaderValue::try_from(etag).map(|it| (header::ETAG, it)));
+        set(&mut headers, header::ETAG, etag);
         if is_unmodified {
             return Ok((StatusCode::NOT_MODIFIED, headers).into_response());
         }
     }
-    headers.extend(content_type.parse().map(|it| (header::CONTENT_TYPE, it)));
+    set(&mut headers, header::CONTENT_TYPE, content_type);
     let body = match coding {
         Some(coding) => Box::pin(coding.apply(body, &mut headers)).await,
         None => body,

@@ -1,0 +1,34 @@
+//! Reads and writes the values of headers.
+
+use axum::http::{
+    HeaderMap, HeaderName, HeaderValue,
+    header::{self, AsHeaderName},
+};
+
+/// Returns a header's first value, unless it has other characters than visible ASCII.
+pub(super) fn ascii(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns the elements of a header's list, which may be spread over several lines.
+pub(super) fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lists = headers.get_all(name).into_iter();
+    let lists = lists.filter_map(|it| it.to_str().ok());
+    let elements = lists.flat_map(|it| it.split(',')).map(str::trim);
+    elements.filter(|it| !it.is_empty())
+}
+
+/// Sets a header, unless the value is not valid in one.
+pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: impl TryInto<HeaderValue>) {
+    if let Ok(value) = value.try_into() {
+        headers.insert(name, value);
+    }
+}
+
+/// Adds a header's name to the one `Vary` header.
+pub(super) fn add_vary(headers: &mut HeaderMap, name: HeaderValue) {
+    let joined = headers.get(header::VARY).and_then(|earlier| {
+        HeaderValue::from_bytes(&[earlier.as_bytes(), b", ", name.as_bytes()].concat()).ok()
+    });
+    headers.insert(header::VARY, joined.unwrap_or(name));
+}
