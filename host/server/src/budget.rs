@@ -36,19 +36,20 @@ pub(crate) static BUDGET: LazyLock<Budget> = LazyLock::new(|| {
     let bytes = *MEMORY_BYTES.get_or_init(|| MEMORY_BYTES_DEFAULT);
     let sixteenth = usize::try_from(bytes / 16).unwrap_or(usize::MAX / 16);
     let descriptors = descriptors_max();
+    // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
+    let unpooled = (descriptors / 8).clamp(32, 1024);
     let records_max = (bytes / BYTES_PER_RECORD).clamp(RECORDS_MAX_MIN, RECORDS_MAX);
     Budget {
-        bodies: Pool::for_tenants(4 * sixteenth, Purpose::Bodies),
-        large_appends: Pool::for_tenants(2 * sixteenth, Purpose::LargeAppends),
-        small_appends: Pool::for_tenants(sixteenth, Purpose::SmallAppends),
-        large_responses: Pool::for_tenants(3 * sixteenth, Purpose::LargeResponses),
-        small_responses: Pool::for_tenants(sixteenth, Purpose::SmallResponses),
+        bodies: Pool::new(4 * sixteenth, Some(Purpose::Bodies)),
+        large_appends: Pool::new(2 * sixteenth, Some(Purpose::LargeAppends)),
+        small_appends: Pool::new(sixteenth, Some(Purpose::SmallAppends)),
+        large_responses: Pool::new(3 * sixteenth, Some(Purpose::LargeResponses)),
+        small_responses: Pool::new(sixteenth, Some(Purpose::SmallResponses)),
         records_max: usize::try_from(records_max).unwrap_or(usize::MAX),
         http2_requests_max: memory_bytes() >> 16,
         engine_bytes_max: bytes / 16 * 2,
         journal_bytes_max: bytes / 16 * 3,
-        // Leave some descriptors outside the pool for the log at `/`, metadata files and the runtime.
-        descriptors: Pool::new(descriptors.saturating_sub((descriptors / 8).clamp(32, 1024))),
+        descriptors: Pool::new(descriptors.saturating_sub(unpooled), None),
         connections_max: (descriptors - (descriptors / 2).min(2048)).min(16_384),
     }
 });
@@ -141,20 +142,12 @@ impl Share {
 }
 
 impl Pool {
-    pub(crate) fn new(size: usize) -> Self {
+    pub(crate) fn new(size: usize, purpose: Option<Purpose>) -> Self {
         let size = size.clamp(1, Semaphore::MAX_PERMITS);
-        let (free, purpose) = (Semaphore::new(size), None);
         Self {
-            free,
+            free: Semaphore::new(size),
             size,
             purpose,
-        }
-    }
-
-    fn for_tenants(size: usize, purpose: Purpose) -> Self {
-        Self {
-            purpose: Some(purpose),
-            ..Self::new(size)
         }
     }
 
@@ -256,7 +249,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_share_is_refused_until_the_bytes_that_hold_it_are_dropped() {
-        let pool: &Pool = Box::leak(Box::new(Pool::new(100)));
+        let pool: &Pool = Box::leak(Box::new(Pool::new(100, None)));
         let held = Bytes::from_owner(Charged(vec![0; 60], pool.try_take(60)));
         assert!(pool.try_take(40).is_some());
         assert!(matches!(pool.take(41).await, Err(ServerError::Busy)));
@@ -268,7 +261,7 @@ mod tests {
     }
 
     fn pool(purpose: Purpose) -> &'static Pool {
-        Box::leak(Box::new(Pool::for_tenants(1000, purpose)))
+        Box::leak(Box::new(Pool::new(1000, Some(purpose))))
     }
 
     #[test]

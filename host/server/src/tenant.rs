@@ -83,7 +83,7 @@ pub(crate) struct Admission {
     of_maker: Option<Arc<Admission>>,
     live_readers: AtomicUsize,
     /// Whether the tenant has used up seven eighths of its connections or requests. Live reads do not get the rest.
-    is_crowded: bool,
+    pub(crate) is_crowded: bool,
 }
 
 /// What a request competes for with those of other tenants.
@@ -207,7 +207,7 @@ impl Tenant {
         let mut is_crowded = false;
         if let Some(is_new) = is_new {
             let connections = self.connections.load(SeqCst);
-            let connections_max = self.share_of(free + connections).max(CONNECTIONS_MIN);
+            let connections_max = self.quota.share_of(free + connections).max(CONNECTIONS_MIN);
             if is_new && connections > connections_max {
                 // On HTTP/2 further requests may have arrived already. They are refused too.
                 drop(CONNECTION.try_with(|last| lock(last).take()));
@@ -228,7 +228,7 @@ impl Tenant {
                 false,
             ));
         }
-        let requests_max = self.share_of(requests).max(CONNECTIONS_MIN);
+        let requests_max = self.quota.share_of(requests).max(CONNECTIONS_MIN);
         let Some(requests) = add_within(&self.requests, 1, requests_max) else {
             let error = self.busy("too many requests at the same time", "share");
             return Err(refusal(error, false));
@@ -267,10 +267,6 @@ impl Tenant {
         CONNECTION.try_with(connect).ok()
     }
 
-    pub(crate) fn share_of(&self, whole: usize) -> usize {
-        self.quota.share_of(whole)
-    }
-
     /// Returns how long the tenant's next search must wait after one that took this long, so that its searches keep
     /// to its share of a processor.
     pub(crate) fn rest_after(&self, search: Duration) -> Duration {
@@ -295,15 +291,14 @@ impl Tenant {
     pub(crate) fn share_max(&self, pool_size: usize) -> (usize, String) {
         let tightest = self.and_maker().min_by_key(|it| it.quota.share_percent);
         let tightest = tightest.unwrap_or(self);
-        (tightest.share_of(pool_size), raise(&tightest.key, "share"))
+        (
+            tightest.quota.share_of(pool_size),
+            raise(&tightest.key, "share"),
+        )
     }
 }
 
 impl Admission {
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.is_crowded
-    }
-
     /// Returns how long the response must pause to keep to the tenant's rate.
     pub(crate) fn pause(&self) -> Option<Duration> {
         self.tenant

@@ -2,8 +2,6 @@
 
 use std::{
     fmt,
-    future::pending,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -11,10 +9,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use futures_util::future::select;
 use proglog_engine::wire::milliseconds;
 use serde::Serialize;
-use tokio::{sync::Notify, time::sleep};
+use tokio::{sync::Notify, time::timeout};
 
 use super::{LogName, Right, Rights};
 use crate::{Outcome, ServerError, quota::is_token};
@@ -28,12 +25,16 @@ pub(crate) struct Caller {
     /// The name of the token's line or of its user. Empty if it has none.
     pub(super) name: String,
     pub(super) rights: Rights,
-    pub(super) tenant: Arc<str>,
+    /// The key under which limits count the token's use. It is the same after a restart, and is no secret. Each line of
+    /// the tokens file has one, and so has each subject of an identity provider. A short-lived token has its maker's.
+    pub(crate) tenant: Arc<str>,
+    /// The key of the token's user, which no user of any tenant shares. One tenant may have many users. The tokens of
+    /// the file have no user.
     pub(super) user: Option<Arc<str>>,
     /// When the token expires, in milliseconds since 1970.
     pub(super) expires_ms: Option<u64>,
     /// Whether the token may be sent in a URL, which proxies log.
-    pub(super) is_fit_for_url: bool,
+    pub(crate) is_fit_for_url: bool,
     pub(super) anchor: Arc<Anchor>,
 }
 
@@ -67,10 +68,6 @@ impl fmt::Debug for Anchor {
 }
 
 impl Caller {
-    pub(crate) fn allows(&self, right: Right, log: LogName<'_>) -> bool {
-        self.rights.allow(right, log)
-    }
-
     /// Fails with status 403 unless the token has this right.
     pub(crate) fn require(&self, right: Right, log: LogName<'_>) -> Outcome<()> {
         self.require_any(&[right], log)
@@ -78,7 +75,7 @@ impl Caller {
 
     /// Fails with status 403 unless the token has one of these rights. An empty list asks for none.
     pub(crate) fn require_any(&self, rights: &[Right], log: LogName<'_>) -> Outcome<()> {
-        if rights.is_empty() || rights.iter().any(|&it| self.allows(it, log)) {
+        if rights.is_empty() || rights.iter().any(|&it| self.rights.allow(it, log)) {
             return Ok(());
         }
         let log = match log {
@@ -121,34 +118,17 @@ impl Caller {
 
     /// Returns whether an answer may name this stream.
     pub(crate) fn knows(&self, stream: &str) -> bool {
-        self.allows(Right::Read, LogName::Stream(stream))
-    }
-
-    pub(crate) fn is_fit_for_url(&self) -> bool {
-        self.is_fit_for_url
-    }
-
-    /// Returns the key under which limits count the token's use. It is the same after a restart, and is no secret.
-    /// Each line of the tokens file has one, and so has each subject of an identity provider. A short-lived token has
-    /// its maker's.
-    pub(crate) fn tenant(&self) -> &Arc<str> {
-        &self.tenant
-    }
-
-    /// Returns the key of the token's user, which no user of any tenant shares. One tenant may have many users. The
-    /// tokens of the file have no user.
-    pub(crate) fn user(&self) -> Option<&Arc<str>> {
-        self.user.as_ref()
+        self.rights.allow(Right::Read, LogName::Stream(stream))
     }
 
     /// Returns the key of the user if a token of the file has named her. She has limits of her own within its limits.
     pub(crate) fn named_user(&self) -> Option<&Arc<str>> {
-        (self.user()).filter(|_| !self.name.is_empty() && is_token(&self.tenant))
+        (self.user.as_ref()).filter(|_| !self.name.is_empty() && is_token(&self.tenant))
     }
 
     /// Returns `false` only for the tokens of the file.
     pub(crate) fn is_user(&self) -> bool {
-        self.user().is_some()
+        self.user.is_some()
     }
 
     /// Fails with status 401 if the token has expired or was revoked. Takes no lock.
@@ -165,17 +145,17 @@ impl Caller {
     /// Waits until the token expires or is revoked, and returns the error of [`check`](Self::check).
     pub(crate) async fn ended(&self) -> ServerError {
         loop {
-            let revoked = pin!(self.anchor.waiting.notified());
+            let revoked = self.anchor.waiting.notified();
             if let Err(error) = self.check() {
                 return error;
             }
-            let expired = pin!(async {
-                let Some(ms) = self.expires_ms else {
-                    return pending().await;
-                };
-                sleep(Duration::from_millis(ms.saturating_sub(now_ms())).min(SLEEP_MAX)).await;
-            });
-            select(revoked, expired).await;
+            match self.expires_ms {
+                None => revoked.await,
+                Some(ms) => {
+                    let left = Duration::from_millis(ms.saturating_sub(now_ms()));
+                    let _ = timeout(left.min(SLEEP_MAX), revoked).await;
+                }
+            }
         }
     }
 }

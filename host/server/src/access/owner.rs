@@ -26,7 +26,7 @@ pub(crate) enum Owner {
 
 impl Owner {
     pub(crate) fn of(caller: Option<&Caller>) -> Self {
-        match caller.map(Caller::user) {
+        match caller.map(|it| &it.user) {
             None => Self::Anyone,
             Some(None) => Self::File,
             Some(Some(key)) => Self::User(Arc::clone(key)),

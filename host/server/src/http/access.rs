@@ -41,7 +41,7 @@ pub(super) fn authorize(call: &mut Call, rights: &[Right]) -> Outcome<()> {
                     "a token in a URL works only for GET and HEAD; use the Authorization header";
                 return Err(ServerError::protocol(401, "unauthorized", message));
             }
-            if !caller.is_fit_for_url() {
+            if !caller.is_fit_for_url {
                 let minutes = URL_SECONDS_MAX / 60;
                 let message = format!(
                     "a token in a URL must only read, and last at most {minutes} minutes, because proxies log URLs; \

@@ -34,7 +34,7 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
         return handler(call);
     };
     let tenant =
-        (call.server.tenants).of(caller.tenant(), caller.named_user(), call.server.quotas());
+        (call.server.tenants).of(&caller.tenant, caller.named_user(), call.server.quotas());
     let connections = usize::try_from(METRICS.connections.get()).unwrap_or(0);
     let room = Room {
         free_connections: BUDGET.connections_max.saturating_sub(connections),
@@ -42,7 +42,7 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
     };
     match tenant.admit(room) {
         Ok(admission) => {
-            let is_crowded = admission.is_crowded();
+            let is_crowded = admission.is_crowded;
             let answer = handler(call).map(move |answer| {
                 let response = answer.into_response();
                 let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;

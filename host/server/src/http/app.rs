@@ -158,7 +158,15 @@ impl Server {
             }
             Ok(()) => match self.routes.find(&request) {
                 Target::Route(route, params) => {
-                    Either::Left(route.answer(Call::new(Arc::clone(self), params, request, lender)))
+                    let (head, body) = request.into_parts();
+                    Either::Left(route.answer(Call {
+                        server: Arc::clone(self),
+                        head,
+                        body,
+                        caller: None,
+                        lender,
+                        params,
+                    }))
                 }
                 Target::Answered(response) => at_once(response),
             },

@@ -4,7 +4,6 @@ use std::{mem, pin::Pin, sync::Arc};
 
 use axum::{
     body::Body,
-    extract::Request,
     http::{header, request::Parts},
     response::Response,
 };
@@ -52,23 +51,6 @@ pub(super) struct Params {
 }
 
 impl Call {
-    pub(super) fn new(
-        server: Arc<Server>,
-        params: Params,
-        request: Request,
-        lender: Option<Lender>,
-    ) -> Self {
-        let (head, body) = request.into_parts();
-        Self {
-            server,
-            head,
-            body,
-            caller: None,
-            lender,
-            params,
-        }
-    }
-
     pub(super) fn name(&self) -> &str {
         &self.params.name
     }
@@ -104,12 +86,11 @@ impl Call {
 
     /// Returns the log that the path names, and its stream (`None` for the log at `/`). Resets the log's idle time.
     pub(super) fn log(&self) -> Outcome<(Arc<ServedLog>, Option<Arc<Stream>>)> {
-        let stream = matches!(self.log_name(), LogName::Stream(_))
-            .then(|| self.stream())
-            .transpose()?;
-        let log = stream
-            .as_ref()
-            .map_or_else(|| Arc::clone(&self.server.root), |it| it.log());
+        let stream = match self.log_name() {
+            LogName::Root => None,
+            LogName::Stream(_) => Some(self.stream()?),
+        };
+        let log = (stream.as_ref()).map_or_else(|| Arc::clone(&self.server.root), |it| it.log());
         log.touch();
         Ok((log, stream))
     }
@@ -172,18 +153,9 @@ impl Call {
     }
 
     /// Brings the count of bytes of the stream's owner up to date, before an append of this size is checked against it.
-    pub(super) fn review<'a>(
-        &'a self,
-        stream: &'a Stream,
-        bytes: usize,
-    ) -> impl Future<Output = Outcome<()>> + use<'a> {
-        let server = &self.server;
-        async move {
-            server
-                .streams()?
-                .review_for_append(stream, bytes as u64, &server.calls)
-                .await
-        }
+    pub(super) async fn review(&mut self, stream: &Stream, bytes: usize) -> Outcome<()> {
+        let (streams, calls) = (self.server.streams()?, &self.server.calls);
+        streams.review_for_append(stream, bytes as u64, calls).await
     }
 
     /// Reserves memory for the whole duration of the append, then parses the body. Set `is_list` if the body may hold

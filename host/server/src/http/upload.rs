@@ -153,7 +153,7 @@ mod tests {
     const K: usize = 1 << 10;
 
     fn pool(size: usize) -> &'static Pool {
-        Box::leak(Box::new(Pool::new(size)))
+        Box::leak(Box::new(Pool::new(size, None)))
     }
 
     /// Receives a body that has this many parts of `bytes`, each followed by a pause.

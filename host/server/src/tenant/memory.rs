@@ -126,7 +126,7 @@ impl Held {
     fn count(&self, more: usize, free: usize) -> bool {
         let add_to = |tenant: &Tenant| {
             let add = |all: usize| {
-                let fits = all + more <= tenant.share_of(free + all);
+                let fits = all + more <= tenant.quota.share_of(free + all);
                 (fits || all == self.bytes).then_some(all + more)
             };
             let bytes = &tenant.memory.portions[self.purpose as usize].bytes;

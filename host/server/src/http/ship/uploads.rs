@@ -103,7 +103,7 @@ impl Uploads {
         part: Part,
         mut body: Charged,
     ) -> Outcome<Assembled> {
-        let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| it.tenant()));
+        let (end, tenant) = (part.end(&body)?, call.caller.as_ref().map(|it| &it.tenant));
         let key = (call.name().into(), tenant.cloned(), source.clone());
         body.0.shrink_to_fit();
         let (mut uploads, expires) = (lock(&self.0), Instant::now() + PAUSE_MAX);
