@@ -121,14 +121,12 @@ pub fn map<T: Send, U: Send>(
     } else {
         threads.min(items.len())
     };
-    let (items, results) = (
-        Mutex::new(items.into_iter().enumerate()),
-        Mutex::new(Vec::new()),
-    );
+    let mut results: Vec<_> = items.iter().map(|_| None).collect();
+    let waiting = Mutex::new(items.into_iter().zip(&mut results));
     let run = || {
-        let taken = iter::from_fn(|| lock(&items).next());
-        let done: Vec<_> = taken.map(|(at, it)| (at, work(it))).collect();
-        lock(&results).extend(done);
+        for (item, result) in iter::from_fn(|| lock(&waiting).next()) {
+            *result = Some(work(item));
+        }
     };
     thread::scope(|scope| {
         for _ in 1..threads {
@@ -137,9 +135,7 @@ pub fn map<T: Send, U: Send>(
         }
         run();
     });
-    let mut results = std::mem::take(&mut *lock(&results));
-    results.sort_unstable_by_key(|it| it.0);
-    results.into_iter().map(|it| it.1).collect()
+    results.into_iter().flatten().collect()
 }
 
 #[cfg(test)]

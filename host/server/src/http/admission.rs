@@ -3,16 +3,16 @@
 use std::{
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll, ready},
+    task::{Poll, ready},
 };
 
 use axum::{
-    body::{Body, Bytes, HttpBody},
+    body::{Body, HttpBody},
     http::{HeaderValue, StatusCode, Version, header},
     response::{IntoResponse, Response},
 };
-use futures_util::FutureExt;
-use hyper::body::{Frame, SizeHint};
+use futures_util::{FutureExt, stream};
+use http_body_util::StreamBody;
 use tokio::time::{Sleep, sleep};
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
 use crate::{
     budget::BUDGET,
     metrics::METRICS,
-    tenant::{self, Admission, Room},
+    tenant::{self, Room},
 };
 
 /// After a part of a response of this size, the response keeps to its tenant's rate. Small events are never delayed.
@@ -46,7 +46,7 @@ pub(super) fn admit(call: Call, handler: impl FnOnce(Call) -> Answer) -> Answer 
             let answer = handler(call).map(move |answer| {
                 let response = answer.into_response();
                 let is_refused = response.status() == StatusCode::TOO_MANY_REQUESTS;
-                Ok(Admitted::wrap(close_if(is_refused && is_crowded, response)))
+                Ok(keep_admitted(close_if(is_refused && is_crowded, response)))
             });
             Box::pin(tenant::scope(Some(admission), answer))
         }
@@ -70,57 +70,26 @@ fn close_if(closes: bool, mut response: Response) -> Response {
     response
 }
 
-/// A body that is produced while it is sent. It keeps its request running.
-struct Admitted {
-    body: Body,
-    admission: Arc<Admission>,
-    pause: Option<Pin<Box<Sleep>>>,
-}
-
-impl Admitted {
-    /// Keeps the running request admitted while such a body is sent.
-    fn wrap(response: Response) -> Response {
-        let is_streamed = response.body().size_hint().exact().is_none();
-        let Some(admission) = is_streamed.then(tenant::admission).flatten() else {
-            return response;
-        };
-        response.map(|body| {
-            Body::new(Self {
-                body,
-                admission,
-                pause: None,
-            })
-        })
-    }
-}
-
-impl HttpBody for Admitted {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if let Some(pause) = &mut self.pause {
-            ready!(pause.as_mut().poll(cx));
-            self.pause = None;
+/// Keeps the running request admitted, and within its rate, while a body is produced and sent.
+fn keep_admitted(response: Response) -> Response {
+    let is_streamed = response.body().size_hint().exact().is_none();
+    let Some(admission) = is_streamed.then(tenant::admission).flatten() else {
+        return response;
+    };
+    let (head, mut body) = response.into_parts();
+    let mut pause: Option<Pin<Box<Sleep>>> = None;
+    let frames = stream::poll_fn(move |cx| {
+        if let Some(timer) = &mut pause {
+            ready!(timer.as_mut().poll(cx));
+            pause = None;
         }
-        let admission = Some(Arc::clone(&self.admission));
-        let poll = || Pin::new(&mut self.body).poll_frame(cx);
-        let frame = ready!(tenant::sync_scope(admission, poll));
+        let poll = || Pin::new(&mut body).poll_frame(cx);
+        let frame = ready!(tenant::sync_scope(Some(Arc::clone(&admission)), poll));
         let data = frame.as_ref().and_then(|it| it.as_ref().ok()?.data_ref());
         if data.is_some_and(|it| it.len() >= PACED_BYTES) {
-            self.pause = self.admission.pause().map(|it| Box::pin(sleep(it)));
+            pause = admission.pause().map(|it| Box::pin(sleep(it)));
         }
         Poll::Ready(frame)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    });
+    Response::from_parts(head, Body::new(StreamBody::new(frames)))
 }
