@@ -77,6 +77,8 @@ use crate::{
 
 /// The content type for records or messages as newline-delimited JSON.
 const LINES: &str = "application/x-ndjson";
+/// The content type for frames and summaries.
+const BYTES: &str = "application/octet-stream";
 /// The limit on concurrent blocking calls that are not tied to a particular log, such as creating a stream or parsing a
 /// body.
 const CALLS_MAX: usize = 64;

@@ -186,6 +186,17 @@ impl Call {
     }
 }
 
+/// Fails if a request that has `count` records cannot take another. The message calls them the `parts` of a `whole`.
+#[inline]
+pub(super) fn check_room(count: usize, whole: &str, parts: &str) -> Outcome<()> {
+    match count < BUDGET.records_max {
+        true => Ok(()),
+        false => Err(ServerError::invalid(format!(
+            "the {whole} has more than {count} {parts}; send them in several requests"
+        ))),
+    }
+}
+
 /// Reserves memory for an append's records, both parsed and encoded. Waits if too little is free.
 pub(super) async fn append_memory(bytes: usize, records: usize) -> Outcome<Share> {
     let bytes = bytes

@@ -7,6 +7,7 @@ use std::{io::Write as _, sync::LazyLock, thread::available_parallelism};
 use axum::{
     body::Bytes,
     http::{HeaderMap, HeaderValue, header},
+    response::{IntoResponse, Response},
 };
 use flate2::{Compression, write::GzEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
@@ -29,6 +30,18 @@ const ENCODER_BYTES: usize = 1 << 20;
 
 static THREADS: LazyLock<Semaphore> =
     LazyLock::new(|| Semaphore::new(4 * available_parallelism().map_or(1, usize::from)));
+
+/// Returns an answer, compressed if the client accepts that.
+pub(super) async fn answer(
+    request: &HeaderMap,
+    mut headers: HeaderMap,
+    mut body: Bytes,
+) -> Response {
+    if let Some(coding) = Coding::choose(request, &body, &mut headers) {
+        body = coding.apply(body, &mut headers).await;
+    }
+    (headers, body).into_response()
+}
 
 impl Coding {
     /// Chooses the coding for a body, and adds `Vary` to the answer's headers.

@@ -1,6 +1,6 @@
 //! Reads the parameters of a query.
 
-use proglog::Durability;
+use proglog::{Durability, Offset};
 
 use super::parse_since;
 use crate::{Outcome, ServerError, access::Owner, posted::WHOLE_NUMBER, served::Start};
@@ -43,18 +43,27 @@ impl Query {
         Some(self.left.swap_remove(at).1)
     }
 
-    pub(super) fn number(&mut self, name: &'static str) -> Outcome<Option<u64>> {
+    /// Takes a parameter and parses it. `expected` describes the valid values.
+    fn parsed(
+        &mut self,
+        name: &'static str,
+        parse: fn(&str) -> Option<u64>,
+        expected: &str,
+    ) -> Outcome<Option<u64>> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
-        // Rust's parser would also accept a plus sign.
-        let is_digits = value.bytes().all(|byte| byte.is_ascii_digit());
-        match value.parse() {
-            Ok(number) if is_digits => Ok(Some(number)),
-            _ => Err(ServerError::invalid(format!(
-                "{name}={value} is invalid; give {WHOLE_NUMBER}"
-            ))),
-        }
+        let invalid =
+            || ServerError::invalid(format!("{name}={value} is invalid; give {expected}"));
+        parse(&value).map(Some).ok_or_else(invalid)
+    }
+
+    pub(super) fn number(&mut self, name: &'static str) -> Outcome<Option<u64>> {
+        self.parsed(name, whole_number, WHOLE_NUMBER)
+    }
+
+    pub(super) fn offset(&mut self, name: &'static str) -> Outcome<Option<Offset>> {
+        Ok(self.number(name)?.map(Offset))
     }
 
     pub(super) fn flag(&mut self, name: &'static str) -> Outcome<bool> {
@@ -69,15 +78,8 @@ impl Query {
 
     /// Parses `since`: `90m` or `7d` ago, a time such as `2026-12-31T23:59:59Z`, or milliseconds since 1970.
     pub(super) fn since_ms(&mut self) -> Outcome<Option<u64>> {
-        let parse = |text: String| {
-            parse_since(&text).ok_or_else(|| {
-                ServerError::invalid(format!(
-                    "since={text} is invalid; give a duration such as 1h, a time such as 2026-12-31T23:59:59Z, or \
-                     milliseconds since 1970"
-                ))
-            })
-        };
-        self.take("since").map(parse).transpose()
+        let expected = "a duration such as 1h, a time such as 2026-12-31T23:59:59Z, or milliseconds since 1970";
+        self.parsed("since", parse_since, expected)
     }
 
     /// Returns where a read begins. At most one of `given` and the parameters `since`, `last` and `reader` may be set.
@@ -121,4 +123,9 @@ impl Query {
             ))),
         }
     }
+}
+
+/// Parses decimal digits. Rust's parser would also accept a plus sign.
+pub(super) fn whole_number(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
 }

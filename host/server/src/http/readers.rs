@@ -71,7 +71,7 @@ impl ReaderJson {
 pub(super) async fn info(call: Call) -> Outcome<Response> {
     let ((log, stream), mut query) = (call.log()?, call.query()?);
     let (owner, is_json) = (call.owner(), stream.is_some_and(|it| it.is_json));
-    let locate = query.number("locate")?.map(Offset);
+    let locate = query.offset("locate")?;
     let producer = query
         .take("producer")
         .map(|id| owner.producer_id(parse_producer_id(&id)?))

@@ -12,16 +12,14 @@ use proglog_engine::wire::{check_json, without_bom};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    LINES, RecordJson,
-    call::{Call, append_memory},
-    compress::Coding,
-    json,
+    BYTES, LINES, RecordJson,
+    call::{Call, append_memory, check_room},
+    compress, json,
     query::Query,
 };
 use crate::{
     Copies, Engine, Outcome, ServerError,
     access::{Owner, Right, while_valid},
-    budget::BUDGET,
     home::until_won,
     posted::PostedRecord,
     served::{
@@ -45,54 +43,44 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(super) async fn frames(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let start = from(&mut query)?;
-    let read = read_request(
-        query,
-        start,
-        "the query has no `from`; send GET /records?from=0",
-    )?;
-    answer(call, read, Records::Frames).await
+    let start = start.ok_or("the query has no `from`; send GET /records?from=0");
+    answer(call, query, start, Records::Frames).await
 }
 
 pub(super) async fn read(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let given = from(&mut query)?;
-    let start = query.start(given, &call.owner())?;
-    let read = read_request(
-        query,
-        start,
+    let start = query.start(given, &call.owner())?.ok_or(
         "the query has no starting point; give from=OFFSET, since=TIME, last=N or reader=NAME",
-    )?;
+    );
     let format = match call.accepts(LINES) {
         true => Records::Lines,
         false => Records::Frames,
     };
-    answer(call, read, format).await
+    answer(call, query, start, format).await
 }
 
 fn from(query: &mut Query) -> Outcome<Option<Start>> {
-    Ok(query
-        .number("from")?
-        .map(|from| Start::At(Offset(from).into())))
+    Ok(query.offset("from")?.map(|it| Start::At(it.into())))
 }
 
-fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> Outcome<Read> {
-    let bytes_max = query
-        .number("bytes_max")?
-        .and_then(|it| usize::try_from(it).ok());
+/// Parses the rest of the query, and reads. A missing `start` is reported after the query's other errors.
+async fn answer(
+    mut call: Call,
+    mut query: Query,
+    start: Result<Start, &str>,
+    format: Records,
+) -> Outcome<Response> {
+    let bytes_max = query.number("bytes_max")?.and_then(|it| it.try_into().ok());
     let wait = Duration::from_millis(query.number("wait_ms")?.unwrap_or_default()).min(WAIT_MAX);
     query.end()?;
-    let start = start.ok_or_else(|| ServerError::invalid(without_start))?;
-    let bytes_max = bytes_max.map_or(Read::BYTES_MAX, |it| it.min(Read::BYTES_MAX));
-    Ok(Read {
-        start,
+    let read = Read {
+        start: start.map_err(ServerError::invalid)?,
         scope: Scope::Records,
-        bytes_max,
+        bytes_max: bytes_max.unwrap_or(usize::MAX).min(Read::BYTES_MAX),
         wait,
-    })
-}
-
-async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response> {
-    let waits = !read.wait.is_zero();
+    };
+    let waits = !wait.is_zero();
     let (log, stream) = call.log()?;
     let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id)));
     if waits {
@@ -100,10 +88,10 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
         call.forget_headers();
     }
     let read = log.read(read, &call.server.stopping, format);
-    let (chunk, mut body) = while_valid(call.caller.as_deref(), read).await?;
+    let (chunk, body) = while_valid(call.caller.as_deref(), read).await?;
     let content_type = match format {
         Records::Lines => LINES,
-        Records::Frames => "application/octet-stream",
+        Records::Frames => BYTES,
     };
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -111,12 +99,10 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
     headers.extend(id);
     add_skipped(&mut headers, &chunk);
     // Live readers share a body, and each would compress it again.
-    if (!waits || !chunk.is_at_end())
-        && let Some(coding) = Coding::choose(&call.head.headers, &body, &mut headers)
-    {
-        body = coding.apply(body, &mut headers).await;
-    }
-    Ok((headers, body).into_response())
+    Ok(match waits && chunk.is_at_end() {
+        true => (headers, body).into_response(),
+        false => compress::answer(&call.head.headers, headers, body).await,
+    })
 }
 
 pub(super) fn add_skipped(headers: &mut HeaderMap, chunk: &Chunk) {
@@ -177,10 +163,10 @@ pub(super) async fn append(mut call: Call) -> Outcome<Response> {
     }
     let (log, stream) = call.log()?;
     let (mut query, mut options) = (call.query()?, AppendOptions::new());
-    options.expected_next_offset = query.number("expected_next_offset")?.map(Offset);
+    options.expected_next_offset = query.offset("expected_next_offset")?;
     options.durability = query.durability()?;
     options.copied = query.flag("copied")?;
-    let skip_to = query.number("skip_to")?.map(Offset);
+    let skip_to = query.offset("skip_to")?;
     let cause = query.number("cause")?.map_or(GapCause::Skipped, |it| {
         GapCause::of(u32::try_from(it).unwrap_or(u32::MAX))
     });
@@ -227,12 +213,7 @@ fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<Post
         .zip(1..)
         .filter(|(line, _)| !line.trim_ascii().is_empty())
     {
-        if records.len() == BUDGET.records_max {
-            return Err(ServerError::invalid(format!(
-                "the body has more than {} records; send them in several requests",
-                records.len()
-            )));
-        }
+        check_room(records.len(), "body", "records")?;
         let mut record: PostedRecord = serde_json::from_slice(line).map_err(|error| {
             ServerError::invalid(format!(
                 "line {number}: {error}; send lines of JSON like {{\"value\":\"<base64>\"}}"
@@ -272,7 +253,7 @@ pub(super) async fn remove(call: Call) -> Outcome<Response> {
         copies: Option<Copies>,
     }
     let ((log, stream), mut query) = (call.log()?, call.query()?);
-    let mut offset = |name| query.number(name).map(|it| it.map(Offset));
+    let mut offset = |name| query.offset(name);
     let offsets = (offset("before")?, offset("after")?, offset("offset")?);
     query.end()?;
     let (streams, visible) = (call.server.streams()?.clone(), call.visibility());

@@ -11,10 +11,11 @@ use proglog::Offset;
 use serde::Serialize;
 
 use super::{
+    BYTES,
     call::{Call, append_memory},
-    compress::Coding,
-    conditions,
+    compress, conditions,
     durable::{add_next, cursor_text, parse_cursor},
+    headers::set,
     json,
 };
 use crate::{
@@ -96,8 +97,9 @@ pub(super) async fn removals(call: Call) -> Outcome<Response> {
     let memory = BUDGET.responses(body.len()).take(body.len()).await?;
     let mut headers = HeaderMap::new();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    let body = Charged(body, Some(memory));
-    Ok(answer(&call.head.headers, headers, "application/json", body).await)
+    set(&mut headers, header::CONTENT_TYPE, "application/json");
+    let body = Bytes::from_owner(Charged(body, Some(memory)));
+    Ok(compress::answer(&call.head.headers, headers, body).await)
 }
 
 pub(super) async fn read(call: Call) -> Outcome<Response> {
@@ -109,11 +111,9 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
         let (mut headers, etag) = (HeaderMap::new(), format!("\"{:x}\"", summary.id));
         add_next(&mut headers, next, false);
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        headers.extend(HeaderValue::try_from(&etag).map(|it| (header::ETAG, it)));
-        Ok((
-            conditions::is_unmodified(&call.head.headers, &etag)?,
-            headers,
-        ))
+        let is_unmodified = conditions::is_unmodified(&call.head.headers, &etag)?;
+        set(&mut headers, header::ETAG, etag);
+        Ok((is_unmodified, headers))
     };
     let stream = call.stream()?;
     call.query()?.end()?;
@@ -129,29 +129,10 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
     let (bounds, body) = (log.call(move |_| reader.read_summary()).await?).ok_or_else(none)?;
     // The summary may have been replaced meanwhile.
     let (summary, next) = summary_in(&bounds, &stream)?.ok_or_else(none)?;
-    let (headers, body) = (describe(&summary, next)?.1, Charged(body, Some(memory)));
-    Ok(answer(
-        &call.head.headers,
-        headers,
-        "application/octet-stream",
-        body,
-    )
-    .await)
-}
-
-/// Returns an answer, compressed if the client accepts that.
-async fn answer(
-    request: &HeaderMap,
-    mut headers: HeaderMap,
-    content_type: &'static str,
-    body: Charged,
-) -> Response {
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-    let mut body = Bytes::from_owner(body);
-    if let Some(coding) = Coding::choose(request, &body, &mut headers) {
-        body = coding.apply(body, &mut headers).await;
-    }
-    (headers, body).into_response()
+    let (_, mut headers) = describe(&summary, next)?;
+    set(&mut headers, header::CONTENT_TYPE, BYTES);
+    let body = Bytes::from_owner(Charged(body, Some(memory)));
+    Ok(compress::answer(&call.head.headers, headers, body).await)
 }
 
 pub(super) async fn store(mut call: Call) -> Outcome<Response> {

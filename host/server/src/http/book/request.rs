@@ -93,11 +93,9 @@ pub(in crate::http) fn parse_producer_id(id: &str) -> Outcome<Vec<u8>> {
 
 fn parse_query(query: &str) -> Outcome<Offset> {
     let mut query = Query::parse(query)?;
-    let offset = query.number("offset")?;
+    let offset = query.offset("offset")?;
     query.end()?;
-    offset
-        .map(Offset)
-        .ok_or_else(|| ServerError::invalid("the query has no `offset`; send GET /?offset=0"))
+    offset.ok_or_else(|| ServerError::invalid("the query has no `offset`; send GET /?offset=0"))
 }
 
 fn parse_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Outcome<T> {

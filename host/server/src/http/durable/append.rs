@@ -21,8 +21,13 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    budget::{BUDGET, Charged},
-    http::{LINES, call::Call, joined, query::Query},
+    budget::Charged,
+    http::{
+        LINES,
+        call::{Call, check_room},
+        joined,
+        query::{Query, whole_number},
+    },
     served::{Messages, Need},
     state::{Effect, ProducerSeq},
     streams::media_type,
@@ -133,13 +138,11 @@ async fn append_body(call: &mut Call, body: Charged) -> Outcome<Response> {
     .into_response();
     let headers = response.headers_mut();
     add_next(headers, appended.next, appended.is_closed);
-    for (name, number) in [
-        (PRODUCER_EPOCH, epoch),
-        (PRODUCER_SEQ, appended.producer_seq),
-    ] {
-        if let Some(number) = number {
-            headers.insert(name, number.into());
-        }
+    if let Some(epoch) = epoch {
+        headers.insert(PRODUCER_EPOCH, epoch.into());
+    }
+    if let Some(seq) = appended.producer_seq {
+        headers.insert(PRODUCER_SEQ, seq.into());
     }
     Ok(response)
 }
@@ -179,12 +182,7 @@ fn lines(body: Vec<u8>) -> Outcome<Messages> {
         let value = value.map_err(|error| {
             ServerError::invalid(format!("a line of the body is not valid JSON: {error}"))
         })?;
-        if parts.len() == BUDGET.records_max {
-            return Err(ServerError::invalid(format!(
-                "the body has more than {} lines; send them in several requests",
-                parts.len()
-            )));
-        }
+        check_room(parts.len(), "body", "lines")?;
         parts.push(part_of(&body, value));
     }
     Ok(Messages::new(body, parts))
@@ -209,12 +207,7 @@ impl<'de> Visitor<'de> for Elements<'de> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
         let mut parts = Vec::new();
         while let Some(value) = array.next_element()? {
-            if parts.len() == BUDGET.records_max {
-                return Err(A::Error::custom(format_args!(
-                    "the array has more than {} values; send them in several requests",
-                    parts.len()
-                )));
-            }
+            check_room(parts.len(), "array", "values").map_err(A::Error::custom)?;
             parts.push(part_of(self.0, value));
         }
         Ok(parts)
@@ -238,8 +231,7 @@ fn producer(call: &Call) -> Outcome<Option<ProducerSeq>> {
         )),
         (Some(id), Some(epoch), Some(seq)) => {
             let number = |name: &str, text: &str| -> Outcome<u64> {
-                let is_number = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-                let number = text.parse().ok().filter(|&n| is_number && n <= SEQ_MAX);
+                let number = whole_number(text).filter(|&it| it <= SEQ_MAX);
                 number.ok_or_else(|| {
                     ServerError::invalid(format!(
                         "{name} is invalid; give a whole number from 0 to {SEQ_MAX}"
@@ -260,7 +252,8 @@ fn producer(call: &Call) -> Outcome<Option<ProducerSeq>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUDGET, values};
+    use super::values;
+    use crate::budget::BUDGET;
 
     #[test]
     fn an_array_is_taken_apart_once_and_values_keep_their_bytes() {

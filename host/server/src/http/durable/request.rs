@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Outcome, ServerError,
-    http::{call::STREAM_PATH, forwarded},
+    http::{call::STREAM_PATH, forwarded, query::whole_number},
     served::{Cursor, Messages, Start},
     streams::{Create, Expiry, ForkFrom, StreamRetention, media_type},
 };
@@ -55,12 +55,7 @@ pub(super) fn parse_start(text: &str) -> Outcome<Start> {
 /// Parses an offset, or the id of an event.
 pub(in crate::http) fn parse_cursor(text: &str) -> Outcome<Cursor> {
     let text = text.strip_suffix(CLOSED_MARK).unwrap_or(text);
-    let number = |digits: &str| {
-        digits
-            .parse::<u64>()
-            .ok()
-            .filter(|&it| it < GROUP && !digits.starts_with('+'))
-    };
+    let number = |digits| whole_number(digits).filter(|&it| it < GROUP);
     let cursor = text.split_once('_').and_then(|(high, low)| {
         let (high, low) = (number(high)?, number(low)?);
         let offset = Offset((high % LIFE_FACTOR).checked_mul(GROUP)?.checked_add(low)?);
