@@ -25,9 +25,14 @@ use crate::Error;
 /// The metrics of all servers in this process.
 pub(crate) static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::new);
 
-/// Defines [`Metrics`] from a table: each field with its initial value, and its exported name, unit and help text.
+type Amount = Gauge<u64, AtomicU64>;
+
+/// Defines [`Metrics`] from a table: each field with its exported name, unit and help text. A histogram also has its
+/// initial value.
 macro_rules! metrics {
-    ($($vis:vis $field:ident: $type:ty = $new:expr => $name:literal $(in $unit:ident)?, $help:literal;)*) => {
+    (@initial) => { Default::default() };
+    (@initial $new:expr) => { $new };
+    ($($vis:vis $field:ident: $type:ty $(= $new:expr)? => $name:literal $(in $unit:ident)?, $help:literal;)*) => {
         pub(crate) struct Metrics {
             registry: Registry,
             $($vis $field: $type,)*
@@ -36,7 +41,7 @@ macro_rules! metrics {
         impl Metrics {
             fn new() -> Self {
                 let mut registry = Registry::with_prefix("proglog");
-                $(let $field: $type = $new;
+                $(let $field: $type = metrics!(@initial $($new)?);
                 match None$(.or(Some(Unit::$unit)))? {
                     Some(unit) => registry.register_with_unit($name, $help, unit, $field.clone()),
                     None => registry.register($name, $help, $field.clone()),
@@ -48,47 +53,38 @@ macro_rules! metrics {
 }
 
 metrics! {
-    records: Counter = Counter::default() => "appended_records", "Records appended to all logs";
-    record_bytes: Counter = Counter::default()
-        => "appended" in Bytes, "Total size of the values of all appended records";
-    appends: Histogram = durations()
-        => "append" in Seconds, "Time from queuing an append to answering it";
+    records: Counter => "appended_records", "Records appended to all logs";
+    record_bytes: Counter => "appended" in Bytes, "Total size of the values of all appended records";
+    appends: Histogram = durations() => "append" in Seconds, "Time from queuing an append to answering it";
     commits: Histogram = durations()
         => "commit" in Seconds, "Time to append and sync one group of requests that share a sync";
     commit_appends: Histogram = Histogram::new(exponential_buckets(1.0, 2.0, 12))
         => "commit_requests", "How many appending requests shared a sync";
     requests: Histogram = durations()
         => "request" in Seconds, "Time until the response headers were ready, including any wait for new records";
-    failures: Counter = Counter::default() => "failed_requests", "Requests answered with a status of 500 or more";
-    pub(crate) damage: Counter = Counter::default() => "damage_found", "How often a damaged record or metadata file was found";
-    dropped_lines: Counter = Counter::default() => "dropped_log_lines", "Lines of the log that standard error did not take";
-    restarts: Counter = Counter::default()
-        => "sandbox_restarts", "How often a wasm module was discarded and started again";
-    pub(crate) checkpoints: Counter = Counter::default()
+    failures: Counter => "failed_requests", "Requests answered with a status of 500 or more";
+    pub(crate) damage: Counter => "damage_found", "How often a damaged record or metadata file was found";
+    dropped_lines: Counter => "dropped_log_lines", "Lines of the log that standard error did not take";
+    restarts: Counter => "sandbox_restarts", "How often a wasm module was discarded and started again";
+    pub(crate) checkpoints: Counter
         => "checkpoints", "How often the journal's records were written to the streams and removed from it";
-    pub(crate) journal_bytes: Gauge<u64, AtomicU64> = Gauge::default()
+    pub(crate) journal_bytes: Amount
         => "journal" in Bytes, "The size of the journal's records; 0 if the streams' own files have all records";
-    pub(crate) streams: Gauge<u64, AtomicU64> = Gauge::default()
+    pub(crate) streams: Amount
         => "streams", "Streams, including those that wait for their removal; with --join, those that this server knows";
-    pub(crate) streams_removed: Gauge<u64, AtomicU64> = Gauge::default()
-        => "removed_streams", "Deleted and expired streams whose files are still kept";
-    conditions: Family<[(&'static str, &'static str); 1], Gauge> = Family::default()
+    pub(crate) streams_removed: Amount => "removed_streams", "Deleted and expired streams whose files are still kept";
+    conditions: Family<[(&'static str, &'static str); 1], Gauge>
         => "condition", "1 while the condition of this name stops some or all streams";
-    pub(crate) streams_open: Gauge = Gauge::default() => "open_streams", "Streams whose log is open";
-    pub(crate) readers_waiting: Gauge = Gauge::default() => "waiting_readers", "Requests that wait for new records";
-    pub(crate) connections: Gauge = Gauge::default() => "connections", "Open connections";
-    resident_bytes: Gauge<u64, AtomicU64> = Gauge::default()
-        => "resident" in Bytes, "The memory of the process that is in RAM; 0 except on Linux";
-    disk_free_bytes: Gauge<u64, AtomicU64> = Gauge::default()
-        => "disk_free" in Bytes, "Free space on the disk of the streams; 0 if unknown";
-    disk_bytes: Gauge<u64, AtomicU64> = Gauge::default() => "disk" in Bytes, "The size of that disk; 0 if unknown";
-    disk_free_inodes: Gauge<u64, AtomicU64> = Gauge::default()
-        => "disk_free_inodes", "Free inodes on that disk; 0 if unknown or unlimited";
-    disk_inodes: Gauge<u64, AtomicU64> = Gauge::default()
-        => "disk_inodes", "All inodes of that disk; 0 if unknown or unlimited";
-    next_offset: Gauge<u64, AtomicU64> = Gauge::default() => "next_offset", "The next offset of the log at /";
-    durable_offset: Gauge<u64, AtomicU64> = Gauge::default()
-        => "durable_offset", "The offset up to which the log at / is on stable storage";
+    pub(crate) streams_open: Gauge => "open_streams", "Streams whose log is open";
+    pub(crate) readers_waiting: Gauge => "waiting_readers", "Requests that wait for new records";
+    pub(crate) connections: Gauge => "connections", "Open connections";
+    resident_bytes: Amount => "resident" in Bytes, "The memory of the process that is in RAM; 0 except on Linux";
+    disk_free_bytes: Amount => "disk_free" in Bytes, "Free space on the disk of the streams; 0 if unknown";
+    disk_bytes: Amount => "disk" in Bytes, "The size of that disk; 0 if unknown";
+    disk_free_inodes: Amount => "disk_free_inodes", "Free inodes on that disk; 0 if unknown or unlimited";
+    disk_inodes: Amount => "disk_inodes", "All inodes of that disk; 0 if unknown or unlimited";
+    next_offset: Amount => "next_offset", "The next offset of the log at /";
+    durable_offset: Amount => "durable_offset", "The offset up to which the log at / is on stable storage";
 }
 
 /// Counts lines of the server's log that were dropped.
