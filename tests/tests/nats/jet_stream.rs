@@ -258,7 +258,6 @@ fn a_refusal_by_an_outdated_leader_doubles_no_append_and_loses_no_stream() {
     assert_eq!(read, json!(values).to_string());
 }
 
-/// While a node is away, it may be an earlier leader that answers reads from its own store.
 #[test]
 fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
     let nodes = Nodes::start(1, SYNCED);
@@ -296,6 +295,7 @@ fn a_damaged_file_of_producers_is_reported_and_the_records_replace_it() {
     assert_eq!(open().append_batch(&batch).unwrap(), offsets);
 }
 
+/// While a node is away, it may be an earlier leader that answers reads from its own store.
 #[test]
 fn an_outdated_leaders_copy_of_a_file_is_neither_served_nor_written_back() {
     let mut nodes = Nodes::start(3, SYNCED);

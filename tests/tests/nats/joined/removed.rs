@@ -215,6 +215,25 @@ fn the_command_line_keeps_the_senders_of_a_killed_server_when_it_truncates() {
 }
 
 #[test]
+fn a_checkpoint_of_an_earlier_version_gets_the_producers_of_removed_records() {
+    let nodes = deaf_node();
+    let send = |server: &Served| {
+        let record = r#"{"value": "MQ==", "producer": {"id": "cA==", "sequence": 0}}"#;
+        assert_eq!(server.json("POST /v1/records/s", record)["offset"], 0);
+    };
+    let [first] = join(&nodes, "");
+    first.ok("PUT /v1/stream/s", "");
+    send(&first);
+    drop(first);
+    let file = "proglog.files.shop.shop/streams/s.state%2Ejson.0";
+    let old = br#"{"version":1,"end":1,"last":null,"removed":[],"memory":{"closed":null,"producers":{},"stream_seq":null}}"#;
+    assert!(nodes.request(file, "Proglog: 1\r\n", old)["seq"].is_u64());
+    let [a, b] = join(&nodes, "");
+    a.ok("DELETE /v1/records/s?before=1", "");
+    send(&b);
+}
+
+#[test]
 fn the_first_redaction_or_compaction_of_the_root_is_refused_as_unsupported() {
     let nodes = deaf_node();
     let [a, b] = join(&nodes, "");

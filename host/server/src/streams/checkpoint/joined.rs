@@ -4,7 +4,7 @@
 use proglog::Offset;
 
 use super::{Checkpoint, FILE, VERSION, fingerprint_before};
-use crate::{Engine, Home, Result, home::until_won, served::flush};
+use crate::{Engine, Home, Result, home::until_won, served::flush, state::State};
 
 impl Checkpoint {
     /// Ends a commit. Reverts its appends from this offset on, which were not stored.
@@ -28,10 +28,16 @@ impl Checkpoint {
             let before = stored.removed.take().unwrap_or_default();
             let removed = self.removed.get_or_insert_default();
             removed.splice(..0, before.iter().cloned());
-            if stored.end < end || stored.is_stale || self.is_stale && stored.end == end {
+            // The file of an earlier version lacks the producers of records.
+            let is_old = stored.state.unseen_below == State::all_unseen();
+            let knows_more = (self.is_stale || is_old) && stored.end == end;
+            if stored.end < end || stored.is_stale || knows_more {
                 self.tidy(lowest);
                 self.file_bytes = home.write_json_if(FILE, self, version)?;
                 return Ok(());
+            }
+            for effect in removed.iter().filter(|_| is_old) {
+                stored.state.remember(effect.clone());
             }
             stored.removed = self.removed.clone();
             stored.tidy(lowest);
