@@ -45,7 +45,7 @@ pub(super) struct GuestOpener {
 const BATCH_BYTES_MAX: usize = 64 << 20;
 /// A batch whose values have at least this many bytes is encoded natively and written from the request buffer. Smaller
 /// ones gain more from the guest's buffer, which joins them into large writes.
-const VERBATIM_BYTES_MIN: usize = 64 << 10;
+const VERBATIM_BYTES_MIN: usize = 16 << 10;
 /// The same for a batch that is synced at once, and so gains nothing from that buffer.
 const SYNCED_VERBATIM_BYTES_MIN: usize = 1 << 10;
 /// Assumed minimum speed of a disk, in bytes per second. Used to extend the time limit of calls that read the whole
