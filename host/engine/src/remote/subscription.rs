@@ -53,7 +53,7 @@ impl RemoteSubscription {
 
 impl Subscription for RemoteSubscription {
     fn next_timeout(&mut self, timeout: Duration) -> Result<Next> {
-        let deadline = Instant::now() + timeout;
+        let start = Instant::now();
         while !self.ended {
             let frame = next_frame(&mut self.frames, self.next);
             if let Some(frame) = frame.inspect_err(|_| self.ended = true)? {
@@ -71,7 +71,7 @@ impl Subscription for RemoteSubscription {
                 thread::spawn(move || drop(answer.send(poll(&connection, from, &is_wanted))));
                 (answered, wanted)
             });
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = timeout.saturating_sub(start.elapsed());
             match pending.recv_timeout(left) {
                 Err(RecvTimeoutError::Timeout) => return Ok(Next::NotYet),
                 Err(RecvTimeoutError::Disconnected) => self.pending = None,
