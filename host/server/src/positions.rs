@@ -89,6 +89,9 @@ pub struct FollowerRequest {
     pub is_loading: bool,
 }
 
+/// The released name of [`FollowerRequest`].
+pub type Request = FollowerRequest;
+
 /// The response to a follower.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
