@@ -11,9 +11,9 @@ use proglog::{FsBackend, Offset, Options};
 use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
-#[doc(hidden)]
-pub use crate::streams::offline::keep_senders;
 pub use crate::streams::offline::{Removal, remove_records};
+#[doc(hidden)]
+pub use crate::streams::offline::{keep_senders, last_sent, stream_home};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,

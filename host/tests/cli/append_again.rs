@@ -203,7 +203,8 @@ fn lines_that_the_log_never_had_are_refused(engine: &str) {
     assert_eq!(
         refused(&log, &[], b"a\nb\nc\nd\n"),
         "proglog: skipped 2 lines that the log already has\n\
-         proglog: line 3 of the input is not in the log, although the producer has got that far; nothing was \
+         proglog: line 3 of the input is not in the log, although the producer has got that far: it may have been \
+         removed; nothing was \
          appended; if this is another file, use another --producer-id; to continue after the producer's last record, \
          use --producer-sequence 51\n"
     );

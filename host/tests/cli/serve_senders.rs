@@ -144,6 +144,8 @@ fn a_copy_of_the_root_log_knows_the_producers_of_removed_records(engine: &str) {
     assert_eq!(imported.0, 0, "{}", imported.1);
     copy.kill_and_start();
     assert_eq!(post(&copy, "", &[1]), (200, json!(0)));
+    let (_, said) = site.run("import", &[&site.beside("plain"), &file]);
+    assert!(said.contains("removed records were left out"), "{said}");
 }
 
 #[test]
@@ -160,6 +162,47 @@ fn a_checkpoint_of_an_earlier_version_gets_the_producers_of_its_records() {
     site.ok("DELETE /v1/records/s?before=1", "");
     site.kill_and_start();
     assert_eq!(post(&site, "/s", &[1]), (200, json!(0)));
+}
+
+#[test]
+fn the_command_line_keeps_the_producers_of_a_root_log_that_has_no_state_yet() {
+    let mut site = Site::new("native", &["--segment-bytes-max", "1000"]);
+    site.create("s", &[], "");
+    post(&site, "", &[1]);
+    fill(&site, "");
+    site.end(Signal::TERM);
+    fs::remove_file(site.dir.join("state.json")).unwrap();
+    assert_eq!(site.run("truncate", &[&site.dir, &"--before", &"7"]).0, 0);
+    site.start();
+    assert_eq!(post(&site, "", &[1]), (200, json!(0)));
+}
+
+#[test]
+fn the_command_line_does_not_append_a_redacted_line_to_a_stopped_servers_log() {
+    let mut site = Site::new("native", &[]);
+    let file = site.beside("lines");
+    add(&file, "1\n1\n");
+    site.create("s", &[], "");
+    for log in LOGS {
+        post(&site, log, &[0, 1]);
+        site.ok(&format!("DELETE /v1/records{log}?offset=1"), "");
+    }
+    site.end(Signal::TERM);
+    for log in [site.file("s", ""), site.dir.clone()] {
+        let (code, said) = site.run("append", &[&log, &file, &"--producer-id", &"till"]);
+        assert!(code == 4 && said.contains("have been removed"), "{said}");
+    }
+}
+
+#[test]
+fn a_retry_gets_its_offsets_although_its_batch_has_a_hole() {
+    let mut site = Site::new("native", &[]);
+    post(&site, "", &[1, 2, 3]);
+    site.ok("DELETE /v1/records?offset=1", "");
+    site.end(Signal::TERM);
+    fs::remove_file(site.dir.join("state.json")).unwrap();
+    site.start();
+    assert_eq!(post(&site, "", &[1, 2, 3]), (200, json!(0)));
 }
 
 #[test]

@@ -65,9 +65,12 @@ impl<'a, F: FnMut(Effect)> Replay<'a, F> {
     pub(crate) fn push(&mut self, record: &Record) {
         let (offset, batch_last) = (record.offset(), record.batch_last());
         let is_continued = |(last, _): &(Record, _)| {
-            last.offset().next() == offset
+            // A producer's batch goes on after damaged or removed records.
+            let producers = last.producer().zip(record.producer());
+            let segment = |bases: &[Offset], offset| bases.partition_point(|&it| it <= offset);
+            (last.offset().next() == offset || producers.is_some_and(|(a, b)| a.id == b.id))
                 && last.batch_last() == batch_last
-                && (self.bases()).is_none_or(|it| it.binary_search(&offset).is_err())
+                && (self.bases()).is_none_or(|it| segment(it, last.offset()) == segment(it, offset))
                 && !(last.headers()).any(|(name, _)| is_reserved(name) && name != ANNOUNCED)
         };
         let is_continued = self.unfinished.as_ref().is_some_and(is_continued);

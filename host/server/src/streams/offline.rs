@@ -1,20 +1,20 @@
-//! Removes records from a log while no server is using it, and keeps the server's metadata consistent.
+//! Changes a log while no server is using it, and keeps the server's metadata consistent.
 
 use std::path::Path;
 
-use proglog::{Clock, Offset};
+use proglog::{Clock, Offset, ProducerLast};
 
 use super::{
     Config,
     checkpoint::{self, Checkpoint},
-    clock::ServerClock,
+    clock::{self, ServerClock},
     redact::check_segment,
     summary,
 };
 use crate::{
     Engine, EngineKind, ErrorKind, Home, Result, positions,
     served::{Change, Readers},
-    state::NO_HEADERS,
+    state::{NO_HEADERS, record_sender},
 };
 
 /// The records that [`remove_records`] removes.
@@ -49,16 +49,13 @@ pub fn remove_records<T>(
     }
     let home = Home::directory(EngineKind::Native, directory);
     let end = log.next_offset()?;
-    let config = Config::read(&home)?;
-    let own = own_start(&home, config.as_ref())?;
-    if let Some(own) = own {
+    if let Some(mut checkpoint) = load(&home, log)? {
         let change = match removal {
             Removal::Before(offset) => Change::RemoveBefore(offset),
             Removal::After(offset) => Change::CutAfter(offset),
             Removal::At(offset) => Change::Redact(offset),
             Removal::Outdated => Change::Compact,
         };
-        let mut checkpoint = Checkpoint::load(log, &home, own, &[])?;
         let summary = summary::describe(&home)?.filter(|it| match removal {
             Removal::At(offset) => offset < end && summary::may_contain(it, log, offset),
             _ => false,
@@ -99,10 +96,10 @@ pub fn remove_records<T>(
     }
     if next < end {
         Readers::new(Some(home.clone())).move_back_to(next)?;
-        if let Some(own) = own {
-            Checkpoint::load(log, &home, own, &[])?.store(log, &home)?;
+        if let Some(mut checkpoint) = load(&home, log)? {
+            checkpoint.store(log, &home)?;
         }
-        if let Some(mut config) = config {
+        if let Some(mut config) = Config::read(&home)? {
             config.begin_life(&ServerClock::load(&home, Clock::default()), next);
             config.write(&home)?;
         }
@@ -111,18 +108,10 @@ pub fn remove_records<T>(
 }
 
 /// Stores the senders of the records below `offset`, before they are removed from a server's log that is in no directory.
-/// `stream` is the part of its name after `streams/`, unless it is the log at `/`.
-pub fn keep_senders(
-    server: &Home,
-    stream: Option<&str>,
-    log: &dyn Engine,
-    offset: Offset,
-) -> Result<()> {
-    let home = &stream.map_or_else(|| server.clone(), |it| Home::of(server.backend.stream(it)));
-    let Some(own) = own_start(home, Config::read(home)?.as_ref())? else {
+pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
+    let Some(mut checkpoint) = load(home, log)? else {
         return Ok(());
     };
-    let mut checkpoint = Checkpoint::load(log, home, own, &[])?;
     let is_dispensable = checkpoint.end >= offset || checkpoint.state.is_empty();
     if !checkpoint.note_change(log, Change::RemoveBefore(offset))? {
         return Ok(());
@@ -134,13 +123,23 @@ pub fn keep_senders(
     }
 }
 
-/// Returns the offset from which a log's reserved headers count, or `None` if no server keeps a state of it.
-fn own_start(home: &Home, config: Option<&Config>) -> Result<Option<Offset>> {
-    match config {
-        Some(config) => Ok(Some(config.own_start())),
-        None => Ok(home
-            .backend
-            .read_start(checkpoint::FILE, 0)?
-            .map(|_| NO_HEADERS)),
-    }
+/// Returns a producer's last record as the log's server would know it, even if it was removed.
+pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<ProducerLast>> {
+    Ok(load(home, log)?.and_then(|it| it.state.last(&record_sender(id))))
+}
+
+/// Returns the home of the stream whose name ends with `streams/` and this text.
+pub fn stream_home(server: &Home, stream: &str) -> Home {
+    Home::of(server.backend.stream(stream))
+}
+
+/// Loads a log's state. Returns `None` if the log belongs to no server.
+fn load(home: &Home, log: &dyn Engine) -> Result<Option<Checkpoint>> {
+    let has = |file| home.backend.read_start(file, 0).map(|it| it.is_some());
+    let own = match Config::read(home)? {
+        Some(config) => config.own_start(),
+        None if has(checkpoint::FILE)? || has(clock::FILE)? => NO_HEADERS,
+        None => return Ok(None),
+    };
+    Checkpoint::load(log, home, own, &[]).map(Some)
 }

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use clap::{Args, ValueEnum};
-use proglog_host::{EngineKind, Home};
+use proglog_host::{EngineKind, Home, metadata::stream_home};
 
 use crate::cli::{
     failure::Failure,
-    open::nats::{NatsArgs, split_url},
+    open::nats::{NatsArgs, split_stream, split_url},
     url::{scheme_advice, url_in},
 };
 
@@ -59,6 +59,16 @@ impl EngineArgs {
     /// Returns whether the log is on a server or on NATS, and not in a directory.
     pub(crate) fn is_remote(&self, log: &Path) -> bool {
         self.is_nats(log) || url_in(log).is_some()
+    }
+
+    /// Returns the home of a log's metadata. On NATS, that of a stream is kept with its server's.
+    pub(crate) fn metadata_home(&self, log: &Path) -> Result<Home, Failure> {
+        match split_stream(&log.to_string_lossy()) {
+            (server, Some(stream)) if self.is_nats(log) => {
+                Ok(stream_home(&self.home(server.as_ref())?, stream))
+            }
+            _ => self.home(log),
+        }
     }
 
     /// Returns the name of the log's engine.

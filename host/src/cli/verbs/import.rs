@@ -25,6 +25,7 @@ use crate::cli::{
     output::note,
     signals::Stopped,
     text::count,
+    url::url_in,
 };
 
 /// How many bytes are appended between two syncs.
@@ -414,6 +415,13 @@ impl Importer<'_> {
         if !(is_adopted && is_stream) && effects.iter().any(|it| it.get("summary").is_some()) {
             note(
                 "the export's summary was left out; to keep it, import to a stream's URL, without --renumber",
+            );
+        }
+        let is_kept = is_adopted && url_in(&self.import.dir).is_some();
+        if !is_kept && effects.iter().any(|it| it.get("producer").is_some()) {
+            note(
+                "the producers of removed records were left out, so their retries are appended again; to keep them, \
+                 import to a URL, without --renumber",
             );
         }
         self.check_end()

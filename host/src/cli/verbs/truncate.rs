@@ -12,7 +12,7 @@ use proglog_host::{
 use crate::cli::{
     failure::{Done, Failure},
     offsets::Stretch,
-    open::{engine::EngineArgs, nats::split_stream},
+    open::engine::EngineArgs,
     options::{parse_bytes, parse_duration, parse_offset},
     output::print_result,
     text::{count, offsets},
@@ -111,10 +111,7 @@ impl Truncate {
         let (before, segments) = (bounds(&*log)?, log.segments()?);
         match self.limit.cut(&*log)? {
             Cut::Before(offset) if self.engine.is_nats(&self.dir) => {
-                // A stream's metadata is kept with its server's.
-                let name = self.dir.to_string_lossy();
-                let (server, stream) = split_stream(&name);
-                keep_senders(&self.engine.home(server.as_ref())?, stream, &*log, offset)?;
+                keep_senders(&self.engine.metadata_home(&self.dir)?, &*log, offset)?;
                 log.truncate_before(offset)?;
             }
             Cut::Before(offset) => {

@@ -4,7 +4,7 @@ use std::{ops::Range, process::ExitCode};
 
 use proglog::{AppendOptions, Durability, NewRecord, Offset};
 use proglog_engine::wire::{check_json, without_bom};
-use proglog_host::{Engine, Error, ErrorKind};
+use proglog_host::{Engine, Error, ErrorKind, metadata::last_sent};
 
 use super::{
     args::Append,
@@ -159,7 +159,12 @@ impl<'a> Appender<'a> {
     pub(super) fn append_all(&mut self, input: &Input) -> Done {
         if let Some(id) = &self.append.producer_id {
             let sequence = self.append.producer_sequence;
-            self.history = ProducerHistory::find(self.log, id.as_bytes(), sequence, self.stopped)?;
+            let (id, dir) = (id.as_bytes(), &self.append.dir);
+            let sent = match url_in(dir) {
+                Some(_) => None,
+                None => last_sent(&self.append.engine.metadata_home(dir)?, self.log, id)?,
+            };
+            self.history = ProducerHistory::find(self.log, id, sent, sequence, self.stopped)?;
         }
         loop {
             if let Some(exit) = self.stopped.exit() {
@@ -225,7 +230,7 @@ impl<'a> Appender<'a> {
         }
         Err(self.not_in_log(
             self.passed_over,
-            "is not in the log, although the producer has got that far",
+            "is not in the log, although the producer has got that far: it may have been removed",
         ))
     }
 

@@ -18,14 +18,16 @@ pub(super) struct ProducerHistory<'a> {
 
 impl<'a> ProducerHistory<'a> {
     /// Finds the producer's records from `sequence` on. Returns `None` if there are none. Searches the segments from
-    /// newest to oldest for the starting record.
+    /// newest to oldest for the starting record. `sent` is the last record that the log's stopped server knows of.
     pub(super) fn find(
         log: &'a dyn Engine,
         id: &'a [u8],
+        sent: Option<ProducerLast>,
         sequence: u64,
         stopped: &Stopped,
     ) -> Result<Option<Self>> {
-        let last = last_of(log, id, stopped)?;
+        let known = sent.into_iter().chain(last_of(log, id, stopped)?);
+        let last = known.max_by_key(|it| it.offset);
         let Some(last) = last.filter(|last| last.sequence >= sequence) else {
             return Ok(None);
         };
