@@ -207,9 +207,15 @@ pub(crate) fn originals(part: &str) -> impl Iterator<Item = (String, Rotation)> 
 
 /// Replaces each number by `0`.
 pub(crate) fn shape(text: &str) -> String {
-    let mut shape = Vec::from_iter(text.replace(|c: char| c.is_ascii_digit(), "0").chars());
-    shape.dedup_by(|next, before| (*next, *before) == ('0', '0'));
-    String::from_iter(shape)
+    let mut shape = String::new();
+    for character in text.chars() {
+        match character.is_ascii_digit() {
+            true if shape.ends_with('0') => {}
+            true => shape.push('0'),
+            false => shape.push(character),
+        }
+    }
+    shape
 }
 
 pub(crate) fn without_compression(name: &str) -> &str {

@@ -108,11 +108,13 @@ impl Removed {
             return Ok(Self::default());
         };
         let this: Self = serde_json::from_slice(&content).unwrap_or_else(|error| {
-(reader.stream.cluster.options.warn)(&format!(
+            (reader.stream.cluster.options.warn)(&format!(
                 "{}/{FILE} is damaged: {error}; the producers are rebuilt from the records, so a retry of a batch whose \
                  records were removed may be appended again; restore the file from a backup",
-                reader.home));
-Self::default() });
+                reader.home
+            ));
+            Self::default()
+        });
         // A file beyond the log's end is that of an earlier log with this name.
         let is_own =
             this.end <= reader.bounds().last.next || this.end <= reader.refreshed()?.last.next;

@@ -145,7 +145,8 @@ impl State {
                 producer => producer == by,
             };
             let next = lives.cursor(*next);
-            return is_retry.then_some(true).ok_or(ServerError::Closed { next });
+            let closed = ServerError::Closed { next };
+            return if is_retry { Ok(true) } else { Err(closed) };
         }
         if let Some(sender @ ProducerSeq { id, epoch, seq }) = &effect.producer
             && !sender.numbers_records()

@@ -160,6 +160,7 @@ export class ProglogProvider extends Connector {
    * Replaces the stream's history by a summary now, so that deleted content leaves the server and the devices.
    *
    * @returns {Promise<boolean>} false if another device or a removal came first
+   * @throws as `settled` does
    */
   async summarize() {
     await this.settled();

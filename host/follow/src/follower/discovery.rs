@@ -290,8 +290,9 @@ impl Follower<'_> {
         }
         // A file that is being read and has got another name reveals the naming scheme.
         for (part, _) in &parts {
-            if let Some(&at) = by_inode.get(&part.identity.1)
-                && let file = &self.files[at].file
+            if let Some(file) = by_inode
+                .get(&part.identity.1)
+                .map(|&at| &self.files[at].file)
                 && file.mark.is_of(part)
             {
                 let original = originals_of(&part.path).find(|it| it.0 == file.path);

@@ -356,6 +356,7 @@ fn a_failure_of_the_timer_refuses_the_next_append_without_doubt() {
         thread::sleep(pause);
         let appended = (log.engine()).append_batch_with(&[], Durability::Buffered.into());
         let error = appended.err().map(|it| it.to_string()).unwrap_or_default();
+        println!("after {pause:?}: {error}");
         error.contains("removed or replaced") && error.contains("nothing was appended")
     };
     // An append during the timer's sync is rightly in doubt, so a slow disk needs a longer pause.

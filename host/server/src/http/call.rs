@@ -153,6 +153,7 @@ impl Call {
     }
 
     /// Brings the count of bytes of the stream's owner up to date, before an append of this size is checked against it.
+    /// Borrows mutably only because a `Call` is not `Sync`.
     pub(super) async fn review(&mut self, stream: &Stream, bytes: usize) -> Outcome<()> {
         let (streams, calls) = (self.server.streams()?, &self.server.calls);
         streams.review_for_append(stream, bytes as u64, calls).await
@@ -188,7 +189,7 @@ impl Call {
 
 /// Fails if a request that has `count` records cannot take another. The message calls them the `parts` of a `whole`.
 #[inline]
-pub(super) fn check_room(count: usize, whole: &str, parts: &str) -> Outcome<()> {
+pub(super) fn check_record_count(count: usize, whole: &str, parts: &str) -> Outcome<()> {
     match count < BUDGET.records_max {
         true => Ok(()),
         false => Err(ServerError::invalid(format!(

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     BYTES, LINES, RecordJson,
-    call::{Call, append_memory, check_room},
+    call::{Call, append_memory, check_record_count},
     compress, json,
     query::Query,
 };
@@ -43,44 +43,52 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 pub(super) async fn frames(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let start = from(&mut query)?;
-    let start = start.ok_or("the query has no `from`; send GET /records?from=0");
-    answer(call, query, start, Records::Frames).await
+    let read = read_request(
+        query,
+        start,
+        "the query has no `from`; send GET /records?from=0",
+    )?;
+    answer(call, read, Records::Frames).await
 }
 
 pub(super) async fn read(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
     let given = from(&mut query)?;
-    let start = query.start(given, &call.owner())?.ok_or(
+    let start = query.start(given, &call.owner())?;
+    let read = read_request(
+        query,
+        start,
         "the query has no starting point; give from=OFFSET, since=TIME, last=N or reader=NAME",
-    );
+    )?;
     let format = match call.accepts(LINES) {
         true => Records::Lines,
         false => Records::Frames,
     };
-    answer(call, query, start, format).await
+    answer(call, read, format).await
 }
 
 fn from(query: &mut Query) -> Outcome<Option<Start>> {
     Ok(query.offset("from")?.map(|it| Start::At(it.into())))
 }
 
-/// Parses the rest of the query, and reads. A missing `start` is reported after the query's other errors.
-async fn answer(
-    mut call: Call,
-    mut query: Query,
-    start: Result<Start, &str>,
-    format: Records,
-) -> Outcome<Response> {
-    let bytes_max = query.number("bytes_max")?.and_then(|it| it.try_into().ok());
+fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> Outcome<Read> {
+    let bytes_max = query
+        .number("bytes_max")?
+        .and_then(|it| usize::try_from(it).ok());
     let wait = Duration::from_millis(query.number("wait_ms")?.unwrap_or_default()).min(WAIT_MAX);
     query.end()?;
-    let read = Read {
-        start: start.map_err(ServerError::invalid)?,
+    let start = start.ok_or_else(|| ServerError::invalid(without_start))?;
+    let bytes_max = bytes_max.map_or(Read::BYTES_MAX, |it| it.min(Read::BYTES_MAX));
+    Ok(Read {
+        start,
         scope: Scope::Records,
-        bytes_max: bytes_max.unwrap_or(usize::MAX).min(Read::BYTES_MAX),
+        bytes_max,
         wait,
-    };
-    let waits = !wait.is_zero();
+    })
+}
+
+async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response> {
+    let waits = !read.wait.is_zero();
     let (log, stream) = call.log()?;
     let id = stream.map(|it| (LOG_ID, HeaderValue::from(it.config.id)));
     if waits {
@@ -213,7 +221,7 @@ fn parse_lines(body: &[u8], are_copies: bool, is_json: bool) -> Outcome<Vec<Post
         .zip(1..)
         .filter(|(line, _)| !line.trim_ascii().is_empty())
     {
-        check_room(records.len(), "body", "records")?;
+        check_record_count(records.len(), "body", "records")?;
         let mut record: PostedRecord = serde_json::from_slice(line).map_err(|error| {
             ServerError::invalid(format!(
                 "line {number}: {error}; send lines of JSON like {{\"value\":\"<base64>\"}}"

@@ -39,7 +39,7 @@ use crate::{
 /// The size of the smallest frames.
 const FRAME_BYTES_MIN: usize = 16;
 /// A stream joins small batches up to these sizes, because each append costs as much as many records. The sandbox is
-/// fastest with at least 64 KiB of values.
+/// fastest with at least 16 KiB of values.
 const GROUP_BYTES_MAX: usize = 192 << 10;
 const GROUP_RECORDS_MAX: usize = 4096;
 /// The approximate size of the headers that a stream adds to each record.

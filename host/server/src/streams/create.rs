@@ -434,11 +434,16 @@ fn is_like(config: &Config, create: &Create) -> bool {
     };
     let is_fork = config.fork.is_some();
     // A fork has the type and the expiry of its source, unless it asks for others.
-    let content_type = (create.content_type.as_deref()).or((!is_fork).then_some(ANY_BYTES));
+    let default_type = if is_fork {
+        &config.content_type
+    } else {
+        ANY_BYTES
+    };
+    let content_type = create.content_type.as_deref().unwrap_or(default_type);
     is_same_fork
         && (create.expiry == config.expiry || is_fork && create.expiry == Expiry::default())
         && create.retention == config.retention
-        && content_type.is_none_or(|it| media_type(it) == media_type(&config.content_type))
+        && media_type(content_type) == media_type(&config.content_type)
 }
 
 /// Turns `config` into the configuration of a fork of `source`. Returns the messages that the sub-offset selects: a

@@ -125,6 +125,10 @@ pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()>
 
 /// Returns a producer's last record as the log's server would know it, even if it was removed.
 pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<ProducerLast>> {
+    // Without the file, the records show all that is known. A damaged file is an error here.
+    if home.read_json::<Checkpoint>(checkpoint::FILE)?.is_none() {
+        return Ok(None);
+    }
     Ok(load(home, log)?.and_then(|it| it.state.last(&record_sender(id))))
 }
 
@@ -138,7 +142,12 @@ fn load(home: &Home, log: &dyn Engine) -> Result<Option<Checkpoint>> {
     let has = |file| home.backend.read_start(file, 0).map(|it| it.is_some());
     let own = match Config::read(home)? {
         Some(config) => config.own_start(),
-        None if has(checkpoint::FILE)? || has(clock::FILE)? => NO_HEADERS,
+        None if has(checkpoint::FILE)? => NO_HEADERS,
+        // An earlier version has stored no state of the log at `/`. It needs one only if it has senders.
+        None if has(clock::FILE)? => {
+            let loaded = Checkpoint::load(log, home, NO_HEADERS, &[])?;
+            return Ok(Some(loaded).filter(|it| !it.state.is_empty()));
+        }
         None => return Ok(None),
     };
     Checkpoint::load(log, home, own, &[]).map(Some)

@@ -13,7 +13,7 @@ use proglog_host::{Engine, Error, ErrorKind, Streams};
 
 pub(super) use self::args::Import;
 use self::{
-    overlap::{MISMATCH, Overlap},
+    overlap::{Mismatch, Overlap},
     state::{Importer, Summary},
 };
 use crate::cli::{
@@ -212,20 +212,19 @@ impl Importer<'_> {
         Ok(last)
     }
 
-    /// Runs `compare` against the log, and names the line of a mismatch. Returns `None` unless `--resume` found
+    /// Runs `compare` against the log, and converts a mismatch into a failure. Returns `None` unless `--resume` found
     /// that the input overlaps the log.
     fn pass<T>(
         &mut self,
-        compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Failure>,
+        compare: impl FnOnce(&mut Overlap, &dyn Engine) -> Result<T, Mismatch>,
     ) -> Result<Option<T>, Failure> {
         let (Some(overlap), Some(log)) = (&mut self.overlap, &self.log) else {
             return Ok(None);
         };
         match compare(overlap, &**log) {
-            Err(failure) if failure.kind == MISMATCH => {
-                Err(self.refuse(MISMATCH, &failure.message))
-            }
-            passed => passed.map(Some),
+            Ok(passed) => Ok(Some(passed)),
+            Err(Mismatch::Failed(failure)) => Err(failure),
+            Err(Mismatch::OutOfPlace(what)) => Err(self.refuse("out_of_place", &what)),
         }
     }
 

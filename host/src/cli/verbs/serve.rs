@@ -492,14 +492,25 @@ async fn close(
     dir: &Path,
 ) -> Done {
     let closing = spawn_blocking(move || log.close_anyway().and(streams.close()));
-    let message = match timeout(within, closing).await { Ok(Ok(closed)) => return Ok(closed.map(|()| ExitCode::SUCCESS)?),
-        _ if dir.join("streams").join(JournalOwner::DIRECTORY).exists() => format!("the streams were not written in time, so the journal remains; records acknowledged as synced are \
+    match timeout(within, closing).await {
+        Ok(Ok(closed)) => {
+            closed?;
+            Ok(ExitCode::SUCCESS)
+        }
+        _ if dir.join("streams").join(JournalOwner::DIRECTORY).exists() => Err(Failure::new(
+            "io",
+            format!(
+                "the streams were not written in time, so the journal remains; records acknowledged as synced are \
                  safe; start the server again, or run `proglog checkpoint {}`",
-                dir.display()),
-_ =>
+                dir.display()
+            ),
+        )),
+        _ => Err(Failure::new(
+            "io",
             "the log is still busy and was not closed; records acknowledged as synced are safe, and the next start \
-             checks the rest".to_owned(), };
-    Err(Failure::new("io", message))
+             checks the rest",
+        )),
+    }
 }
 
 #[cfg(test)]

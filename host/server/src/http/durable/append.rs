@@ -24,7 +24,7 @@ use crate::{
     budget::Charged,
     http::{
         LINES,
-        call::{Call, check_room},
+        call::{Call, check_record_count},
         joined,
         query::{Query, whole_number},
     },
@@ -182,7 +182,7 @@ fn lines(body: Vec<u8>) -> Outcome<Messages> {
         let value = value.map_err(|error| {
             ServerError::invalid(format!("a line of the body is not valid JSON: {error}"))
         })?;
-        check_room(parts.len(), "body", "lines")?;
+        check_record_count(parts.len(), "body", "lines")?;
         parts.push(part_of(&body, value));
     }
     Ok(Messages::new(body, parts))
@@ -207,7 +207,7 @@ impl<'de> Visitor<'de> for Elements<'de> {
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Self::Value, A::Error> {
         let mut parts = Vec::new();
         while let Some(value) = array.next_element()? {
-            check_room(parts.len(), "array", "values").map_err(A::Error::custom)?;
+            check_record_count(parts.len(), "array", "values").map_err(A::Error::custom)?;
             parts.push(part_of(self.0, value));
         }
         Ok(parts)

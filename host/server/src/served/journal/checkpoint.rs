@@ -268,7 +268,9 @@ impl Journal {
             let results =
                 self.for_each(&written, move |log| log.confirm_tail(&stores, syncs_singly));
             for (log, result) in written.iter().zip(results) {
-                result.unwrap_or_else(|error| leave_behind(log, error));
+                if let Err(error) = result {
+                    leave_behind(log, error);
+                }
             }
             synced = synced.and(sync_all());
         }

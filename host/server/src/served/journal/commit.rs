@@ -65,7 +65,9 @@ impl Worker for Journal {
                 None if job.way == Way::Creation => job.finish(Err(ServerError::Busy), now),
                 None => {
                     job.way = match job.way {
-                        Way::Journal(n @ ..PREPARATIONS_MAX) if has_room => Way::Journal(n + 1),
+                        Way::Journal(refusals) if has_room && refusals < PREPARATIONS_MAX => {
+                            Way::Journal(refusals + 1)
+                        }
                         _ => Way::Direct,
                     };
                     submit(&log, job, false);

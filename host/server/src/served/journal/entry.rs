@@ -201,11 +201,19 @@ impl<'a> Entry<'a> {
             logs.remove(name);
             return;
         }
-        let log = logs.entry(name.to_owned()).or_default();
-        // Another id without a void entry between follows a creation that failed.
-        if is_other(log) {
-            (log.id, log.tail) = (self.id, Tail::default());
-        }
+        let new = ReplayedLog {
+            id: self.id,
+            tail: Tail::default(),
+        };
+        let log = match logs.get_mut(name) {
+            Some(log) if log.id == self.id => log,
+            // Another id without a void entry between follows a creation that failed.
+            Some(log) => {
+                *log = new;
+                log
+            }
+            None => logs.entry(name.to_owned()).or_insert(new),
+        };
         let value = &*self.value;
         if self.kind == DESCRIPTION {
             log.tail.description = Some(Arc::from(value));

@@ -81,9 +81,11 @@ impl Journal {
 
 impl<T, S: Fn(&ServedLog) -> T> Pass<T, S> {
     fn run(&self) {
-        while let at = self.next.fetch_add(1, SeqCst)
-            && let Some(log) = self.logs.get(at)
-        {
+        loop {
+            let at = self.next.fetch_add(1, SeqCst);
+            let Some(log) = self.logs.get(at) else {
+                return;
+            };
             // Skip a log on which a thread of an earlier checkpoint still hangs.
             let free = log
                 .member

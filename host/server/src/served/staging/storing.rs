@@ -207,8 +207,11 @@ impl ServedLog {
 
 /// Syncs files and directories, unless a sync of the whole file system will follow.
 fn sync_each(disk: &dyn Disk, paths: &[PathBuf], is_needed: bool) -> Result<()> {
-    let sync = |path| disk.sync(path).map_err(|it| failed("sync", path, &it));
-    (paths.iter().filter(|_| is_needed)).try_for_each(|path| sync(path))
+    let mut paths = paths.iter().filter(|_| is_needed);
+    paths.try_for_each(|path| {
+        disk.sync(path)
+            .map_err(|error| failed("sync", path, &error))
+    })
 }
 
 #[cfg(test)]

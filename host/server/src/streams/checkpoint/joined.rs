@@ -36,8 +36,10 @@ impl Checkpoint {
                 self.file_bytes = home.write_json_if(FILE, self, version)?;
                 return Ok(());
             }
-            for effect in removed.iter().filter(|_| is_old) {
-                stored.state.remember(effect.clone());
+            if is_old {
+                for effect in removed.iter() {
+                    stored.state.remember(effect.clone());
+                }
             }
             stored.removed = self.removed.clone();
             stored.tidy(lowest);

@@ -2,7 +2,7 @@
 //! and are skipped.
 
 use proglog::{Gap, GapCause, Offset};
-use proglog_host::{Engine, ErrorKind};
+use proglog_host::{Engine, Error, ErrorKind};
 
 use crate::cli::{
     exchange::{CopiedRecord, continues},
@@ -33,8 +33,12 @@ pub(super) struct Overlap {
     is_compared: bool,
 }
 
-/// The kind of failure for an input that does not match the log. Its message follows "line N of the input".
-pub(super) const MISMATCH: &str = "out_of_place";
+/// Why the import cannot continue.
+pub(super) enum Mismatch {
+    /// The input does not match the log. The error message prints this text after "line N of the input".
+    OutOfPlace(String),
+    Failed(Failure),
+}
 
 impl Overlap {
     pub(super) fn new(lowest: Offset, end: Offset, takes_parts: bool) -> Self {
@@ -56,7 +60,7 @@ impl Overlap {
         &mut self,
         log: &dyn Engine,
         record: &CopiedRecord,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Mismatch> {
         self.passed_over += 1;
         let found = if record.offset < self.lowest {
             self.not_compared += 1;
@@ -83,7 +87,7 @@ impl Overlap {
         &mut self,
         log: &dyn Engine,
         record: &CopiedRecord,
-    ) -> Result<Option<(u32, u32)>, Failure> {
+    ) -> Result<Option<(u32, u32)>, Mismatch> {
         let offset = record.offset;
         let found = match self.stored.read(log, offset) {
             Ok(found) => found,
@@ -109,7 +113,7 @@ impl Overlap {
     }
 
     /// Compares a gap with the log, which must have a gap with the same cause at these offsets.
-    pub(super) fn pass_gap(&mut self, log: &dyn Engine, gap: Gap) -> Result<(), Failure> {
+    pub(super) fn pass_gap(&mut self, log: &dyn Engine, gap: Gap) -> Result<(), Mismatch> {
         self.end_batch()?;
         self.begins_below |= gap.first < self.lowest;
         let mut at = gap.first.max(self.lowest);
@@ -139,15 +143,17 @@ impl Overlap {
         log: &dyn Engine,
         from: Offset,
         to: Offset,
-    ) -> Result<Option<Stretch>, Failure> {
+    ) -> Result<Option<Stretch>, Mismatch> {
         self.end_batch()?;
         let (mut at, to) = (from.max(self.lowest), to.min(self.end));
         while at < to {
             match self.stored.read(log, at) {
                 Ok(_) => return Ok(Some(Stretch::of(at..to))),
                 Err(error) if error.kind() == ErrorKind::Gap => {
-                    let gap = self.stored.gap(log, at)?;
-                    at = gap.map_or(at.next(), |gap| gap.next());
+                    at = self
+                        .stored
+                        .gap(log, at)?
+                        .map_or(at.next(), |gap| gap.next());
                 }
                 // Treat a damaged record as missing from the log too.
                 Err(error) if error.kind() == ErrorKind::Corrupt => at = at.next(),
@@ -159,20 +165,19 @@ impl Overlap {
 
     /// Ends the comparison. Fails if the last batch differs, or if nothing could be compared. Called before anything is
     /// imported, and at the end of the input.
-    pub(super) fn finish(&mut self) -> Result<(), Failure> {
+    pub(super) fn finish(&mut self) -> Result<(), Mismatch> {
         self.end_batch()?;
         if self.begins_below && !self.is_compared {
-            let what = format!(
+            return Err(Mismatch::OutOfPlace(format!(
                 "and everything before it cannot be compared with the log, which now begins at {}; give an input that \
                  goes beyond that offset, or use --append with one that continues the log",
                 self.lowest
-            );
-            return Err(Failure::new(MISMATCH, what));
+            )));
         }
         Ok(())
     }
 
-    fn end_batch(&mut self) -> Result<(), Failure> {
+    fn end_batch(&mut self) -> Result<(), Mismatch> {
         let batch = self.batch.take();
         batch.map_or(Ok(()), |batch| batch.end(self.takes_parts))
     }
@@ -217,7 +222,7 @@ impl Batch {
 
     /// Fails if the input batch differs from the stored batch, unless an earlier import of a partial batch explains the
     /// difference.
-    fn end(self, takes_parts: bool) -> Result<(), Failure> {
+    fn end(self, takes_parts: bool) -> Result<(), Mismatch> {
         let Some(what) = self.difference else {
             return Ok(());
         };
@@ -268,10 +273,9 @@ impl Parts {
     }
 }
 
-fn differs(what: &str) -> Failure {
+fn differs(what: &str) -> Mismatch {
     let advice = "give the input that the log was imported from";
-    let message = format!("does not match the log: {what}; {advice}");
-    Failure::new(MISMATCH, message)
+    Mismatch::OutOfPlace(format!("does not match the log: {what}; {advice}"))
 }
 
 /// Describes a gap's cause as a verb phrase for messages, such as "was compacted".
@@ -281,5 +285,11 @@ fn was(cause: GapCause) -> String {
         GapCause::Lost => "was lost".to_owned(),
         GapCause::Skipped => "was left out".to_owned(),
         other => other.to_string(),
+    }
+}
+
+impl From<Error> for Mismatch {
+    fn from(error: Error) -> Self {
+        Self::Failed(error.into())
     }
 }
