@@ -42,7 +42,7 @@ fn list(others: &str, sent_in: SentIn) -> String {
     format!("{others},{}", names.join(","))
 }
 
-/// What the answer to a request must say about its origin. Has that origin if it is allowed.
+/// The source of an answer's CORS headers: the request's origin, or `None` if that is not allowed.
 pub(super) struct Grant(Option<HeaderValue>);
 
 impl Grant {
