@@ -18,7 +18,10 @@ use self::{
 use crate::{
     Error, Gap, Offset, Result,
     error::{BoxedError, Damaged},
-    format::{CHECKSUM_BYTES, Check, Framed, LENGTH_BYTES, frame_bytes, parse_frame, parse_framed},
+    format::{
+        CHECKSUM_BYTES, Check, Framed, LENGTH_BYTES, frame_bytes, has_checksum, parse_frame,
+        parse_framed,
+    },
     index::{Index, push_entry},
     report::{Damage, Gaps, TornTail},
     storage::BackendFile,
@@ -347,7 +350,7 @@ impl<F: BackendFile> Scan<'_, F> {
             let whole = (record_bytes ^ (1 << bit)) + LENGTH_BYTES as u64;
             if whole > bytes
                 && self.ends_in_checksum(position, whole)?
-                && self.is_checked_with_length(position, whole)?
+                && (self.with_length(position, whole)?).is_some_and(|it| has_checksum(&it))
             {
                 return Ok(true);
             }

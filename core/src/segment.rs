@@ -297,6 +297,11 @@ impl<B: Backend> Segment<B> {
         bytes <= self.options.segment_bytes_max && records <= self.room()
     }
 
+    /// Leaves the segment no [room](Self::has_room_for) for any record.
+    pub(crate) fn take_no_more(&mut self) {
+        self.options.segment_bytes_max = 0;
+    }
+
     /// Returns how many more records fit into the segment. Each one needs an index entry.
     #[inline]
     fn room(&self) -> u64 {

@@ -194,9 +194,17 @@ fn open_listed<B: Backend>(
         if !opened.takes_appends {
             opened.segment.seal_where_space()?;
             let next = opened.segment.next_offset();
-            sealed.push(opened.segment.base());
-            opened.segment = Segment::create(backend, next, options)?;
-            sync_directory(backend)?;
+            match Segment::create(backend, next, options) {
+                // The log must open on a full disk too. The first append then begins the segment.
+                Err(e) if e.is_for_want_of_space() && e.left_all_as_it_was() => {
+                    opened.segment.take_no_more();
+                }
+                created => {
+                    sealed.push(active);
+                    opened.segment = created?;
+                    sync_directory(backend)?;
+                }
+            }
         }
     }
     Ok(OpenedLog {

@@ -392,11 +392,7 @@ impl<F: BackendFile> Scan<'_, F> {
 
     /// Returns whether the `whole` bytes from `position` on are a frame with a valid checksum, once the frame's length
     /// is corrected.
-    pub(super) fn is_checked_with_length(
-        &mut self,
-        position: u64,
-        whole: u64,
-    ) -> Result<bool, BoxedError> {
+    fn is_checked_with_length(&mut self, position: u64, whole: u64) -> Result<bool, BoxedError> {
         Ok(self
             .with_length(position, whole)?
             .is_some_and(|frame| checksum_matches(&frame)))
@@ -417,7 +413,11 @@ impl<F: BackendFile> Scan<'_, F> {
 
     /// Returns the `whole` bytes from `position` on as a frame with a corrected length. Returns `None` if the budget is
     /// used up.
-    fn with_length(&mut self, position: u64, whole: u64) -> Result<Option<Vec<u8>>, BoxedError> {
+    pub(super) fn with_length(
+        &mut self,
+        position: u64,
+        whole: u64,
+    ) -> Result<Option<Vec<u8>>, BoxedError> {
         let Some(frame) = self.read_aside(position, whole)? else {
             return Ok(None);
         };

@@ -17,7 +17,7 @@ use crate::{
     Error, Frames, Gap, Offset, Record, Result, Verify,
     error::{BoxedError, Damaged},
     format::{
-        Check, LENGTH_BYTES, Layout, checksum_matches, frame_bytes, parse_frame, parse_framed,
+        Check, LENGTH_BYTES, Layout, frame_bytes, has_checksum, parse_frame, parse_framed,
         parse_gap,
     },
     index::Index,
@@ -328,7 +328,7 @@ impl<F: BackendFile> SegmentFiles<F> {
             };
             let mut frame = Vec::from(self.store.read_exact(position, whole)?);
             frame[..LENGTH_BYTES].copy_from_slice(&record_bytes.to_be_bytes());
-            if checksum_matches(&frame) {
+            if has_checksum(&frame) {
                 return Ok(false);
             }
         }

@@ -8,7 +8,8 @@
 use std::time::{Duration, Instant};
 
 use proglog::{
-    Damaged, Error, FaultBackend, Log, MemoryBackend, NewRecord, Offset, Options, Result,
+    Access, Backend, BackendFile, Damaged, Error, Fault, FaultBackend, Log, MemoryBackend,
+    NewRecord, Offset, Options, Result,
 };
 
 fn options() -> Options {
@@ -93,6 +94,53 @@ fn a_flipped_length_is_damage_wherever_it_leads() -> Result<()> {
             "bit {bit}: bytes were cut off"
         );
     }
+    Ok(())
+}
+
+#[test]
+fn a_length_that_hides_the_checksum_hides_no_other_damage() -> Result<()> {
+    let files = MemoryBackend::new();
+    let log = Log::open_on(files.clone(), Options::new())?;
+    log.append("ten bytes.")?;
+    log.close()?;
+    let mut flipped = store(&files);
+    // The timestamp and the checksum take 16 bytes.
+    assert_eq!(flipped[7], 12 + 16);
+    flipped[7] = 12;
+    flipped[14] ^= 1;
+    files.insert("0.store", flipped);
+    for _ in 0..2 {
+        let log = Log::open_on(files.clone(), options())?;
+        assert_eq!(values(&log), [None]);
+        assert!(!log.verify()?.is_sound());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_log_that_needs_a_new_segment_opens_on_a_full_disk() -> Result<()> {
+    let files = log_of(&[b"zero", b"one"])?;
+    let mut damaged = store(&files);
+    *damaged.last_mut().unwrap() ^= 1;
+    let disk = FaultBackend::new();
+    let index = files.get("0.index").unwrap();
+    for (name, content) in [("0.store", &damaged), ("0.index", &index)] {
+        let file = disk.open(name, Access::Create).unwrap();
+        file.write_at(content, 0).unwrap();
+    }
+    disk.fail(disk.operations(), Fault::Full);
+    assert!(disk.open("other", Access::Create).is_err());
+
+    let log = Log::open_on(disk.clone(), options())?;
+    assert_eq!(log.read(Offset(0))?.value(), b"zero");
+    assert!(matches!(log.append("two"), Err(Error::Io { .. })));
+    disk.heal();
+    log.sync()?;
+    assert_eq!(log.append("two")?, Offset(2));
+    log.close()?;
+    assert_eq!(disk.get("0.store"), Some(damaged));
+    let log = Log::open_on(disk, options())?;
+    assert_eq!(log.read(Offset(2))?.value(), b"two");
     Ok(())
 }
 

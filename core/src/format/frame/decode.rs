@@ -117,6 +117,11 @@ pub(crate) fn checksum_matches(frame: &[u8]) -> bool {
     }
 }
 
+/// Returns whether a frame has the fields of a record, and then a checksum, which may be wrong.
+pub(crate) fn has_checksum(frame: &[u8]) -> bool {
+    parse_any_frame(frame, Check::Structure).is_ok_and(|it| it.checked)
+}
+
 /// Parses a frame that ends with a checksum field and has only the most common fields, in the order in which the log
 /// writes them. This is [`parse_checked`] without its loop. Returns `None` for any other frame.
 #[inline(always)]
