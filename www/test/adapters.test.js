@@ -296,6 +296,13 @@ test("Yjs: no edit is lost to an observer that reuses an origin or destroys the 
   await becomes(() => `${ann.text}`, "abcd");
 });
 
+test("Yjs: an edit in a listener of beforeTransaction is stored", async () => {
+  const [ann, bob] = [await openDoc("before", "ann"), await openDoc("before", "bob")];
+  bob.doc.once("beforeTransaction", () => bob.doc.getMap("seen").set("by", "bob"));
+  ann.text.insert(0, "a");
+  await becomes(() => ann.doc.getMap("seen").get("by"), "bob");
+});
+
 test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its provider", async () => {
   const names = (/** @type {{ provider: ProglogProvider }} */ { provider }) =>
     [...provider.awareness.getStates().values()].map((state) => state["name"]).sort();

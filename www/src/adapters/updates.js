@@ -31,6 +31,9 @@ export function merge(updates) {
   return groups.length === updates.length ? updates : merge(groups.map((group) => Y.mergeUpdates(group)));
 }
 
+/** Marks a transaction of {@link apply} that also has edits of the app. */
+export const HAS_EDITS = Symbol();
+
 /**
  * Applies a summary and records to a document, in one transaction. Skips records that are no updates.
  *
@@ -50,7 +53,9 @@ export function apply(doc, summary, entries, origin) {
       errors.push(error);
     }
   };
-  const applyAll = () => {
+  const applyAll = (/** @type {Y.Transaction} */ { changed, meta }) => {
+    // A listener of `beforeTransaction` makes its edits within this transaction.
+    if (changed.size > 0) meta.set(HAS_EDITS, true);
     attempt(Y.applyUpdateV2, summary?.bytes);
     for (const { value } of entries) attempt(Y.applyUpdate, value);
   };

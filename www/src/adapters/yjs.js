@@ -8,7 +8,7 @@ import { Awareness } from "y-protocols/awareness";
 import * as Y from "yjs";
 
 import { Presence, follows } from "./presence.js";
-import { apply, erasure, merge, missing, summarize } from "./updates.js";
+import { HAS_EDITS, apply, erasure, merge, missing, summarize } from "./updates.js";
 
 /** @typedef {import("proglog/replica").Entry} Entry */
 /** @typedef {import("proglog/replica").Change} Change */
@@ -238,11 +238,11 @@ export class ProglogProvider extends Connector {
    *
    * @param {Y.Transaction} transaction
    */
-  #beforeUpdate = ({ origin, local }) => {
+  #beforeUpdate = ({ origin, local, meta }) => {
     // The stream may already have what another provider loads, so that is compared instead of appended.
     const isComparedLater = !local && origin !== this && !this.#replica;
     this.#hasOtherContent ||= isComparedLater;
-    this.doc[isComparedLater || (!local && origin === this) ? "off" : "on"]("update", this.#onUpdate);
+    this.doc[isComparedLater || (!local && origin === this && !meta.has(HAS_EDITS)) ? "off" : "on"]("update", this.#onUpdate);
   };
 
   /** @param {Uint8Array} update */
