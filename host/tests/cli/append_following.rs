@@ -345,6 +345,7 @@ fn a_json_stream_gets_text_as_strings_and_json_without_its_mark() {
         notes.contains("the line at byte 11 of ") && notes.contains("app.log"),
         "{notes}"
     );
+    site.ok("POST /v1/positions/s", "\u{feff}{}");
     site.ok("POST /v1/stream/s", "\u{feff}[3]");
     site.ok("POST /v1/records/s", "\u{feff}\"NA==\"");
     let expected = json!([0, {"n": 1}, "starting \"up\"", "café", {"n": 2}, 3, 4]);

@@ -30,7 +30,12 @@ static ALLOWED: LazyLock<String> = LazyLock::new(|| {
 /// The response headers that they may read.
 static EXPOSED: LazyLock<HeaderValue> = LazyLock::new(|| {
     let standard = "age,content-encoding,retry-after,www-authenticate,etag,location";
-    let others = format!("{standard},{},{}", records::NEXT_OFFSET, records::SKIPPED);
+    let others = format!(
+        "{standard},{},{},{}",
+        records::NEXT_OFFSET,
+        records::SKIPPED,
+        records::LOG_ID
+    );
     // A static value is cloned without counting references.
     HeaderValue::from_static(list(&others, SentIn::Response).leak())
 });

@@ -1,6 +1,7 @@
 //! Exchanges the positions of followed files with `proglog append --follow`.
 
 use axum::response::Response;
+use proglog_engine::wire::without_bom;
 
 use super::{call::Call, json};
 use crate::{Home, Outcome, ServerError, home::until_won, positions, served::ServedLog};
@@ -11,9 +12,10 @@ pub(super) async fn exchange(mut call: Call) -> Outcome<Response> {
     let now_ms = call.server.streams()?.wall_ms();
     let body = call.records_body().await?;
     let parse = |body: Vec<u8>| {
+        let body = without_bom(&body);
         // Serde would also take the fields as an array.
         let parsed = match body.trim_ascii_start().starts_with(b"{") {
-            true => serde_json::from_slice(&body).map_err(|error| error.to_string()),
+            true => serde_json::from_slice(body).map_err(|error| error.to_string()),
             false => Err("the body is not an object".to_owned()),
         };
         parsed.map_err(|error| {

@@ -1,6 +1,7 @@
 //! Describes the request's token, and makes short-lived tokens.
 
 use axum::response::Response;
+use proglog_engine::wire::without_bom;
 use serde_json::json;
 
 use super::{call::Call, json};
@@ -19,7 +20,7 @@ pub(super) async fn issue(mut call: Call) -> Outcome<Response> {
         return Err(ServerError::protocol(404, "not_found", message));
     };
     let body = call.small_body().await?;
-    let request = serde_json::from_slice(&body.0).map_err(|error| {
+    let request = serde_json::from_slice(without_bom(&body.0)).map_err(|error| {
         ServerError::invalid(format!(
             "{error}; send JSON like {{\"user\":\"alice\",\"read\":[\"user/alice/*\"],\"ttl_seconds\":600}}"
         ))

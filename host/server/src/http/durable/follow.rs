@@ -27,6 +27,7 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 use proglog::Offset;
+use proglog_engine::wire::without_bom;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
@@ -153,7 +154,7 @@ pub(in crate::http) async fn follow_listed(mut call: Call) -> Outcome<Response> 
         return Err(ServerError::protocol(413, "too_large", message));
     }
     let parse = |body: Vec<u8>| {
-        serde_json::from_slice::<FollowJson>(&body).map_err(|error| {
+        serde_json::from_slice::<FollowJson>(without_bom(&body)).map_err(|error| {
             ServerError::invalid(format!(
                 r#"{error}; send names and offsets like {{"streams": {{"a": "-1", "b": "now"}}}}"#
             ))
