@@ -67,6 +67,7 @@ impl Simulation {
         }
         if self.disk.identity(STRUCK.as_ref()).is_some() {
             self.disk.remove_directory(STRUCK.as_ref()).unwrap();
+            self.disk.sync_directory("/".as_ref()).unwrap();
         }
         Ok(())
     }

@@ -104,7 +104,8 @@ impl Simulation {
         let (mut model, number) = (self.model().clone(), self.next_number());
         let log = model.log(name);
         match file {
-            "clock.json" => self.time.is_unguarded = true,
+            // The server then trusts the time of the last record, which an import may have brought.
+            "clock.json" => (self.time.is_unguarded, self.time.has_jumped) = (true, true),
             "readers.json" => log.has_damaged_readers = true,
             "stream.json" => {
                 // The server cannot read the stream's lives, so only the time keeps those of a successor apart.

@@ -309,6 +309,17 @@ impl Log {
         }
     }
 
+    /// Returns the log without the obsolete records that a later state lacks, if there are any.
+    pub(super) fn compacted_like(&self, later: &Self) -> Option<Self> {
+        let mut compacted = None;
+        for (at, (then, now)) in self.slots.iter().zip(&later.slots).enumerate() {
+            if (then.condition, now.condition) == (Condition::Obsolete, Condition::Removed) {
+                compacted.get_or_insert_with(|| self.clone()).slots[at].condition = now.condition;
+            }
+        }
+        compacted
+    }
+
     /// Notes that the server replays the log, in which compacted records have left no marks.
     pub(super) fn replay(&mut self) {
         (self.slots.iter_mut())

@@ -238,7 +238,22 @@ impl Model {
                 (log.written, log.synced) = (kept.min(end), kept.min(end));
             })
         };
-        ends.map(cut_to).collect()
+        let mut states = Vec::from_iter(ends.clone().map(cut_to));
+        // The senders of the records in that gap may still be known, as after a redaction.
+        let gaps = ends.flat_map(|kept| (end..kept).map(move |first| first..kept));
+        for gap in gaps.filter(|it| {
+            log.slots[it.clone()]
+                .iter()
+                .any(|it| it.marks.numbered.is_some())
+        }) {
+            let mut model = cut_to(gap.end);
+            for slot in &mut model.log(ROOT).slots[gap] {
+                (slot.condition, slot.is_forgettable) = (Condition::Removed, true);
+            }
+            model.log(ROOT).confirm(Durability::Synced);
+            states.push(model);
+        }
+        states
     }
 
     fn summarize(&self, name: Name, log: &Log, request: &Summarize) -> Vec<Outcome> {
@@ -364,7 +379,7 @@ impl Model {
                     && offset >= source.lowest.min(source.end())
             };
             let part = part.filter(is_whole).filter(|_| may);
-            let may_lack = offset < source.lowest || fork.messages > 0 && source.may_lack(offset);
+            let may_lack = offset < source.lowest || source.may_lack(offset);
             let lacks_history =
                 source.is_summarized(offset) && (source.lowest > 0 || source.may_lack(0));
             let part =
@@ -471,12 +486,13 @@ fn is_at_end(log: &Log, append: &Append) -> (bool, bool) {
 /// Returns the possible answers to records whose producer has passed them. A retry of its last batch must get the first
 /// attempt's offsets as long as the log has that batch.
 fn repeated(log: &Log, append: &Append) -> Vec<Expected> {
-    let numbers = |slots: &[Slot]| Vec::from_iter(slots.iter().map(|it| it.marks.numbered));
-    let (wanted, count) = (numbers(&append.slots), append.slots.len());
-    let start = log
-        .slots
-        .windows(count)
-        .rposition(|it| numbers(it) == wanted);
+    let wanted = Vec::from_iter(append.slots.iter().map(|it| it.marks.numbered));
+    let count = wanted.len();
+    // A fork knows nothing of a record that it does not inherit, but the batch goes on after it.
+    let fits = |(at, it): (usize, &Slot)| {
+        it.marks.numbered == wanted[at] || !it.is_sound() && (1..count - 1).contains(&at)
+    };
+    let start = (log.slots.windows(count)).rposition(|it| it.iter().enumerate().all(fits));
     let is_sure = |start: &usize| {
         let (batch, last) = (
             &log.slots[*start..start + count],

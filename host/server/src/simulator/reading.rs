@@ -356,6 +356,11 @@ impl Simulation {
         let is_failing = self.is_failing();
         for reader in &mut self.readers {
             let state = model.logs[reader.name].as_ref().map(Log::visible);
+            if let Some(now) = &state {
+                let earlier = reader.states.iter().flatten();
+                let compacted = Vec::from_iter(earlier.filter_map(|it| it.compacted_like(now)));
+                add_new(&mut reader.states, compacted.into_iter().map(Some));
+            }
             reader.states.retain(|it| *it != state);
             reader.states.push(state);
             reader.has_met_fault |= is_failing;

@@ -160,7 +160,11 @@ impl Simulation {
             let (request, answer) = rest.remove(first);
             let mut after = Vec::new();
             for model in models {
-                if matches!(request.change, Change::Delete) && self.may_lose {
+                let removes = matches!(
+                    request.change,
+                    Change::Delete | Change::Cut { .. } | Change::Redact(_)
+                );
+                if removes && self.may_lose {
                     // No audit can show any more whether a failed append was durable, so readers may have got it.
                     let mut durable = model.clone();
                     (durable.logs[request.name].iter_mut())
@@ -219,6 +223,10 @@ impl Simulation {
                 .chain(partial)
                 .collect();
         }
+        // The server may refuse a request before any write has failed.
+        if answer.kind() == "disk_full" && self.disk.volume().is_nearly_full() {
+            return vec![model];
+        }
         // A request that a deletion overtakes does not learn whether the stream has forks.
         let is_deleted = model.logs[request.name]
             .as_ref()
@@ -227,10 +235,7 @@ impl Simulation {
             return vec![model];
         }
         // A fault may delay freeing the name of a deleted stream whose last fork has gone.
-        if self.is_failing()
-            && model.logs[model.needed_by(request)].is_none()
-            && answer.kind() == "deleted"
-        {
+        if self.is_failing() && model.logs[request.name].is_none() && answer.kind() == "deleted" {
             return vec![model];
         }
         let confirmed = |mut after: Model| {
@@ -278,18 +283,27 @@ impl Simulation {
     }
 
     /// Searches all files of streams for a record of which a redaction says that no copy is left.
-    fn check_copies(&self, request: &Request, answer: &Answer, is_alone: bool) -> Checked {
+    fn check_copies(&mut self, request: &Request, answer: &Answer, is_alone: bool) -> Checked {
         let Change::Redact(offset) = request.change else {
             return Ok(());
         };
         if !is_alone || answer.json()["copies_left"] != false {
             return Ok(());
         }
-        let log = self.model().logs[request.name].as_ref().unwrap();
-        match self.file_with(&log.slots[offset]) {
-            Some(file) => violation("copies_left is false, but a file has the record", file),
-            None => Ok(()),
+        let file_of =
+            |model: &Model| self.file_with(&model.logs[request.name].as_ref()?.slots[offset]);
+        let clean = Vec::from_iter(
+            self.models
+                .iter()
+                .filter(|it| file_of(it).is_none())
+                .cloned(),
+        );
+        if clean.is_empty() {
+            let file = file_of(self.model()).unwrap();
+            return violation("copies_left is false, but a file has the record", file);
         }
+        self.models = clean;
+        Ok(())
     }
 
     pub(super) fn keep_bookmark(&mut self, name: Name, answer: &Answer) {

@@ -93,7 +93,9 @@ impl Volume {
     pub(super) fn strike(&mut self, fault: DiskFault) {
         match fault {
             DiskFault::Once(_) | DiskFault::FailedSync => self.plan(0, fault),
-            DiskFault::Crash => (self.is_crashed, self.has_failed) = (true, true),
+            DiskFault::Crash => {
+                (self.is_crashed, self.has_failed, self.planned) = (true, true, None)
+            }
             DiskFault::Full { free_bytes } => {
                 self.capacity_bytes = Some(self.used_bytes() + free_bytes);
             }
@@ -215,6 +217,10 @@ impl Volume {
             }
         };
         self.change(0, 0, looked)
+    }
+
+    pub(super) fn is_nearly_full(&self) -> bool {
+        self.capacity_bytes.is_some() || self.foreign_inodes > 0
     }
 
     pub(super) fn free_bytes(&self) -> Option<u64> {
