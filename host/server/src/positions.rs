@@ -155,11 +155,7 @@ pub(crate) fn update(
     for file in &request.files {
         file.check(key_of(&file.id).is_some())?;
     }
-    let stored = match home.map_or(Ok(None), |home| home.read_json::<Positions>(FILE)) {
-        // `read_json` has reported the damage. The search restores all positions whose records remain.
-        Err(error) if error.kind() == ErrorKind::Corrupt => None,
-        stored => stored?,
-    };
+    let stored = home.map_or(Ok(None), read)?;
     let is_new = stored.is_none();
     let stored = stored.unwrap_or_default();
     let by_key = |it: &FilePosition| (it.key().to_owned(), it.clone());
@@ -232,6 +228,32 @@ pub(crate) fn update(
     };
     let is_changed = checkpoint != stored;
     Ok((response, is_changed.then_some(checkpoint)))
+}
+
+/// Marks the positions from `end` on as cut, before other records get their offsets. If those were removed before the
+/// next [`update`], nothing else would show the cut.
+pub(crate) fn note_cut(home: &Home, end: Offset) -> Result<()> {
+    const BEYOND: Offset = Offset(u64::MAX);
+    let Some(mut stored) = read(home)? else {
+        return Ok(());
+    };
+    let mut is_changed = false;
+    let offsets = stored.files.iter_mut().flat_map(|it| &mut it.offset);
+    for offset in offsets.filter(|it| (end..BEYOND).contains(it)) {
+        (*offset, stored.end, is_changed) = (BEYOND, BEYOND, true);
+    }
+    if is_changed {
+        home.write_json(FILE, &stored)?;
+    }
+    Ok(())
+}
+
+fn read(home: &Home) -> Result<Option<Positions>> {
+    match home.read_json(FILE) {
+        // `read_json` has reported the damage. The search restores all positions whose records remain.
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
+        stored => stored,
+    }
 }
 
 impl FilePosition {

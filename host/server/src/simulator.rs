@@ -164,7 +164,17 @@ fn the_server_follows_its_model() {
 #[test]
 fn rare_faults_stay_mended() {
     let _counting = tracing::subscriber::set_default(WarningCounter);
-    for run in [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal) {
+    let seeds = [
+        48_016_471, // A start needs a new segment on a full disk.
+        48_033_541, // A redaction hides the cut of a followed file's record.
+        48_038_057, // A flipped length hides a checksum.
+        48_041_331, // A cut of the log at `/` forgets the producer of a damaged record.
+        48_055_090, // A summary is served before it is durable.
+        48_079_014, // The journal's twin is created where the server's directory was.
+        48_087_636, // A new stream gets the life of a deleted one.
+    ];
+    let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);
+    for run in without_journal.into_iter().chain(seeds.map(Run::new)) {
         if let (Err(violation), _) = run.execute(false) {
             panic!("{}", run.report(violation));
         }

@@ -390,7 +390,6 @@ impl Journal {
             Some(active) => active,
             None => {
                 self.open_with(parts)?;
-                self.server.backend.check_in_charge()?;
                 let number = parts.last_number + 1;
                 parts.last_number = number + 1;
                 let engine = self.open_part(&self.part_path(number));
@@ -408,6 +407,8 @@ impl Journal {
     }
 
     fn open_part(&self, path: &Path) -> Result<Box<dyn Engine>> {
+        // Opening would create a directory that was moved.
+        self.server.backend.check_in_charge()?;
         let options = Options::new()
             .segment_bytes_max(self.limits.segment_bytes)
             .prepare_bytes_max(PREPARE_BYTES)

@@ -76,7 +76,7 @@ impl ServerClock {
         let readings = Mutex::new(Readings {
             guard: guard_from(trusted_ms),
             stored,
-            last_life: 0,
+            last_life: trace.last_life(),
             leap: wall_ms % LEAP_MAX,
         });
         Self {
@@ -145,7 +145,9 @@ impl ServerClock {
 
     /// Notes that any stream of the past may have been removed.
     pub(super) fn forget_removals(&self) {
-        lock(&self.trace).add_unnamed(life_at(self.wall_ms()));
+        let life = life_at(self.wall_ms());
+        lock(&self.trace).add_unnamed(life);
+        self.note_life(life);
     }
 
     /// Returns a new life number that is higher than both `after` and every number returned so far.

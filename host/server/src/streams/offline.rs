@@ -96,6 +96,7 @@ pub fn remove_records<T>(
     }
     if next < end {
         Readers::new(Some(home.clone())).move_back_to(next)?;
+        positions::note_cut(&home, next)?;
         if let Some(mut checkpoint) = load(&home, log)? {
             checkpoint.store(log, &home)?;
         }

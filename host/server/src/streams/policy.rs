@@ -23,6 +23,7 @@ use super::{
 use crate::{
     Engine, Error, ErrorKind, Outcome, Result, ServerError,
     metrics::METRICS,
+    positions,
     reserve::{INODES_PER_STREAM, Space},
     served::{
         Append, Appended, Bounds, Change, Cursor, Lives, Policy, StreamFiles, Summary, Tail, flush,
@@ -50,6 +51,8 @@ pub(super) struct StreamPolicy {
     checkpoint: Checkpoint,
     /// The summary in the stream's home. It is void if a cut or retention has separated it from the records.
     summary: Option<Arc<Summary>>,
+    /// Whether the summary's file may have a change that is not durable.
+    is_summary_in_doubt: bool,
     /// The approximate size of the stores and the summary.
     store_bytes: u64,
     /// `store_bytes` after the last compaction, and by how much it must grow until the next.
@@ -72,6 +75,7 @@ impl StreamPolicy {
             file: Arc::clone(file),
             checkpoint: Checkpoint::default(),
             summary: None,
+            is_summary_in_doubt: false,
             store_bytes: 0,
             compacted_bytes: 0,
             compaction_step_bytes: step_bytes(0, 0, &settings.options),
@@ -213,6 +217,10 @@ impl StreamPolicy {
     }
 
     fn read_summary(&mut self) -> Result<()> {
+        if self.is_summary_in_doubt {
+            summary::settle(&self.file.home)?;
+            self.is_summary_in_doubt = false;
+        }
         self.summary = summary::describe(&self.file.home)?.map(Arc::new);
         Ok(())
     }
@@ -307,6 +315,9 @@ impl Policy for StreamPolicy {
             self.file.home.backend.remove(summary::FILE)?;
             self.summary = None;
             self.changed(engine)?;
+        }
+        if self.config.cutting.is_some() {
+            positions::note_cut(&self.file.home, end)?;
         }
         if self.checkpoint.is_stale {
             self.store_checkpoint(engine)?;
@@ -424,6 +435,8 @@ impl Policy for StreamPolicy {
             _ if self.checkpoint.note_change(engine, change)? => self.store_checkpoint(engine)?,
             _ => {}
         }
+        self.is_summary_in_doubt |=
+            matches!(change, Change::StoreSummary | Change::WithdrawSummary);
         Ok(true)
     }
 

@@ -18,7 +18,7 @@ use super::{
     policy::retain,
 };
 use crate::{
-    Engine, Outcome, lock,
+    Engine, Outcome, lock, positions,
     served::{Append, Appended, Change, Policy, ServedLog},
     sound::fingerprint_before,
     state::{Effect, NO_HEADERS, State},
@@ -183,11 +183,12 @@ impl Policy for RootPolicy {
             .for_each(|it| it.forget_from(offset));
     }
 
-    fn begin_life(&mut self, engine: &dyn Engine, _: Offset) -> Outcome<()> {
-        match self.checkpoint.as_ref().is_some_and(|it| it.is_stale) {
-            true => self.store(engine),
-            false => Ok(()),
+    fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        if self.checkpoint.as_ref().is_some_and(|it| it.is_stale) {
+            positions::note_cut(&self.settings.home, end)?;
+            self.store(engine)?;
         }
+        Ok(())
     }
 
     fn prepare(&mut self, engine: &dyn Engine, change: Change) -> Outcome<bool> {
@@ -196,6 +197,11 @@ impl Policy for RootPolicy {
             Change::RemoveBefore(_) | Change::Redact(_) | Change::Compact => {
                 (self.current(engine)?).note_change(engine, change)?
             }
+            // The state is loaded again after a cut, and a replay cannot read the producer of a damaged record.
+            Change::CutAfter(_) => self
+                .checkpoint
+                .as_ref()
+                .is_some_and(|it| !it.state.is_empty()),
             _ => matches!(change, Change::ReplaceState) || self.must_store(),
         };
         if must_store {

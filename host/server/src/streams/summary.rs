@@ -11,6 +11,7 @@ use crate::{
 };
 
 pub(crate) const FILE: &str = "summary";
+const LEFTOVER: &str = "summary.new";
 const VERSION: u32 = 1;
 /// The first line is shorter than this.
 const LINE_BYTES_MAX: usize = 256;
@@ -93,11 +94,15 @@ pub(super) fn is_redacted(log: &dyn Engine, offset: Offset) -> bool {
 
 /// Removes what an interrupted write has left of a summary that was never stored.
 pub(super) fn remove_leftover(home: &Home) -> Result<()> {
-    const LEFTOVER: &str = "summary.new";
     match home.backend.path().is_some() && home.backend.read_start(LEFTOVER, 0)?.is_some() {
         true => home.backend.remove(LEFTOVER),
         false => Ok(()),
     }
+}
+
+/// Makes the outcome of a write or a withdrawal durable, even if that has failed: a removal syncs the directory.
+pub(super) fn settle(home: &Home) -> Result<()> {
+    (home.backend.path()).map_or(Ok(()), |_| home.backend.remove(LEFTOVER))
 }
 
 /// Keeps a copy of a summary whose records the log has lost, because it may be all that is left of them.

@@ -66,6 +66,10 @@ impl Trace {
         }
     }
 
+    pub(super) fn last_life(&self) -> u64 {
+        (self.removals.iter()).fold(self.forgotten_life, |last, it| last.max(it.1))
+    }
+
     pub(super) fn absence(&self, name: &str) -> Absence {
         let name = hash(name);
         let found = self.removals.iter().rfind(|it| it.0 == name);
