@@ -437,6 +437,21 @@ test("a replica that is opened right after its removal keeps its records, whatev
   assert.equal(reversed, "6,5,4");
 });
 
+test("a replica is not live while its records are rebased again and again", async (t) => {
+  const rival = await open("rivals", "rivals-a");
+  const replica = await open("rivals", "rivals-b", { rebase: (pending) => pending });
+  await replica.settled();
+  let isContested = true;
+  intercept(t, async (_, init) => {
+    if (isContested && new Headers(init.headers).has("if-match")) await rival.append("first").then(() => rival.settled());
+    return undefined;
+  });
+  await replica.append("late");
+  await until(() => replica.status.isStuck);
+  isContested = false;
+  await replica.settled();
+});
+
 test("a replica is not live while its records get no answer", async (t) => {
   const replica = await open("stuck", "stuck");
   await replica.settled();

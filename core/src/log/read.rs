@@ -417,10 +417,7 @@ impl<B: Backend> Shared<B> {
         self.segments.load().active().replace_files(&reader);
         // The scan may have found records that readers have not seen before.
         self.subscribers.wake_anyway();
-        let had_room = writer.replace(verified).has_room_for(0, 0);
-        if !had_room {
-            writer.active().take_no_more();
-        }
+        writer.replace(verified);
         Ok(reader)
     }
 

@@ -69,7 +69,7 @@ export class Online {
   get status() {
     const [{ state, error }, { copy }] = [this.syncing, this.#session];
     const isSending = state === "live" && copy.unsent > 0;
-    this.#push.await(isSending ? copy.state.floor : undefined);
+    this.#push.await(isSending ? copy.state.receipt.sequence : undefined);
     const isStuck = state === "live" && ((isSending && (error || this.#push.isOver)) || this.#pull.isOver);
     return isStuck ? { state: "catching-up", isStuck: true } : { state };
   }
