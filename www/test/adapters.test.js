@@ -296,11 +296,15 @@ test("Yjs: no edit is lost to an observer that reuses an origin or destroys the 
   await becomes(() => `${ann.text}`, "abcd");
 });
 
-test("Yjs: an edit in a listener of beforeTransaction is stored", async () => {
+test("Yjs: an edit in a listener of beforeTransaction is stored with the next save", async () => {
   const [ann, bob] = [await openDoc("before", "ann"), await openDoc("before", "bob")];
-  bob.doc.once("beforeTransaction", () => bob.doc.getMap("seen").set("by", "bob"));
+  let edits = 0;
+  bob.doc.on("beforeTransaction", () => bob.doc.getMap("seen").set("count", ++edits));
   ann.text.insert(0, "a");
-  await becomes(() => ann.doc.getMap("seen").get("by"), "bob");
+  await becomes(() => `${bob.text}`, "a");
+  const saved = edits;
+  await bob.provider.settled();
+  await becomes(() => ann.doc.getMap("seen").get("count"), saved);
 });
 
 test("Yjs: presence reaches a newcomer, is not queued offline, and ends with its provider", async () => {

@@ -80,6 +80,8 @@ export class ProglogProvider extends Connector {
   #stored = { summary: undefined, confirmed: [], pending: [] };
   /** Whether the document had content before this provider, or got some from another before it was loaded. */
   #hasOtherContent;
+  /** Whether the app has edited within a transaction of this provider. That waits for the next append, or each would cause another. */
+  #hasStrayEdits = false;
   /** Whether the stream may lack something that the document has. */
   #mayLack = false;
   /** Whether the replica has been offline since it was last live. */
@@ -242,7 +244,8 @@ export class ProglogProvider extends Connector {
     // The stream may already have what another provider loads, so that is compared instead of appended.
     const isComparedLater = !local && origin !== this && !this.#replica;
     this.#hasOtherContent ||= isComparedLater;
-    this.doc[isComparedLater || (!local && origin === this && !meta.has(HAS_EDITS)) ? "off" : "on"]("update", this.#onUpdate);
+    this.#hasStrayEdits ||= meta.has(HAS_EDITS);
+    this.doc[isComparedLater || (!local && origin === this) ? "off" : "on"]("update", this.#onUpdate);
   };
 
   /** @param {Uint8Array} update */
@@ -270,7 +273,9 @@ export class ProglogProvider extends Connector {
   }
 
   async #appendWaiting() {
-    if (!this.#replica || this.#waiting.length === 0) return;
+    if (!this.#replica) return;
+    if (this.#hasStrayEdits) this.#queueMissing();
+    if (this.#waiting.length === 0) return;
     const updates = merge(this.#waiting.splice(0));
     this.#unanswered.add(updates);
     try {
@@ -369,6 +374,7 @@ export class ProglogProvider extends Connector {
   }
 
   #queueMissing() {
+    this.#hasStrayEdits = false;
     const update = this.#missing();
     if (update) this.#waiting.push(update);
   }
