@@ -76,7 +76,7 @@ impl<B: Backend> Shared<B> {
     pub(super) fn reserve(&self, bytes: u64) -> Result<(), BoxedError> {
         let (segment, end) = {
             let mut writer = self.writer()?;
-            if self.backend.prepare_bytes() == 0 {
+            if self.backend.prepare_bytes() == 0 || !writer.active().has_room_for(0, 0) {
                 return Ok(());
             }
             let active = writer.active();

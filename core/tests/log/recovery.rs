@@ -136,6 +136,8 @@ fn a_log_that_needs_a_new_segment_opens_on_a_full_disk() -> Result<()> {
     assert!(matches!(log.append("two"), Err(Error::Io { .. })));
     disk.heal();
     log.sync()?;
+    log.reserve(1000)?;
+    assert_eq!(disk.get("0.store").as_ref(), Some(&damaged));
     assert_eq!(log.append("two")?, Offset(2));
     log.close()?;
     assert_eq!(disk.get("0.store"), Some(damaged));
