@@ -9,6 +9,7 @@ use proglog::{AppendOptions, Durability, Header, Offset};
 use proglog_engine::{Engine, Error, ErrorKind, Result};
 use proglog_server::{
     Home, map_on_threads,
+    metadata::exchange_positions,
     positions::{self, FollowerRequest, MARK_HEADER, Response},
 };
 use serde_json::json;
@@ -42,8 +43,8 @@ impl Destination {
     /// Stores positions, and gets others: see [`positions::exchange`].
     pub(crate) fn exchange(&self, request: FollowerRequest) -> Result<Response> {
         let (log, now_ms) = (&*self.log, now_ns() / 1_000_000);
-        if self.home.is_some() {
-            return positions::exchange(log, self.home.as_ref(), request, now_ms);
+        if let Some(home) = &self.home {
+            return exchange_positions(log, home, request, now_ms);
         }
         let (mut rest, mut files_max, mut ahead) = (&request.files[..], POSITIONS_MAX, Vec::new());
         loop {

@@ -13,7 +13,7 @@ use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
 pub use crate::streams::offline::{Removal, remove_records};
 #[doc(hidden)]
-pub use crate::streams::offline::{keep_senders, last_sent, stream_home};
+pub use crate::streams::offline::{exchange_positions, keep_senders, last_sent, stream_home};
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,
     access::SIGNING_KEY_FILE,

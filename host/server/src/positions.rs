@@ -129,11 +129,24 @@ pub fn exchange(
     request: FollowerRequest,
     now_ms: u64,
 ) -> Result<Response> {
+    exchange_with(log, None, home, request, now_ms)
+}
+
+/// Like [`exchange`], with the state that a server has left.
+pub(crate) fn exchange_with(
+    log: &dyn Engine,
+    state: Option<&State>,
+    home: Option<&Home>,
+    request: FollowerRequest,
+    now_ms: u64,
+) -> Result<Response> {
     let end = log.next_offset()?;
     if log.durable_offset()? < end {
         flush(log)?;
     }
-    let (response, changed) = update(log, None, end, home, request, now_ms, &|id| Some(id.into()))?;
+    let (response, changed) = update(log, state, end, home, request, now_ms, &|id| {
+        Some(id.into())
+    })?;
     if let Some((home, changed)) = home.zip(changed) {
         home.write_json(FILE, &changed)?;
     }

@@ -195,6 +195,30 @@ fn the_command_line_does_not_append_a_redacted_line_to_a_stopped_servers_log() {
 }
 
 #[test]
+fn a_follower_does_not_append_a_redacted_line_to_a_stopped_servers_log() {
+    let mut site = Site::new("native", &[]);
+    let (file, positions) = (site.beside("lines"), site.file("s", "positions.json"));
+    site.create("s", &[], "");
+    let [earlier, _] = ["1\n", "2\n"].map(|line| {
+        add(&file, line);
+        assert_eq!(
+            site.run("append", &[&site.url("s"), &file, &"--resume"]).0,
+            0
+        );
+        fs::read(&positions).unwrap()
+    });
+    site.ok("DELETE /v1/records/s?offset=1", "");
+    site.end(Signal::TERM);
+    // A follower that is killed does not store its last position.
+    fs::write(&positions, earlier).unwrap();
+    add(&file, "3\n");
+    let (code, said) = site.run("append", &[&site.file("s", ""), &file, &"--resume"]);
+    assert_eq!(code, 0, "{said}");
+    site.start();
+    assert_eq!(site.ok("GET /v1/stream/s", ""), json!([1, 3]));
+}
+
+#[test]
 fn a_retry_gets_its_offsets_although_its_batch_has_a_hole() {
     let mut site = Site::new("native", &[]);
     post(&site, "", &[1, 2, 3]);

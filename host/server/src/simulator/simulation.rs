@@ -224,7 +224,8 @@ impl Simulation {
                 .collect();
         }
         // The server may refuse a request before any write has failed.
-        if answer.kind() == "disk_full" && self.disk.volume().is_nearly_full() {
+        let frees_space = matches!(request.change, Change::Delete | Change::RemoveBefore(_));
+        if answer.kind() == "disk_full" && !frees_space && self.disk.volume().is_nearly_full() {
             return vec![model];
         }
         // A request that a deletion overtakes does not learn whether the stream has forks.

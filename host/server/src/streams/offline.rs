@@ -133,6 +133,19 @@ pub fn last_sent(home: &Home, log: &dyn Engine, id: &[u8]) -> Result<Option<Prod
     Ok(load(home, log)?.and_then(|it| it.state.last(&record_sender(id))))
 }
 
+/// Like [`positions::exchange`], but a follower that starts also learns what the log's server knew of removed lines.
+pub fn exchange_positions(
+    log: &dyn Engine,
+    home: &Home,
+    request: positions::FollowerRequest,
+    now_ms: u64,
+) -> Result<positions::Response> {
+    let has_state = request.is_loading && home.backend.read_start(checkpoint::FILE, 0)?.is_some();
+    let loaded = if has_state { load(home, log)? } else { None };
+    let state = loaded.as_ref().map(|it| &it.state);
+    positions::exchange_with(log, state, Some(home), request, now_ms)
+}
+
 /// Returns the home of the stream whose name ends with `streams/` and this text.
 pub fn stream_home(server: &Home, stream: &str) -> Home {
     Home::of(server.backend.stream(stream))

@@ -184,8 +184,8 @@ impl Policy for RootPolicy {
     }
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        positions::note_cut(&self.settings.home, end)?;
         if self.checkpoint.as_ref().is_some_and(|it| it.is_stale) {
-            positions::note_cut(&self.settings.home, end)?;
             self.store(engine)?;
         }
         Ok(())
@@ -198,10 +198,13 @@ impl Policy for RootPolicy {
                 (self.current(engine)?).note_change(engine, change)?
             }
             // The state is loaded again after a cut, and a replay cannot read the producer of a damaged record.
-            Change::CutAfter(_) => self
-                .checkpoint
-                .as_ref()
-                .is_some_and(|it| !it.state.is_empty()),
+            Change::CutAfter(last) => {
+                self.must_store()
+                    || self.checkpoint.as_ref().is_some_and(|it| {
+                        let mut offsets = it.state.record_producers().map(|(_, it)| it.offset);
+                        offsets.any(|at| (it.end..=last).contains(&at) && engine.read(at).is_err())
+                    })
+            }
             _ => matches!(change, Change::ReplaceState) || self.must_store(),
         };
         if must_store {
