@@ -172,6 +172,8 @@ fn rare_faults_stay_mended() {
         48_055_090, // A summary is served before it is durable.
         48_079_014, // The journal's twin is created where the server's directory was.
         48_087_636, // A new stream gets the life of a deleted one.
+        50_018_935, // The same, if only the journal had the deleted one.
+        50_037_457, // The journal brings compacted records back on a full disk.
     ];
     let without_journal = [1_013_132, 1_028_000, 1_095_395].map(Run::without_journal);
     for run in without_journal.into_iter().chain(seeds.map(Run::new)) {

@@ -14,7 +14,7 @@ pub(crate) struct Tail {
     pub(crate) description: Option<Arc<[u8]>>,
     /// In the order of their offsets. They leave a gap only if the journal was damaged.
     pub(super) pieces: Vec<Piece>,
-    /// Whether the pieces are known not to lead from the end of the files to the end of the log. Reads need an engine then.
+    /// Whether the log has, or may have, a gap before or among the pieces. Readers then cannot take them as they are.
     pub(super) has_gap: bool,
 }
 

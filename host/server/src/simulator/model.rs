@@ -373,7 +373,10 @@ impl Model {
             let (may, must) = (fork.at.as_ref()).map_or((true, true), |at| source.accepts(at));
             let part = source.slots[..source.end()].get(offset..offset + fork.messages);
             let is_whole = |part: &&[Slot]| {
-                let is_fit = |it: &Slot| it.is_sound() && it.value_bytes >= fork.value_bytes;
+                let is_fit = |it: &Slot| {
+                    matches!(it.condition, Condition::Sound | Condition::Obsolete)
+                        && it.value_bytes >= fork.value_bytes
+                };
                 part.iter()
                     .all(|it| is_fit(it) && it.request == part[0].request)
                     && offset >= source.lowest.min(source.end())
@@ -384,7 +387,11 @@ impl Model {
                 source.is_summarized(offset) && (source.lowest > 0 || source.may_lack(0));
             let part =
                 part.filter(|_| !(lacks_history && source.lowest > 0 && source.has_sure_summary()));
-            if part.is_none() || !must || may_lack || lacks_history {
+            if part.is_none_or(|it| !it.iter().all(Slot::is_sound))
+                || !must
+                || may_lack
+                || lacks_history
+            {
                 outcomes.push(refused(status(&[400, 404, 409, 410])));
             }
             let Some(part) = part else {
@@ -396,6 +403,7 @@ impl Model {
                 value_bytes: fork.value_bytes,
                 request: create.id,
                 key: None,
+                condition: Condition::Sound,
                 born_ms: create.at_ms,
                 ..slot
             }));

@@ -101,6 +101,8 @@ impl Streams {
         if lock(&self.spare).is_lent {
             // Ignore errors: the background work reports them.
             let _ = self.delete_remains_while(0, |_| !self.has_spare_space(1));
+            // A stream that only the journal had leaves no remains, and the spare space is about to be taken again.
+            self.store_trace();
         }
         let spare = &mut *lock(&self.spare);
         spare.removals -= 1;

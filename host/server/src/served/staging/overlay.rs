@@ -77,10 +77,12 @@ impl ServedLog {
             writer.policy.recover(&overlay)?;
             self.view.send_modify(|view| {
                 (view.bounds.lowest, view.bounds.next, view.is_current) = (lowest, next, true);
-                view.tail.has_gap = tail
-                    .start()
-                    .is_some_and(|it| tail.end_from(it.min(overlay.start)) != Some(next));
                 writer.policy.describe(&mut view.bounds);
+                view.tail.has_gap = tail.start().is_some_and(|it| {
+                    // A replay also brings records that a compaction has removed from the files since.
+                    it < overlay.start && view.bounds.may_have_gaps
+                        || tail.end_from(it.min(overlay.start)) != Some(next)
+                });
             });
         }
         Ok(Some((overlay, self.view.borrow().bounds.clone())))
