@@ -59,10 +59,12 @@ export async function appendKept(tab) {
   const append = async (/** @type {string} */ key) => {
     // The leader answers this after the closed page's own calls, so it gets no append twice in a row.
     await tab.call("look", []);
-    const sender = newId();
-    const appends = JSON.parse(localStorage.getItem(key) ?? "[]", fromText).map((/** @type {AppendCall} */ kept) => ({ ...kept, sender }));
+    const [sender, text] = [newId(), localStorage.getItem(key)];
+    const appends = JSON.parse(text ?? "[]", fromText).map((/** @type {AppendCall} */ kept) => ({ ...kept, sender }));
     /** @type {{ error?: import("./error.js").SentError }[]} */
     const results = await tab.call("append", [appends]);
+    // The closed page's last write may have reached this process only now. Its event causes another attempt.
+    if (localStorage.getItem(key) !== text) return;
     if (!results.some(({ error }) => error && NOT_WRITTEN.includes(error.kind))) localStorage.removeItem(key);
   };
   // A frozen tab must neither wait for a lock nor keep it, or no other tab could open the log.
