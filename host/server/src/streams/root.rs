@@ -184,8 +184,12 @@ impl Policy for RootPolicy {
     }
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
+        // A log without senders needs no metadata, and goes on even if its directory is replaced.
+        let Some(checkpoint) = &self.checkpoint else {
+            return Ok(());
+        };
         positions::note_cut(&self.settings.home, end)?;
-        if self.checkpoint.as_ref().is_some_and(|it| it.is_stale) {
+        if checkpoint.is_stale {
             self.store(engine)?;
         }
         Ok(())
