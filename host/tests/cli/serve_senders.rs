@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     append_files::add,
     program::{base64, on_both_engines},
+    serve_removal::until,
     served::Site,
 };
 
@@ -216,6 +217,24 @@ fn a_follower_does_not_append_a_redacted_line_to_a_stopped_servers_log() {
     assert_eq!(code, 0, "{said}");
     site.start();
     assert_eq!(site.ok("GET /v1/stream/s", ""), json!([1, 3]));
+}
+
+#[test]
+fn a_root_log_with_senders_takes_plain_appends_after_a_backup_replaces_its_directory() {
+    let mut site = Site::new("native", &[]);
+    let backup = site.beside("backup");
+    post(&site, "", &[1]);
+    site.ok("DELETE /v1/records?offset=0", "");
+    site.end(Signal::TERM);
+    assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
+    assert!(backup.join("state.json").exists());
+    site.start();
+    let append = || site.send("POST /v1/records", &[], r#""MQ==""#).status();
+    assert_eq!([append(), append()], [200, 200]);
+    fs::rename(&site.dir, site.beside("before")).unwrap();
+    fs::rename(&backup, &site.dir).unwrap();
+    assert!(append() >= 500);
+    until(|| append() == 200);
 }
 
 #[test]

@@ -184,11 +184,13 @@ impl Policy for RootPolicy {
     }
 
     fn begin_life(&mut self, engine: &dyn Engine, end: Offset) -> Outcome<()> {
-        // A log without senders needs no metadata, and goes on even if its directory is replaced.
         let Some(checkpoint) = &self.checkpoint else {
             return Ok(());
         };
-        positions::note_cut(&self.settings.home, end)?;
+        // Plain appends go on in a directory that was replaced, whose metadata files this server must not use.
+        if self.settings.home.backend.check_in_charge().is_ok() {
+            positions::note_cut(&self.settings.home, end)?;
+        }
         if checkpoint.is_stale {
             self.store(engine)?;
         }
