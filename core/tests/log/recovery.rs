@@ -5,11 +5,14 @@
     reason = "test data of small numbers"
 )]
 
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    time::{Duration, Instant},
+};
 
 use proglog::{
-    Access, Backend, BackendFile, Damaged, Error, Fault, FaultBackend, Log, MemoryBackend,
-    NewRecord, Offset, Options, Result,
+    Access, Backend, BackendFile, Damaged, Error, Fault, FaultBackend, FaultFile, Log,
+    MemoryBackend, NewRecord, Offset, Options, Result,
 };
 
 fn options() -> Options {
@@ -117,6 +120,42 @@ fn a_length_that_hides_the_checksum_hides_no_other_damage() -> Result<()> {
     Ok(())
 }
 
+/// A disk on which the log prepares space.
+#[derive(Debug)]
+struct Preparing(FaultBackend);
+
+impl Backend for Preparing {
+    type File = FaultFile;
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.list()
+    }
+
+    fn open(&self, name: &str, access: Access) -> io::Result<FaultFile> {
+        self.0.open(name, access)
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        self.0.remove(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    fn sync_directory(&self) -> io::Result<()> {
+        self.0.sync_directory()
+    }
+
+    fn prepare_bytes(&self) -> u64 {
+        4096
+    }
+}
+
 #[test]
 fn a_log_that_needs_a_new_segment_opens_on_a_full_disk() -> Result<()> {
     let files = log_of(&[b"zero", b"one"])?;
@@ -131,7 +170,7 @@ fn a_log_that_needs_a_new_segment_opens_on_a_full_disk() -> Result<()> {
     disk.fail(disk.operations(), Fault::Full);
     assert!(disk.open("other", Access::Create).is_err());
 
-    let log = Log::open_on(disk.clone(), options())?;
+    let log = Log::open_on(Preparing(disk.clone()), options())?;
     assert_eq!(log.read(Offset(0))?.value(), b"zero");
     assert!(matches!(log.append("two"), Err(Error::Io { .. })));
     disk.heal();

@@ -160,10 +160,7 @@ impl Simulation {
             let (request, answer) = rest.remove(first);
             let mut after = Vec::new();
             for model in models {
-                let removes = matches!(
-                    request.change,
-                    Change::Delete | Change::Cut { .. } | Change::Redact(_)
-                );
+                let removes = matches!(request.change, Change::Delete | Change::Cut { .. });
                 if removes && self.may_lose {
                     // No audit can show any more whether a failed append was durable, so readers may have got it.
                     let mut durable = model.clone();
@@ -291,8 +288,9 @@ impl Simulation {
         if !is_alone || answer.json()["copies_left"] != false {
             return Ok(());
         }
-        let file_of =
-            |model: &Model| self.file_with(&model.logs[request.name].as_ref()?.slots[offset]);
+        let file_of = |model: &Model| {
+            self.file_with(&model.logs[request.name].as_ref().unwrap().slots[offset])
+        };
         let clean = Vec::from_iter(
             self.models
                 .iter()
