@@ -182,6 +182,8 @@ impl Log<FsBackend> {
     /// itself and answers from the new state: with [`Error::OffsetOutOfRange`], or with the record that has this offset
     /// now.
     ///
+    /// A server's stream may lack its newest records. On Unix, [`Log::limitations`] then has [`Limitation::Journal`].
+    ///
     /// Every record that is returned was in the log at some time, exactly as it was appended. The records of one
     /// [`Log::read_batch`] were in the log at the same time. A [`Log::scan`] may continue in a later state of the log
     /// than it began in, but never in an earlier one.
@@ -608,7 +610,7 @@ impl<B: Backend> Log<B> {
         self.shared.report.clone()
     }
 
-    /// Returns which guarantees the log's file system cannot give: see [`Limitation`].
+    /// Returns which guarantees the log's storage cannot give: see [`Limitation`].
     ///
     /// ```
     /// # let directory = tempfile::tempdir()?;

@@ -411,9 +411,11 @@ impl Backend for FsBackend {
     fn limitations(&self) -> Vec<Limitation> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         let may_miss_writers = lock.as_ref().is_some_and(|lock| !lock.keeps_out_all());
+        let may_miss_records = lock.is_none() && journal::is_beside(&self.directory);
         let lock = may_miss_writers.then_some(Limitation::Lock);
         lock.into_iter()
             .chain(sync::limitations(&self.opened))
+            .chain(may_miss_records.then_some(Limitation::Journal))
             .collect()
     }
 

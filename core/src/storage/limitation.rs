@@ -1,8 +1,8 @@
-//! The features of a file system that a log needs but may not get.
+//! The guarantees that a log's storage may be unable to give.
 
 use std::fmt;
 
-/// A feature that the log needs from its file system and does not get. The log works all the same. The text says what
+/// A guarantee that the log's storage cannot give. The log works all the same. The text says what
 /// may go wrong and what to do.
 ///
 /// # Example
@@ -24,6 +24,8 @@ pub enum Limitation {
     DirectorySync,
     /// The file system cannot make the drive empty its cache.
     DriveCache,
+    /// The log is a server's stream that is open for reading, and its newest records may be only in the server's journal.
+    Journal,
 }
 
 impl fmt::Display for Limitation {
@@ -40,6 +42,10 @@ impl fmt::Display for Limitation {
             Self::DriveCache => {
                 "this file system cannot empty the drive's cache, so a power cut may remove the newest records; \
                  to survive power cuts, keep the log on another volume"
+            }
+            Self::Journal => {
+                "this stream's newest records may be only in its server's journal; read them from the server, or run \
+                 `proglog checkpoint` if it has stopped"
             }
         })
     }

@@ -10,7 +10,7 @@ use std::{
     thread,
 };
 
-use proglog::{Log, NewRecord, Options};
+use proglog::{Limitation, Log, NewRecord, Options};
 use proglog_host::{EngineKind, ErrorKind, Home, Mirror, metadata, snapshot_streams};
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use serde_json::json;
@@ -702,4 +702,16 @@ fn a_stream_that_hangs_stops_no_checkpoint(engine: &str) {
     });
     assert_eq!(stored(&site.dir, old), ALL);
     assert_eq!(site.append(old, r#""fourth""#), 204);
+}
+
+#[test]
+fn a_read_only_log_reports_the_journal() {
+    let Frozen { site, old, .. } = Frozen::killed("native");
+    let may_lack_records = |directory: &Path| {
+        let log = Log::open_read_only(directory, Options::new()).unwrap();
+        log.limitations().contains(&Limitation::Journal)
+    };
+    assert!(may_lack_records(&site.file(&old, "")) && !may_lack_records(&site.dir));
+    assert_eq!(site.run("checkpoint", &[&site.dir]).0, 0);
+    assert!(!may_lack_records(&site.file(&old, "")));
 }

@@ -17,6 +17,8 @@ impl<B: Backend> Log<B> {
     /// where the file system has hard links. Redact it there too. The disk may keep the bytes until it needs the space
     /// for other files.
     ///
+    /// For a server's stream, use `proglog redact`, which also withdraws a summary that may contain the record.
+    ///
     /// This rewrites the record's segment, and takes the space of a copy meanwhile. If the record is in the active
     /// segment, a new one is begun. Appends and reads continue.
     ///

@@ -45,8 +45,16 @@ impl Drop for JournalOwner {
 /// Returns whether a log is a stream whose journal exists and does not belong to this process.
 #[cfg(not(target_os = "wasi"))]
 pub(super) fn is_foreign_beside(log: &Path) -> bool {
+    is_beside(log)
+        && !(log.join("..").canonicalize()).is_ok_and(|it| owned().contains(&it))
+        // The owner may have removed the journal meanwhile.
+        && is_beside(log)
+}
+
+/// Returns whether a log is a stream whose journal exists.
+#[cfg(not(target_os = "wasi"))]
+pub(super) fn is_beside(log: &Path) -> bool {
     let streams = log.join("..");
-    let has_journal = || is_in_use(&streams.join(JournalOwner::DIRECTORY));
     // A stream that is only in the journal has no `stream.json` yet.
     let is_stream = || {
         log.join("stream.json").exists()
@@ -54,11 +62,7 @@ pub(super) fn is_foreign_beside(log: &Path) -> bool {
                 .canonicalize()
                 .is_ok_and(|it| it.ends_with("streams"))
     };
-    has_journal()
-        && is_stream()
-        && !streams.canonicalize().is_ok_and(|it| owned().contains(&it))
-        // The owner may have removed the journal meanwhile.
-        && has_journal()
+    is_in_use(&streams.join(JournalOwner::DIRECTORY)) && is_stream()
 }
 
 /// Returns whether a journal has anything in it, or a running server holds its lock.
