@@ -14,6 +14,7 @@ use crate::{
     former::FormerTargets,
     lines::Lines,
     mark::{Mark, POSITION_BITS, split_sequence},
+    notes,
     part::{OpenPart, Part, now_ns},
     paths::{directory_of, path_text, real_path, target_of},
 };
@@ -47,6 +48,8 @@ pub(crate) struct FollowedFile {
     pub(crate) is_drained: bool,
     /// The rotated parts that were read since the current file last was. Misleading times must not lead back to them.
     passed: Vec<Part>,
+    /// The part before the marked one, with the size up to which it was read.
+    previous: Option<Part>,
     /// Whether `target` and `directory` come from the log and may be outdated.
     is_restored: bool,
     /// Whether the file was not read since then, so that it may have been rotated in any way.
@@ -89,6 +92,8 @@ pub(crate) struct Batch {
     pub(crate) part: Option<OpenPart>,
     /// Its metadata, which stays if the part is closed.
     first_of: Option<Part>,
+    /// The part before that new one, if it could still grow.
+    previous: Option<Part>,
     is_of_current: bool,
     /// Whether the lines continue a former target.
     is_return: bool,
@@ -153,6 +158,7 @@ impl FollowedFile {
         self.part.take_if(|it| !self.mark.is_of(&it.part));
         (self.ended, self.is_restored, self.is_unread) = (None, true, true);
         self.passed.clear();
+        self.previous = None;
     }
 
     pub(crate) fn position(&self, origin: Option<String>, is_open: bool) -> FilePosition {
@@ -204,6 +210,17 @@ impl FollowedFile {
         Some(real_path(&self.path)).filter(|it| it != old)
     }
 
+    /// Returns a note, once, if the previous part has grown. A position cannot go back to those lines.
+    pub(crate) fn late_lines_note(&mut self) -> Option<String> {
+        let read = self.previous.take()?;
+        let now = Part::readable_at(&read.path).filter(|it| it.is_same_file(&read))?;
+        if now.bytes > read.bytes {
+            return Some(notes::late(&read.path, read.bytes));
+        }
+        self.previous = Some(read);
+        None
+    }
+
     /// Moves the position past a batch that was acknowledged.
     pub(crate) fn commit(&mut self, batch: Batch, last: Offset) {
         let is_new_part = batch.part_number != self.part_number || self.mark.position == 0;
@@ -212,6 +229,7 @@ impl FollowedFile {
             false => self.passed.extend(batch.first_of),
         }
         if is_new_part {
+            self.previous = batch.previous;
             self.part = batch
                 .part
                 .or(self.part.take().filter(|it| batch.mark.is_of(&it.part)));

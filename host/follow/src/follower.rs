@@ -248,6 +248,7 @@ impl<'a> Follower<'a> {
             }
             let was_missing = turn.missing.take().is_some();
             turn.is_suspended = false;
+            self.notes.extend(turn.file.late_lines_note());
             let mut batch = None;
             let due = match turn.file.step(&*to.log, &mut self.context) {
                 Ok(Step::Batch(read)) => {

@@ -61,6 +61,22 @@ pub(crate) fn lost_between(last: &Path, next: &Path) -> String {
     )
 }
 
+pub(crate) fn late(part: &Path, position: u64) -> String {
+    format!(
+        "{} has grown after its rotation, and its lines after byte {position} are missing; append them separately, and \
+         make its writer reopen the file",
+        part.display()
+    )
+}
+
+pub(crate) fn maybe_part(other: &Path, file: &Path) -> String {
+    format!(
+        "{} is appended as a file of its own; if it is a rotated part of {}, its lines are repeated, so narrow the pattern",
+        other.display(),
+        file.display()
+    )
+}
+
 pub(crate) fn not_truncated(file: &Path, copy: &Path) -> String {
     format!(
         "{} begins with all the lines of its copy {}, and is continued; if it was emptied and got the same lines again, \

@@ -872,3 +872,35 @@ fn an_empty_file_that_vanishes_and_a_compressed_match_get_notes() {
             .contains("other.log.gz was not appended")
     );
 }
+
+#[test]
+fn late_lines_of_a_rotated_file_get_one_note() {
+    let files = Files::new();
+    add(&files.file, "a\n");
+    let mut follower = files.follow(&[&files.file]);
+    wait_for(&mut follower, 0);
+    fs::rename(&files.file, files.path("app.log.1")).unwrap();
+    for offset in 1..=4 {
+        add(&files.file, "b\n");
+        wait_for(&mut follower, offset);
+        add(&files.path("app.log.1"), "late\n");
+    }
+    follower.signal(Signal::TERM);
+    let notes = follower.end().2;
+    assert_eq!(notes.matches("has grown").count(), 1, "{notes}");
+    assert!(notes.contains("after byte 2 are missing"), "{notes}");
+}
+
+#[test]
+fn a_match_that_may_be_a_renamed_part_gets_a_note() {
+    let files = Files::new();
+    let resume = || files.resume_with(&files.path("*"), &[]);
+    add(&files.file, "a\n");
+    resume();
+    fs::rename(&files.file, files.path("app.log.1")).unwrap();
+    add(&files.file, "b\n");
+    resume();
+    fs::rename(files.path("app.log.1"), files.path("app.log.1.old")).unwrap();
+    assert!(resume().contains("app.log.1.old is appended as a file of its own"));
+    assert_eq!(resume(), "");
+}

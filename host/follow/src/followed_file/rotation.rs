@@ -160,6 +160,12 @@ impl FollowedFile {
                 self.is_changed |= self.must_store;
             }
             batch.is_return = resumed.is_some();
+            // A link's former target is continued if the link returns to it.
+            let open = (self.part.as_ref()).filter(|it| !it.is_decompressed && !is_switched);
+            batch.previous = last.zip(open).map(|(last, open)| Part {
+                bytes: open.part.bytes,
+                ..last.clone()
+            });
             let notes = explained
                 .into_iter()
                 .chain(skipped)

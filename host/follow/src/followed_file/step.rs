@@ -180,6 +180,7 @@ impl FollowedFile {
             part_number: self.part_number,
             part: None,
             first_of: None,
+            previous: None,
             is_return: false,
             is_of_current: same.is_some(),
             notes: Vec::from_iter(lines.changes.iter().map(|it| notes::change(path, it))),

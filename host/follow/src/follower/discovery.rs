@@ -17,7 +17,7 @@ use crate::{
     followed_file::FollowedFile,
     listing::is_absent,
     mark::Mark,
-    name::{Rotation, Style, originals, without_compression},
+    name::{Rotation, SEPARATORS, Style, originals, without_compression},
     notes,
     part::{Part, identity},
     paths::{in_real_directory, is_of_log, path_text},
@@ -302,8 +302,11 @@ impl Follower<'_> {
         // So does a copy of a file that was then truncated.
         let started = self.files.iter().filter(|it| it.file.mark.position > 0);
         let marks: HashMap<_, _> = started.map(|it| (&it.file.path, it.file.mark)).collect();
-        let (delimiter, mut copies) = (self.context.format.delimiter, HashMap::new());
+        let (delimiter, mut doubts) = (self.context.format.delimiter, HashMap::new());
         for (part, _) in parts.iter().filter(|it| it.1 && !marks.is_empty()) {
+            if let Some(file) = stems_of(&part.path).find(|it| marks.contains_key(it)) {
+                doubts.insert(part.path.clone(), notes::maybe_part(&part.path, &file));
+            }
             for (path, rotation) in originals_of(&part.path) {
                 let Some(mark) = marks.get(&path).filter(|it| !it.is_of(part)) else {
                     continue;
@@ -315,7 +318,7 @@ impl Follower<'_> {
                     {
                         schemes.insert((path.clone(), rotation.scheme()));
                     }
-                    copies.insert(part.path.clone(), path);
+                    doubts.insert(part.path.clone(), notes::maybe_copy(&part.path, &path));
                 }
             }
         }
@@ -350,10 +353,10 @@ impl Follower<'_> {
                     (turn.is_matched, turn.missing) = (is_matched, None);
                 }
                 _ => {
-                    let original = copies.get(&part.path);
-                    self.notes
-                        .extend(original.map(|it| notes::maybe_copy(&part.path, it)));
                     self.add_by_content(&part, is_matched);
+                    let is_at_start = self.files.last().is_some_and(|it| it.file.sequence() == 0);
+                    self.notes
+                        .extend(doubts.remove(&part.path).filter(|_| is_at_start));
                 }
             }
         }
@@ -489,4 +492,13 @@ fn originals_of(path: &Path) -> impl Iterator<Item = (PathBuf, Rotation)> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let originals = originals(&name).map(|(name, rotation)| (path.with_file_name(name), rotation));
     originals.collect::<Vec<_>>().into_iter()
+}
+
+/// Returns the paths that result from cutting the file's name at a separator.
+fn stems_of(path: &Path) -> impl Iterator<Item = PathBuf> {
+    let name = path
+        .file_name()
+        .and_then(|it| it.to_str())
+        .unwrap_or_default();
+    (name.match_indices(SEPARATORS)).map(|(at, _)| path.with_file_name(&name[..at]))
 }
