@@ -156,3 +156,31 @@ fn a_stream_that_begins_above_zero_is_imported_with_its_type(engine: &str) {
         ("[2,3]".to_owned(), 204)
     );
 }
+
+#[test]
+fn a_reader_of_whole_records_learns_of_a_cut() {
+    let site = Site::new("native", &[]);
+    let read = |rest: &str| {
+        let lines = [("accept", "application/x-ndjson")];
+        site.send(&format!("GET /v1/records{rest}"), &lines, "")
+    };
+    let after = |rest: &str| format!("/s?offset={}", read(rest).header("stream-next-offset"));
+    site.create("s", &[], "0");
+    let below = after("/s?from=0");
+    site.append("s", "1");
+    let above = after(&below);
+    assert_eq!(read(&above).status(), 200);
+    site.ok("DELETE /v1/records/s?after=0", "");
+    site.append("s", "[2,3]");
+    assert_eq!(read(&below).0.body().lines().count(), 2);
+    assert_eq!(read(&above).status(), 409);
+    for invalid in ["/s?offset=1", &format!("{below}&from=1")] {
+        assert_eq!(read(invalid).status(), 400);
+    }
+    assert!(
+        !read("?from=0")
+            .0
+            .headers()
+            .contains_key("stream-next-offset")
+    );
+}

@@ -13,7 +13,9 @@ use serde::Serialize;
 use super::{
     BYTES, LINES, RecordJson,
     call::{Call, append_memory, check_record_count},
-    compress, json, poll,
+    compress,
+    durable::{add_next, parse_cursor},
+    json, poll,
     query::Query,
 };
 use crate::{
@@ -51,7 +53,10 @@ pub(super) async fn frames(call: Call) -> Outcome<Response> {
 
 pub(super) async fn read(call: Call) -> Outcome<Response> {
     let mut query = call.query()?;
-    let given = from(&mut query)?;
+    let given = match from(&mut query)? {
+        None => after_cursor(&mut query)?,
+        from => from,
+    };
     let start = query.start(given, &call.owner())?;
     let read = read_request(
         query,
@@ -67,6 +72,13 @@ pub(super) async fn read(call: Call) -> Outcome<Response> {
 
 fn from(query: &mut Query) -> Outcome<Option<Start>> {
     Ok(query.offset("from")?.map(|it| Start::At(it.into())))
+}
+
+/// Parses `offset`. Unlike `from` it has a life, so the read fails if the records below it were replaced.
+fn after_cursor(query: &mut Query) -> Outcome<Option<Start>> {
+    let message = "`offset` is invalid; give the Stream-Next-Offset of an earlier answer, or a number as `from`";
+    let parse = |text: String| parse_cursor(&text).map_err(|_| ServerError::invalid(message));
+    Ok(query.take("offset").map(parse).transpose()?.map(Start::At))
 }
 
 fn read_request(mut query: Query, start: Option<Start>, without_start: &str) -> Outcome<Read> {
@@ -102,6 +114,9 @@ async fn answer(mut call: Call, read: Read, format: Records) -> Outcome<Response
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(NEXT_OFFSET, chunk.next.offset.0.into());
+    if id.is_some() {
+        add_next(&mut headers, chunk.next, false);
+    }
     headers.extend(id);
     add_skipped(&mut headers, &chunk);
     // Live readers share a body, and each would compress it again.
