@@ -393,3 +393,23 @@ fn the_alerts_use_only_metrics_that_exist() {
         );
     }
 }
+
+#[test]
+fn a_stream_stops_when_its_directory_is_replaced_by_a_copy() {
+    let mut site = Site::new("native", &[]);
+    site.create("s", &[], "1");
+    site.create("other", &[], "1");
+    let backup = site.beside("backup");
+    assert_eq!(site.run("snapshot", &[&site.dir, &backup]).0, 0);
+    site.append("s", "2");
+    fs::rename(site.file("s", ""), site.beside("old")).unwrap();
+    fs::rename(backup.join("streams/s"), site.file("s", "")).unwrap();
+    until(|| site.get("s").0.body().contains("restart the server"));
+    assert_eq!(["s", "other"].map(|it| site.append(it, "3")), [500, 204]);
+    assert!(
+        site.end(Signal::TERM)
+            .contains("replaced while the server ran")
+    );
+    site.start();
+    assert_eq!((site.append("s", "4"), &*site.read("s")), (204, "[1,4]"));
+}

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Cursor, ServedLog, open_logs::OPEN, policy::NoPolicy, writer::Writer};
-use crate::{Outcome, Result, ServerError, lock};
+use crate::{Error, Outcome, Result, ServerError, lock};
 
 impl ServedLog {
     /// Closes the log unless a call is using it. The next request opens it again.
@@ -97,6 +97,18 @@ impl ServedLog {
             view.is_current &= is_recovered && closed.is_ok();
         });
         closed
+    }
+
+    /// Stops using the open files, because they are no longer the log's. Returns `false` if none are open.
+    pub(crate) fn abandon(&self, error: &Error) -> bool {
+        let writer = &mut *lock(&self.writer);
+        let is_open = writer.open.is_some();
+        if is_open {
+            writer.fail(error);
+            self.drop_engine(writer);
+            self.unpublish(writer);
+        }
+        is_open
     }
 
     /// Gives up a failed engine without closing it. Closing would turn the offsets of its unsynced records into a gap.

@@ -4,7 +4,7 @@ use std::{
     io,
     sync::{
         Arc, Mutex,
-        atomic::{AtomicBool, Ordering::SeqCst},
+        atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
 };
 
@@ -12,7 +12,11 @@ use super::{
     Config,
     accounts::{UNMEASURED, Usage},
 };
-use crate::{Error, ErrorKind, Home, Result, lock};
+use crate::{
+    EngineKind, Error, ErrorKind, Home, Result,
+    home::disk::{Disk, FileSystem},
+    lock,
+};
 
 /// The `stream.json` of a stream that is being served.
 pub(super) struct ConfigFile {
@@ -24,6 +28,8 @@ pub(super) struct ConfigFile {
     is_behind: AtomicBool,
     /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
     is_in_doubt: AtomicBool,
+    /// The inode of the directory in which the log is open, or 0. Some file systems renumber a directory that is closed.
+    open_inode: AtomicU64,
 }
 
 impl ConfigFile {
@@ -40,6 +46,7 @@ impl ConfigFile {
             stored,
             is_behind: AtomicBool::new(is_behind),
             is_in_doubt: AtomicBool::new(false),
+            open_inode: AtomicU64::new(0),
         }
     }
 
@@ -124,6 +131,7 @@ impl ConfigFile {
             return Ok(());
         }
         home.backend.check_in_charge()?;
+        self.check_same_directory()?;
         let found = match self.is_behind.load(SeqCst) {
             true => Config::read_if_whole(home)
                 .map(|it| it.or_else(|| Some(Config::clone(&self.get())))),
@@ -134,12 +142,34 @@ impl ConfigFile {
             // Rewrite the damaged file from the copy in memory.
             Err(error) if error.kind() == ErrorKind::Corrupt => self.update(|_| ()),
             Err(error) => Err(error),
-            Ok(_) => {
-                let message = format!(
-                    "{home} was moved, removed or replaced while the server ran; restart the server"
-                );
-                Err(Error::new(ErrorKind::Io, message))
-            }
+            Ok(_) => Err(self.replaced()),
         }
+    }
+
+    /// Notes that the log was opened in the present directory, or was closed.
+    pub(super) fn set_open(&self, is_open: bool) {
+        let inode = is_open.then(|| self.inode()).flatten();
+        self.open_inode.store(inode.unwrap_or(0), SeqCst);
+    }
+
+    /// Fails if the directory was replaced while the log was open, even by a copy of this stream.
+    pub(super) fn check_same_directory(&self) -> Result<()> {
+        match self.open_inode.load(SeqCst) {
+            open @ 1.. if self.inode() != Some(open) => Err(self.replaced()),
+            _ => Ok(()),
+        }
+    }
+
+    fn inode(&self) -> Option<u64> {
+        let disk = FileSystem(EngineKind::Native);
+        Some(disk.identity(self.home.backend.path()?)?.1)
+    }
+
+    fn replaced(&self) -> Error {
+        let home = &self.home;
+        let message = format!(
+            "{home} was moved, removed or replaced while the server ran; restart the server"
+        );
+        Error::new(ErrorKind::Io, message)
     }
 }

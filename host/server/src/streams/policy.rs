@@ -530,7 +530,9 @@ impl StreamFiles for StreamPolicy {
         }
         self.file.check_in_place()?;
         self.file.catch_up()?;
-        Ok((self.settings).open(&self.file.home, &self.config, Offset(0))?)
+        let engine = (self.settings).open(&self.file.home, &self.config, Offset(0))?;
+        self.file.set_open(true);
+        Ok(engine)
     }
 
     fn unfinished_cut(&self, engine: &dyn Engine) -> Outcome<Option<Offset>> {
@@ -602,6 +604,8 @@ impl StreamFiles for StreamPolicy {
     }
 
     fn close(&mut self, engine: &dyn Engine) -> Outcome<()> {
+        self.file.check_same_directory()?;
+        self.file.set_open(false);
         let Checkpoint {
             end,
             next,

@@ -46,6 +46,7 @@ impl Streams {
             .take_while(|_| !self.is_stopping())
             .filter_map(Weak::upgrade)
         {
+            self.stop_if_replaced(&stream);
             if must_retain
                 && stream.config.retention.retain_seconds.is_some()
                 && !stream.is_leaving()
@@ -63,6 +64,16 @@ impl Streams {
         let has_state = self.settings.state_bytes_max.load(SeqCst) > 0;
         if has_streams || has_state || self.settings.clock.is_stored() {
             self.store_precautions();
+        }
+    }
+
+    /// Stops a stream whose own directory was replaced. Its appends would otherwise go to the old files.
+    fn stop_if_replaced(&self, stream: &Stream) {
+        if let Err(error) = stream.file.check_same_directory()
+            && self.check_in_charge().is_ok()
+            && stream.awake_log().is_some_and(|it| it.abandon(&error))
+        {
+            self.note_failure(&error.into());
         }
     }
 
