@@ -122,10 +122,8 @@ fn each_export_says_where_it_ends(engine: &str) {
         assert_eq!(exit, Some(if is_refused { 4 } else { 0 }), "{told}");
     }
     assert_eq!(exported(&log, &["--from", "9"]).stdout, b"");
-    assert_eq!(
-        piped(&log, &["--from", "9"], "copy"),
-        (Some(0), String::new())
-    );
+    let (exit, told) = piped(&log, &["--from", "9"], "copy");
+    assert!(exit == Some(0) && told.contains("is empty"), "{told}");
 }
 
 /// The copy of an emptied log gives out the same offsets as the log.

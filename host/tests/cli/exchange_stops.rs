@@ -7,9 +7,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::exports::{Take, exported, frames, records};
-use crate::program::{
-    NewLog, Running, failed, json_lines, on_both_engines, printed, proglog, run, stderr,
-};
+use crate::program::{NewLog, Running, failed, json_lines, on_both_engines, proglog, run, stderr};
 
 on_both_engines!(
     an_import_goes_on_where_it_stopped,
@@ -281,10 +279,9 @@ fn ctrl_c_stops_an_import(engine: &str) {
 fn nothing_makes_no_log(engine: &str) {
     let log = NewLog::new(engine);
     for input in [&b""[..], b"\n \n"] {
-        assert_eq!(
-            printed(log.verb("import", &[]), input),
-            b"imported nothing\n"
-        );
+        let output = run(log.verb("import", &[]), input);
+        assert!(output.status.success() && output.stdout == b"imported nothing\n");
+        assert!(stderr(&output).contains("the input is empty"));
         assert!(!log.dir.exists());
     }
     let (exit, told) = failed(log.verb("import", &[]), b"{");

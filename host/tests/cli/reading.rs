@@ -17,6 +17,7 @@ fn times_and_keys_come_before_values(engine: &str) {
         log.all(&["--times", "--keys"]),
         b"2023-11-14T22:13:20.123Z  \"a\\tb\"  one\n-  -  two\n"
     );
+    assert_eq!(log.all(&["--offsets"]), b"0  one\n1  two\n");
     let read = log.verb("read", &[&"0", &"--keys"]);
     assert_eq!(printed(read, b""), b"\"a\\tb\"  one\n");
 }

@@ -32,6 +32,9 @@ pub(crate) struct OutputArgs {
     /// append, is omitted if it equals `timestamp_ms`.
     #[arg(long)]
     pub(crate) json: bool,
+    /// Print each record's offset before its value
+    #[arg(long, conflicts_with_all = ["raw", "json"])]
+    offsets: bool,
     /// Print each record's time before its value
     #[arg(long, conflicts_with_all = ["raw", "json"])]
     times: bool,
@@ -143,6 +146,9 @@ impl RecordWriter {
                 Some(_) => self.out.write_all(json_line(&view)?.as_bytes()),
                 None => write_json(&mut self.out, &view),
             };
+        }
+        if self.format.offsets {
+            write!(self.out, "{}  ", record.offset())?;
         }
         if self.format.times {
             write!(self.out, "{}  ", time(record.timestamp_ms()))?;

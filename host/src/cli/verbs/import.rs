@@ -430,7 +430,13 @@ impl Importer<'_> {
                  import to a URL, without --renumber",
             );
         }
-        self.check_end()
+        self.check_end()?;
+        if self.read_to == Offset(0) {
+            note(
+                "the input is empty; if you expected records, check whether the export has failed",
+            );
+        }
+        Ok(())
     }
 
     /// Fails if the input ends before the `export_end` offset declared in its first line.

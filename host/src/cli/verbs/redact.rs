@@ -22,6 +22,9 @@ use crate::cli::{
 /// Afterwards, no file of the log contains the record's bytes. The record's offset becomes a gap; all other offsets
 /// stay the same. The command rewrites the record's segment, so it needs free disk space for one segment.
 ///
+/// A stream loses its summary if that may contain the record. Download the summary first, and store a corrected one
+/// afterwards. To find the offset, use `proglog tail --offsets`.
+///
 /// Copies keep the record: snapshots, exports, backups, and files that `proglog repair` has set aside. The command
 /// warns if a snapshot shares the file; redact the record there too. The bytes may stay on the disk until the file
 /// system reuses the space.
