@@ -107,7 +107,7 @@ impl Chunk {
         Self {
             error: (!answer.is_success()).then(|| answer.kind()),
             body,
-            next: (answer.header(NEXT).or(answer.header("next-offset"))).map(str::to_owned),
+            next: (answer.header("next-offset").or(answer.header(NEXT))).map(str::to_owned),
             is_up_to_date: answer.header("stream-up-to-date").is_some(),
             is_closed: answer.header("stream-closed").is_some(),
         }
