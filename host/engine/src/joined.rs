@@ -1,7 +1,7 @@
 //! What a log offers to *joined* servers, which all write to it. The storage decides every race: a
 //! change is conditional on what its server has seen, and otherwise fails as a [lost race](lost_race).
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
 use proglog::{Compacted, Compaction, Offset};
 
@@ -79,7 +79,7 @@ pub enum Mark {
 /// A log of joined servers. Its offsets include other servers' records only after [`JoinedLog::catch_up`]. A lost race
 /// drops the buffered records, and until that call every change fails the same way. Any call fails with
 /// [`ErrorKind::NotFound`] once the log is erased.
-pub trait JoinedLog {
+pub trait JoinedLog: Any {
     /// Returns a number that no other log has, not even a copy under the same name.
     fn identity(&self) -> u64;
     /// Asks the leader where the log ends.
@@ -91,6 +91,15 @@ pub trait JoinedLog {
     fn catch_up(&self) -> Result<bool>;
     /// Lets servers go first that have lost a race earlier. This only prevents starvation.
     fn begin_turn(&self);
+    /// Returns whether the storage has [`JoinedLog::send_all`], and this log has nothing to catch up with. Never waits.
+    fn can_send(&self) -> bool {
+        false
+    }
+    /// Sends the buffered records of logs in this log's storage with one request. Each log must then sync or confirm, which
+    /// returns its outcome. Returns `false` if those calls may have to wait.
+    fn send_all(&self, _logs: &[&dyn JoinedLog]) -> bool {
+        false
+    }
     /// Stores the buffered records. Fails unless the log has ended where this server thinks at some time of the turn.
     fn confirm(&self) -> Result<()>;
     /// Ends the turn, unless its race was lost.

@@ -72,6 +72,19 @@ impl Change {
         }
     }
 
+    /// Returns the new head that the change's row of results has, or `None` if the log was locked.
+    fn outcome(&self, row: &Row) -> Result<Option<Head>> {
+        match &*row.get::<String>("outcome")? {
+            "stored" => Ok(Some(Head {
+                lowest: row.get("new_lowest")?,
+                bytes: row.get("new_bytes")?,
+                ..self.after
+            })),
+            "skipped" => Ok(None),
+            _ => Err(lost_race()),
+        }
+    }
+
     /// Adds a block. The change must have a mark.
     pub(crate) fn push(&mut self, frames: &[Frame], now_ms: u64) {
         let (first, after, mut appended_ms) = (self.after.next, &mut self.after, 0);
@@ -132,22 +145,25 @@ impl Commits {
             if is_in_doubt {
                 return self.resolve(change);
             }
-            let row = answer?;
-            match &*row.get::<String>("outcome")? {
-                "stored" => {
-                    let (lowest, bytes) = (row.get("new_lowest")?, row.get("new_bytes")?);
-                    return Ok(Head {
-                        lowest,
-                        bytes,
-                        ..change.after
-                    });
-                }
-                "skipped" => thread::sleep((began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)),
-                _ => return Err(lost_race()),
+            match change.outcome(&answer?)? {
+                Some(head) => return Ok(head),
+                None => thread::sleep((began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX)),
             }
         }
         let message = "another transaction keeps the log locked in PostgreSQL; look for it in pg_stat_activity";
         Err(Error::new(ErrorKind::Unavailable, message))
+    }
+
+    /// Tries once to store changes. Each that was not stored has lost a race, whatever the cause: [`Commits::store`] will
+    /// wait or report it. Returns `None` if the outcomes must be [resolved](Commits::resolve).
+    pub(crate) fn try_all(&self, all: &[Arc<Change>]) -> Option<Vec<Result<Head>>> {
+        let outcome =
+            |(change, row): (&Arc<Change>, _)| change.outcome(&row)?.ok_or_else(lost_race);
+        match self.run(all) {
+            Ok(rows) => Some(all.iter().zip(rows).map(outcome).collect()),
+            Err(Fault::Unknown(_)) => None,
+            Err(_) => Some(vec![Err(lost_race()); all.len()]),
+        }
     }
 
     fn run(&self, all: &[Arc<Change>]) -> Result<Vec<Row>, Fault> {
@@ -183,7 +199,7 @@ impl Commits {
 
     /// Finds the outcome of a change whose answer was lost. Its statement may still be on its way, so this first raises the
     /// version that it expects. That is always a write, whose commit makes an earlier one durable on the standby too.
-    fn resolve(&self, change: &Change) -> Result<Head> {
+    pub(crate) fn resolve(&self, change: &Change) -> Result<Head> {
         const FENCE: &str = "
             UPDATE proglog.logs SET version = version + (version = $2)::int WHERE id = $1 AND name IS NOT NULL RETURNING *";
         const FIND: &str = "SELECT FROM proglog.blocks WHERE log = $1 AND next = $2 AND nonce = $3";

@@ -57,6 +57,10 @@ impl Pool {
         }
     }
 
+    pub(crate) fn is_down(&self) -> bool {
+        self.is_down.load(SeqCst)
+    }
+
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(SeqCst)
     }

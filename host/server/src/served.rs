@@ -5,11 +5,13 @@
 //! Take locks in this order: `maintenance`, `writer`, the journal's `parts`, then the locks of `readers`, `audience` and `view`.
 
 mod append;
+mod attempt;
 mod blocking_permit;
 mod body;
 mod chunk;
 mod closing;
 mod commit;
+mod group_commit;
 mod joined;
 mod journal;
 mod last;
@@ -47,7 +49,8 @@ pub(crate) use self::{
     append::{Append, Appended},
     chunk::{Chunk, Format, Stored},
     commit::{Commit, Request},
-    joined::{Need, check_edition, edition_of, rewritable},
+    group_commit::Groups,
+    joined::{Need, Peers, check_edition, edition_of, rewritable},
     journal::{Journal, JournalLimits, Membership, Observer, ReplayedLog, Unreadable},
     open_logs::descriptor_for_connection,
     policy::{Change, NoPolicy, Policy, StreamFiles, Summary},
@@ -61,7 +64,7 @@ pub(crate) use self::{
     verdict::{Judged, Verdict},
     writer::flush,
 };
-use self::{joined::Peers, live::Audience, open_logs::OpenLog, writer::Writer};
+use self::{live::Audience, open_logs::OpenLog, writer::Writer};
 pub(crate) use crate::lives::{Cursor, Lives};
 use crate::{Engine, Error, ErrorKind, Home, Outcome, blocking, error::LeavingLog, lock, random};
 
@@ -179,7 +182,9 @@ impl ServedLog {
         home: Option<Home>,
     ) -> Arc<Self> {
         let (label, resting) = ("the log at /".to_owned(), Resting::new(false));
-        Self::new(label, policy, Some(engine), home, None, resting, None)
+        let is_joined = home.as_ref().is_some_and(Home::is_joined);
+        let peers = is_joined.then(|| Peers::new(None, None));
+        Self::new(label, policy, Some(engine), home, None, resting, peers)
     }
 
     /// Returns a log that cannot be opened, so that the journal carries its tail forward.
@@ -194,8 +199,7 @@ impl ServedLog {
         log
     }
 
-    /// Serves a log that `policy` opens on demand, unless it has a `shared` engine. If it expires, joined servers share its
-    /// use every `use_step`.
+    /// Serves a log that `policy` opens on demand, unless it has a `shared` engine.
     pub(crate) fn new(
         label: String,
         policy: Box<dyn Policy>,
@@ -203,7 +207,7 @@ impl ServedLog {
         home: Option<Home>,
         member: Option<Membership>,
         resting: Resting,
-        use_step: Option<Duration>,
+        joined: Option<Box<Peers>>,
     ) -> Arc<Self> {
         let open = shared.map(|engine| OpenLog::new(engine, None));
         let writer = Writer {
@@ -226,8 +230,6 @@ impl ServedLog {
         } else {
             STREAM_CALLS_MAX
         };
-        let joined = home.as_ref().is_some_and(Home::is_joined);
-        let joined = joined.then(|| Peers::new(use_step));
         Arc::new_cyclic(|this| Self {
             this: this.clone(),
             label,

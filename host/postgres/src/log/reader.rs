@@ -57,6 +57,10 @@ impl Seen {
         (bytes_of(&self.blocks) + self.blocks.capacity() * size_of::<Block>()) as u64
     }
 
+    pub(super) fn is_caught_up(&self) -> bool {
+        (self.latest.epoch, self.latest.version) == (self.head.epoch, self.head.version)
+    }
+
     pub(super) fn catch_up(&mut self) -> Head {
         self.generation += u64::from(self.head.stamp() != self.latest.stamp());
         self.head = self.latest;
@@ -125,8 +129,7 @@ impl PostgresLog {
         if head.stamp() == latest.stamp() {
             seen.keep(blocks);
         }
-        if !self.is_joined || (latest.epoch, latest.version) == (seen.head.epoch, seen.head.version)
-        {
+        if !self.is_joined || seen.is_caught_up() {
             seen.catch_up();
         } else if latest.has_offsets_of(&seen.head) {
             // Other servers may have removed records that this one has not seen yet.

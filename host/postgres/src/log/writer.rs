@@ -1,7 +1,7 @@
 //! Buffers the frames of a commit, and stores them on the condition that the log is unchanged.
 
 use std::{
-    mem,
+    any::Any,
     ops::Range,
     sync::Arc,
     time::{Duration, Instant},
@@ -33,6 +33,8 @@ pub(super) struct Writer {
     base: Head,
     buffered: Vec<Frame>,
     buffered_bytes: u64,
+    /// The change that [`JoinedLog::send_all`] has made of the buffered frames, and its outcome if that is known.
+    sent: Option<Box<Sent>>,
     /// The highest timestamp of the buffered records.
     latest_ms: u64,
     /// Has no buffered records, because it could not forget them after a lost race.
@@ -46,6 +48,8 @@ pub(super) struct Writer {
     checked_history: Option<u64>,
 }
 
+type Sent = (Arc<Change>, Option<Result<Head>>);
+
 impl Writer {
     pub(super) fn new(base: Head) -> Self {
         Self {
@@ -53,6 +57,7 @@ impl Writer {
             base,
             buffered: Vec::new(),
             buffered_bytes: 0,
+            sent: None,
             latest_ms: 0,
             producers: None,
             has_lost: false,
@@ -94,7 +99,8 @@ impl Writer {
     /// Buffers frames. They will be stored together.
     pub(super) fn buffer(&mut self, log: &PostgresLog, frames: Vec<Frame>) -> Result<()> {
         let bytes = check_size(&frames)?;
-        if self.has_lost || self.buffered_bytes + bytes > BUFFERED_BYTES_MAX {
+        if self.has_lost || self.sent.is_some() || self.buffered_bytes + bytes > BUFFERED_BYTES_MAX
+        {
             self.flush(log)?;
         }
         self.latest_ms = records(&frames)
@@ -106,7 +112,7 @@ impl Writer {
     }
 
     pub(super) fn flush(&mut self, log: &PostgresLog) -> Result<()> {
-        match self.buffered.is_empty() && !(self.has_lost && log.is_joined) {
+        match self.buffered.is_empty() && self.sent.is_none() && !(self.has_lost && log.is_joined) {
             true => Ok(()),
             false => self.store(log, Some(Mark::Use)),
         }
@@ -119,12 +125,21 @@ impl Writer {
 
     /// Stores the buffered frames with a mark, or drops them. Without a mark, only confirms the head.
     fn store(&mut self, log: &PostgresLog, mark: Option<Mark>) -> Result<()> {
-        let change = Arc::new(self.take_change(log, mark));
-        let stored = match self.has_lost {
-            true => return Err(lost_race()),
-            false if self.base.has_ended => Err(log.home.missing()),
-            false => log.home.database.commits.store(&change),
+        let commits = &log.home.database.commits;
+        let (change, stored) = match self.sent.take() {
+            Some(sent) => *sent,
+            None if self.has_lost => return Err(lost_race()),
+            None => {
+                let change = self.change(log, mark);
+                let stored = match self.base.has_ended {
+                    true => Err(log.home.missing()),
+                    false => commits.store(&change),
+                };
+                (change, Some(stored))
+            }
         };
+        let stored = stored.unwrap_or_else(|| commits.resolve(&change));
+        (self.buffered, self.buffered_bytes, self.latest_ms) = (Vec::new(), 0, 0);
         let mut seen = lock(&log.seen);
         seen.buffered_next = None;
         let head = stored.inspect_err(|error| {
@@ -133,26 +148,23 @@ impl Writer {
             // After a lost race, the caller knows exactly which records are missing.
             seen.generation += u64::from(!self.has_lost);
         })?;
+        let has_changed = head.version != self.base.version;
         (self.base, self.is_confirmed, self.losses) = (head, true, 0);
         if log.is_joined {
             seen.head = head;
         }
         drop(seen);
         log.see(head, &array(&change.blocks, |it| it.block.clone()));
-        if mark.is_some() && !head.is_pending {
+        if has_changed && !head.is_pending {
             log.home.announce(false);
         }
         Ok(())
     }
 
-    fn take_change(&mut self, log: &PostgresLog, mark: Option<Mark>) -> Change {
-        let (mut change, frames) = (
-            Change::new(self.base, mark, self.id),
-            mem::take(&mut self.buffered),
-        );
-        (self.buffered_bytes, self.latest_ms) = (0, 0);
+    fn change(&self, log: &PostgresLog, mark: Option<Mark>) -> Arc<Change> {
+        let mut change = Change::new(self.base, mark, self.id);
         let bytes_max = BLOCK_BYTES_MAX.min(log.options.segment_bytes_max);
-        let (mut rest, now_ms) = (&frames[..], log.options.clock.now_ms().unwrap_or(0));
+        let (mut rest, now_ms) = (&self.buffered[..], log.options.clock.now_ms().unwrap_or(0));
         while !rest.is_empty() {
             let mut bytes = 0;
             let fitting = rest.iter().take_while(|it| {
@@ -163,7 +175,11 @@ impl Writer {
             change.push(block, now_ms);
             rest = later;
         }
-        change
+        Arc::new(change)
+    }
+
+    fn can_send(&self) -> bool {
+        !self.has_lost && !self.base.has_ended && self.sent.is_none()
     }
 
     fn catch_up(&mut self, log: &PostgresLog) -> Result<()> {
@@ -178,7 +194,7 @@ impl Writer {
             log.fetch_head()?;
             self.has_lost = false;
         }
-        if self.buffered.is_empty() {
+        if self.buffered.is_empty() && self.sent.is_none() {
             self.base = lock(&log.seen).catch_up();
         }
         Ok(())
@@ -269,6 +285,39 @@ impl JoinedLog for PostgresLog {
         if let Ok(writer) = &mut *lock(&self.writer) {
             writer.is_confirmed = false;
         }
+    }
+
+    fn can_send(&self) -> bool {
+        // Whoever holds the writer may be done before the next commit, which asks again.
+        let has_lost =
+            (self.writer.try_lock()).is_ok_and(|it| it.as_ref().is_ok_and(|it| it.has_lost));
+        !has_lost && lock(&self.seen).is_caught_up() && !self.home.database.pool.is_down()
+    }
+
+    fn send_all(&self, logs: &[&dyn JoinedLog]) -> bool {
+        let logs = logs
+            .iter()
+            .filter_map(|&it| (it as &dyn Any).downcast_ref::<Self>());
+        let mut locked = Vec::from_iter(logs.map(|log| (log, lock(&log.writer))));
+        let prepared = locked.iter_mut().filter_map(|(log, writer)| {
+            let writer = writer.as_mut().ok().filter(|it| it.can_send())?;
+            let mark = (!writer.buffered.is_empty()).then_some(Mark::Use);
+            Some((writer.change(log, mark), writer))
+        });
+        let (changes, writers): (Vec<_>, Vec<_>) = prepared.unzip();
+        let mut outcomes = self
+            .home
+            .database
+            .commits
+            .try_all(&changes)
+            .map(Vec::into_iter);
+        for (change, writer) in changes.into_iter().zip(writers) {
+            writer.sent = Some(Box::new((
+                change,
+                outcomes.as_mut().and_then(Iterator::next),
+            )));
+        }
+        outcomes.is_some()
     }
 
     fn confirm(&self) -> Result<()> {

@@ -56,10 +56,17 @@ pub(super) fn answer(call: Call, fresh: Fresh, handler: fn(Call) -> Answer) -> A
     })
 }
 
-/// Caches a stream without confirming it.
+/// Caches and opens a stream without confirming it.
 pub(super) async fn load(server: &Server, name: &str) -> Outcome<()> {
     let (streams, name) = (Arc::clone(server.streams()?), name.to_owned());
-    blocking::run(&server.calls, move || streams.read_stream(&name).map(drop)).await
+    let load = move || {
+        // Ignore errors of opening: the request tries again.
+        let _ = streams
+            .read_stream(&name)?
+            .map(|it| it.log().inspect(|_, _| Ok(())));
+        Ok(())
+    };
+    blocking::run(&server.calls, load).await
 }
 
 /// Confirms a stream, or the log at `/` if `name` is empty. Does nothing on a single server.

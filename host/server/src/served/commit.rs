@@ -4,33 +4,27 @@
 //! which may be shared with other servers, or to the journal.
 
 use std::{
-    mem,
     ops::Range,
     sync::{Arc, atomic::Ordering::SeqCst},
     time::Instant,
 };
 
 use proglog::{Durability, Offset, ProducerLast};
-use proglog_engine::joined::{JoinedLog, lost_race};
 use tokio::sync::oneshot;
 
 use super::{
     Append, Appended, ServedLog, Verdict,
     open_logs::OpenLog,
-    queue::{Queue, Worker, submit},
+    queue::submit,
     writer::{Writer, flush, reopened},
 };
 use crate::{
-    Engine, ErrorKind, Outcome, ServerError,
-    budget::Share,
-    home::{Racing, until_won},
-    lock,
-    metrics::METRICS,
+    Engine, ErrorKind, Outcome, ServerError, budget::Share, home::Racing, metrics::METRICS,
 };
 
 /// A request that waits in a queue for its commit.
 pub(crate) trait Request: Send + Sync + 'static {
-    /// Returns the approximate size of the records, or `None` if they cannot go through the journal.
+    /// Returns the approximate size of the records, or `None` if they cannot share a commit with other logs.
     fn journal_bytes(&self) -> Option<u64>;
     /// Makes the request's appends. Runs again if it is passed on by the journal, or loses a race.
     fn run(&self, commit: &mut Commit<'_>) -> Outcome<Appended>;
@@ -64,16 +58,18 @@ impl Job {
 }
 
 /// Stores an append in the journal, and returns its offsets.
-type Stage<'a> = &'a mut dyn FnMut(&mut Writer, &Append<'_>) -> Outcome<Range<Offset>>;
+type Stage<'a> = &'a mut (dyn FnMut(&mut Writer, &Append<'_>) -> Outcome<Range<Offset>> + Send);
 
 /// One log's part of a commit. No request may be answered until the commit has finished.
 pub(crate) struct Commit<'a> {
-    log: &'a ServedLog,
-    writer: &'a mut Writer,
+    pub(super) log: &'a ServedLog,
+    pub(super) writer: &'a mut Writer,
     /// Set if the records go to the journal.
     stage: Option<Stage<'a>>,
     /// Whether appends leave their sync to the end of the commit.
-    shares_sync: bool,
+    pub(super) shares_sync: bool,
+    /// Whether other logs wait for this commit, as in the journal. Its requests must then not wait for the engine.
+    pub(super) is_grouped: bool,
     /// The durability that the commit must reach before answering, paired with the engine's generation at the time that
     /// durability was first requested.
     owed: Option<(Durability, u64)>,
@@ -91,6 +87,7 @@ impl<'a> Commit<'a> {
         Self {
             log,
             writer,
+            is_grouped: stage.is_some(),
             stage,
             shares_sync: false,
             owed: None,
@@ -99,7 +96,7 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// Carries out a request. In the journal, `Busy` means that it needs the engine, and has changed nothing.
+    /// Carries out a request. In a group, `Busy` means that it needs the engine, and has changed nothing.
     pub(super) fn run(&mut self, job: &Job) -> Outcome<Appended> {
         let answer = job.request.run(self);
         self.writer.note(&answer);
@@ -109,7 +106,8 @@ impl<'a> Commit<'a> {
     pub(crate) fn append(&mut self, append: &Append<'_>) -> Outcome<Appended> {
         let open = self.open()?;
         let engine = open.as_deref().map(OpenLog::engine);
-        let checked = (self.writer.policy).check(engine, append, self.verdict.as_deref());
+        let usable = engine.filter(|_| !self.is_grouped);
+        let checked = (self.writer.policy).check(usable, append, self.verdict.as_deref());
         if let Some(answer) = checked.transpose() {
             // The answer rests on earlier records, which may have asked for weaker durability.
             let is_known = |it: &ServerError| it.log_kind() == Some(ErrorKind::SequenceConflict);
@@ -148,9 +146,9 @@ impl<'a> Commit<'a> {
         Ok(self.writer.policy.state(engine)?.last(sender))
     }
 
-    /// Returns the engine. Fails with `Busy` in the journal.
+    /// Returns the engine. Fails with `Busy` in a group.
     pub(crate) fn engine(&self) -> Outcome<&dyn Engine> {
-        let open = self.writer.open.as_ref().filter(|_| self.stage.is_none());
+        let open = self.writer.open.as_ref().filter(|_| !self.is_grouped);
         Ok(open.ok_or(ServerError::Busy)?.engine())
     }
 
@@ -165,6 +163,7 @@ impl<'a> Commit<'a> {
 
     fn durability(&self, append: &Append<'_>, engine: &dyn Engine) -> Durability {
         match append.options.durability {
+            _ if self.is_grouped => Durability::Synced,
             // A buffered record may still lose its offset to another server's.
             Some(Durability::Buffered) if self.log.is_joined() => Durability::Synced,
             Some(asked) => asked,
@@ -217,7 +216,7 @@ impl<'a> Commit<'a> {
     }
 
     /// Makes the engine's new records durable, and publishes them.
-    fn finish(self) -> Outcome<()> {
+    pub(super) fn finish(&mut self) -> Outcome<()> {
         let Some(open) = self.writer.open.clone() else {
             return Ok(());
         };
@@ -249,20 +248,18 @@ impl<'a> Commit<'a> {
 /// Returns the answer to a request, from its `own` outcome and that of its commit. Even a commit that has lost a race has
 /// stored the records below `stored_below`.
 pub(super) fn answer(
-    own: Option<Outcome<Appended>>,
+    own: Outcome<Appended>,
     committed: &Outcome<()>,
     stored_below: Offset,
 ) -> Outcome<Appended> {
     let is_definite =
         |it: &ServerError| it.is_lost_race() || matches!(it, ServerError::NoSuchStream);
     match (own, committed) {
-        (own, Ok(())) => own.unwrap_or(Err(ServerError::Bug)),
-        (Some(Ok(it)), Err(error))
-            if is_definite(error) && it.records > 0 && it.first < stored_below =>
-        {
+        (own, Ok(())) => own,
+        (Ok(it), Err(error)) if is_definite(error) && it.records > 0 && it.first < stored_below => {
             Ok(it)
         }
-        (Some(Err(ServerError::Log(error))), _) if error.kind().leaves_outcome_unknown() => {
+        (Err(ServerError::Log(error)), _) if error.kind().leaves_outcome_unknown() => {
             Err(error.into())
         }
         // Refusals get the commit's error too: they were checked against appends that may be lost.
@@ -326,81 +323,14 @@ impl ServedLog {
             arrived: Instant::now(),
             _memory: memory,
         };
-        match self.member.as_ref().filter(|_| way != Way::Direct) {
-            Some(member) => submit(&member.journal, (Arc::clone(self), job), may_block),
+        if let Some(member) = self.member.as_ref().filter(|_| way != Way::Direct) {
+            submit(&member.journal, (Arc::clone(self), job), may_block);
+        } else if let Some(group) = self.group_for(&*job.request) {
+            submit(group, (Arc::clone(self), job), false);
+        } else {
             // A joined commit waits for the network, and the runtime must bring other requests to share that wait.
-            None => submit(self, job, may_block && !self.is_joined()),
+            submit(self, job, may_block && !self.is_joined());
         }
         async { answered.await.unwrap_or(Err(ServerError::Bug)) }
-    }
-
-    /// Commits jobs through the engine, and adds their own outcomes to `answers`. After an error, any of the records may
-    /// be missing.
-    fn commit(
-        &self,
-        writer: &mut Writer,
-        jobs: &[Job],
-        answers: &mut Vec<Outcome<Appended>>,
-    ) -> Outcome<()> {
-        let (had_failed, began) = (writer.failure.is_some(), Instant::now());
-        // Open the log here, so that a failure ends the whole commit instead of recurring for each request.
-        self.ready(writer)?;
-        writer.policy.begin_commit();
-        let mut commit = Commit::new(self, writer, None);
-        commit.shares_sync = jobs.len() > 1;
-        answers.extend(jobs.iter().map(|job| commit.run(job)));
-        let finished = commit.finish();
-        writer.note(&finished);
-        if had_failed || writer.failure.is_some() {
-            (self.view).send_modify(|view| view.failure.clone_from(&writer.failure));
-        }
-        METRICS.committed(began.elapsed(), jobs.len());
-        finished
-    }
-}
-
-impl Worker for ServedLog {
-    type Job = Job;
-
-    fn queue(&self) -> &Queue<Job> {
-        &self.queue
-    }
-
-    /// Passes the jobs back to the journal if they were meant for it. Otherwise commits them, and repeats those that a
-    /// lost race has left undecided.
-    fn carry_out(&self, mut jobs: Vec<Job>) {
-        if jobs.iter().all(|job| job.way != Way::Direct)
-            && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())
-            && self.prepare_to_stage()
-        {
-            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
-            return jobs.into_iter().for_each(submit);
-        }
-        let mut needs_maintenance = false;
-        let raced: Outcome<()> = until_won(|| {
-            let (mut answers, mut writer) = (Vec::with_capacity(jobs.len()), lock(&self.writer));
-            let committed = self.in_turn(&mut writer, |writer| {
-                self.commit(writer, &jobs, &mut answers)
-            });
-            let joined = writer.open.as_ref().and_then(|it| it.engine().joined());
-            let stored_below = joined.map(JoinedLog::published).unwrap_or_default();
-            needs_maintenance = committed.is_ok() && writer.policy.needs_maintenance();
-            drop(writer);
-            let (mut answers, now) = (answers.into_iter(), Instant::now());
-            for job in mem::take(&mut jobs) {
-                match answer(answers.next(), &committed, stored_below) {
-                    Err(error) if error.is_lost_race() => jobs.push(job),
-                    answer => job.finish(answer.map_err(|it| self.unless_erased(it)), now),
-                }
-            }
-            jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
-        });
-        if let Err(error) = raced {
-            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
-        }
-        if needs_maintenance {
-            self.maintain(false);
-        }
-        self.limit_engine_memory();
     }
 }

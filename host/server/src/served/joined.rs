@@ -24,6 +24,7 @@ use tokio::{
 
 use super::{
     Cursor, ServedLog,
+    group_commit::Group,
     open_logs::OpenLog,
     writer::{Writer, reopened},
 };
@@ -43,7 +44,9 @@ const RECORDS: u8 = 1;
 const METADATA: u8 = 2;
 
 #[derive(Default)]
-pub(super) struct Peers {
+pub(crate) struct Peers {
+    /// `None` for the log at `/`, whose gRPC streams need their requests to stay in order.
+    pub(super) group: Option<Arc<Group>>,
     /// When the last look at the leader began, and its result. Held during a look.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
@@ -55,6 +58,9 @@ pub(super) struct Peers {
     has_keeper: AtomicBool,
     news: Arc<News>,
 }
+
+/// A server's turn to change a log, with the engine and its generation at the start. Empty on a single server.
+pub(super) struct Turn(Option<(Arc<OpenLog>, u64)>);
 
 /// A need that was met, or that has failed.
 type Confirmation = (Need, Outcome<()>);
@@ -102,8 +108,9 @@ struct News {
 }
 
 impl Peers {
-    pub(super) fn new(use_step: Option<Duration>) -> Box<Self> {
+    pub(crate) fn new(group: Option<Arc<Group>>, use_step: Option<Duration>) -> Box<Self> {
         let joined = Box::new(Self {
+            group,
             use_step,
             ..Self::default()
         });
@@ -292,31 +299,44 @@ impl ServedLog {
         Ok(())
     }
 
-    /// Runs a commit in this server's turn, which a single server always has. Fails as a lost race if its answers may rest
-    /// on an outdated end. The appends below the log's published offset are stored even then.
-    pub(super) fn in_turn<T>(
-        &self,
-        writer: &mut Writer,
-        commit: impl FnOnce(&mut Writer) -> Outcome<T>,
-    ) -> Outcome<T> {
+    /// Opens the log, and begins this server's turn to change it.
+    pub(super) fn begin_turn(&self, writer: &mut Writer) -> Outcome<Turn> {
         if writer.is_deleted {
             return Err(self.gone());
-        } else if !self.is_joined() {
-            return commit(writer);
         }
         let open = self.ready(writer).map_err(|it| self.unless_erased(it))?;
-        let engine = open.engine();
+        if !self.is_joined() {
+            return Ok(Turn(None));
+        }
         let log = open.joined()?;
         log.begin_turn();
-        let done = self.follow(writer).and_then(|()| {
-            let generation = engine.generation();
-            match commit(writer).and_then(|done| Ok(log.confirm().map(|()| done)?)) {
-                Err(error) if error.is_lost_race() && engine.generation() != generation => {
-                    Err(reopened().into())
-                }
-                done => done,
+        if let Err(error) = self.follow(writer) {
+            writer.policy.forget_from(log.published());
+            log.end_turn();
+            return Err(self.unless_erased(error));
+        }
+        let generation = open.engine().generation();
+        Ok(Turn(Some((open, generation))))
+    }
+
+    /// Ends a turn with its outcome. Fails as a lost race if its answers may rest on an outdated end. The appends below the
+    /// log's published offset are stored even then.
+    pub(super) fn end_turn(
+        &self,
+        writer: &mut Writer,
+        turn: Turn,
+        done: Outcome<()>,
+    ) -> Outcome<()> {
+        let Some((open, generation)) = turn.0 else {
+            return done;
+        };
+        let log = open.joined()?;
+        let done = match done.and_then(|()| Ok(log.confirm()?)) {
+            Err(error) if error.is_lost_race() && open.engine().generation() != generation => {
+                Err(reopened().into())
             }
-        });
+            done => done,
+        };
         writer.policy.forget_from(log.published());
         log.end_turn();
         done.map_err(|error| self.unless_erased(error))
@@ -345,11 +365,13 @@ impl ServedLog {
         ends: Option<&[Cursor]>,
         change: impl FnOnce(&dyn JoinedLog) -> Result<()>,
     ) -> Outcome<()> {
-        self.in_turn(&mut lock(&self.writer), |writer| {
-            self.check_end(writer, ends)?;
+        let writer = &mut *lock(&self.writer);
+        let turn = self.begin_turn(writer)?;
+        let changed = self.check_end(writer, ends).and_then(|()| {
             let open = self.ready(writer)?;
             Ok(change(open.joined()?)?)
-        })
+        });
+        self.end_turn(writer, turn, changed)
     }
 
     /// Lets other servers know that a log which expires was in use `ago`, unless `tip` shows nearly that.

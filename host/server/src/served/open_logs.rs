@@ -78,18 +78,25 @@ impl Drop for OpenLog {
 }
 
 impl ServedLog {
-    /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.
-    pub(crate) fn limit_engine_memory(&self) {
+    /// Updates this engine's memory count. Returns whether the total exceeds the budget.
+    pub(super) fn count_engine_memory(&self) -> bool {
         if let Some(open) = self.view.borrow().open.as_ref().filter(|_| !self.is_shared) {
             let bytes = open.engine.memory_bytes();
             ENGINE_BYTES.fetch_add(bytes.wrapping_sub(open.bytes.swap(bytes, Relaxed)), Relaxed);
         }
-        let is_over = |bytes_max| ENGINE_BYTES.load(Relaxed) > bytes_max;
-        if is_over(BUDGET.engine_bytes_max) {
+        ENGINE_BYTES.load(Relaxed) > BUDGET.engine_bytes_max
+    }
+
+    /// Updates this engine's memory count. While the total exceeds the budget, closes the least recently used logs.
+    pub(crate) fn limit_engine_memory(&self) {
+        if self.count_engine_memory() {
             // Free a little more, so that not every call sorts the logs.
             let goal = BUDGET.engine_bytes_max / 64 * 63;
             let keeps_memory = |open: &Arc<OpenLog>| open.bytes.load(Relaxed) > 0;
-            for log in idle_first().iter().take_while(|_| is_over(goal)) {
+            for log in idle_first()
+                .iter()
+                .take_while(|_| ENGINE_BYTES.load(Relaxed) > goal)
+            {
                 if log.view.borrow().open.as_ref().is_some_and(keeps_memory) {
                     log.close_if_unused();
                 }

@@ -12,8 +12,10 @@ use proglog::{Offset, Options};
 
 use super::{accounts::Accounts, clock::ServerClock, config::Config, forks::Forks};
 use crate::{
-    Engine, Home, Mode, Outcome, Result, ServerError, budget::RECORDS_MAX, reserve::Reserve,
-    served::Journal,
+    Engine, Home, Mode, Outcome, Result, ServerError,
+    budget::RECORDS_MAX,
+    reserve::Reserve,
+    served::{Groups, Journal},
 };
 
 /// The minimum segment size for a stream with a size limit. Such streams get smaller segments, because retention
@@ -43,6 +45,8 @@ pub(super) struct Settings {
     pub(super) clock: ServerClock,
     /// `None` on NATS.
     pub(super) journal: Option<Arc<Journal>>,
+    /// Set on a joined server.
+    pub(super) groups: Option<Groups>,
     /// Whether the server has closed its streams.
     pub(super) is_closed: AtomicBool,
     /// An estimate of the largest `state.json` that a removal may have to write.

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Engine, Home, Outcome, lock,
-    served::{Bounds, Resting, ServedLog},
+    served::{Bounds, Peers, Resting, ServedLog},
 };
 
 pub(crate) struct Stream {
@@ -106,7 +106,8 @@ impl Stream {
                 let member = journal.map(|it| it.member(*id, name));
                 let (label, resting) = (format!("stream {name:?}"), resting.clone());
                 let step = self.config.expiry.ttl_seconds.map(use_step);
-                ServedLog::new(label, policy, None, Some(home), member, resting, step)
+                let peers = (settings.groups.as_ref()).map(|it| Peers::new(Some(it.any()), step));
+                ServedLog::new(label, policy, None, Some(home), member, resting, peers)
             }
         };
         *served = Served::Awake(Arc::clone(&log));

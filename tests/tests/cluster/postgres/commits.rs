@@ -3,7 +3,7 @@
 use std::{
     io::{self, Read, Write},
     net::{Shutdown, TcpListener, TcpStream},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, mpsc},
     thread,
     time::{Duration, Instant},
 };
@@ -163,6 +163,53 @@ fn an_append_whose_answer_is_lost_is_stored_once() {
     });
     assert_eq!(append(&*log, "e"), Err(ErrorKind::Unavailable));
     assert_eq!(values(&*log), "f");
+}
+
+#[test]
+fn streams_that_share_a_statement_each_get_their_own_outcome() {
+    let postgres = Arc::new(Postgres::shared());
+    let (relay, relayed) = Relay::start(&postgres);
+    let server = Served::start(&relayed, "--dir shop --postgres-timeout 1h");
+    let paths = Vec::from_iter((0..16).map(|it| format!("/v1/stream/s{it}")));
+    for path in &paths {
+        server.ok(&format!("PUT {path}"), "");
+    }
+    let mut expected = Vec::new();
+    for is_delivered in [true, false] {
+        let (shared, was_shared) = mpsc::channel();
+        // Which appends meet in a statement depends on timing.
+        until(|| {
+            let (again, direct, shared) = (relay.clone(), postgres.clone(), shared.clone());
+            // The other appends gather while the first one waits.
+            relay.set_trap(move |first, server| {
+                deliver(&direct, &first, server);
+                again.set_trap(move |statement, server| {
+                    // Some of them lose their race.
+                    direct.sql("UPDATE proglog.logs SET version = version + 1 WHERE name >= 's5'");
+                    let messages = String::from_utf8_lossy(&statement)
+                        .matches("message")
+                        .count();
+                    let _ = shared.send(messages > 2);
+                    if is_delivered {
+                        deliver(&direct, &statement, server);
+                    }
+                });
+            });
+            let message = format!("\"message {}\"", expected.len());
+            thread::scope(|scope| {
+                for request in paths.iter().map(|it| format!("POST {it}")) {
+                    let (server, message) = (&server, &message);
+                    scope.spawn(move || server.ok(&request, message));
+                }
+            });
+            expected.push(message);
+            was_shared.try_iter().any(|it| it)
+        });
+    }
+    let expected = format!("[{}]", expected.join(","));
+    for path in paths {
+        assert_eq!(server.ok(&format!("GET {path}"), ""), expected);
+    }
 }
 
 #[test]

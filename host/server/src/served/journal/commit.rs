@@ -61,7 +61,7 @@ impl Worker for Journal {
         let now = Instant::now();
         for ((log, mut job), own) in jobs.into_iter().zip(answers) {
             match own {
-                Some(_) => job.finish(answer(own, &committed, Offset(0)), now),
+                Some(own) => job.finish(answer(own, &committed, Offset(0)), now),
                 None if job.way == Way::Creation => job.finish(Err(ServerError::Busy), now),
                 None => {
                     job.way = match job.way {

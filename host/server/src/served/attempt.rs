@@ -1,0 +1,143 @@
+//! Commits requests through a log's engine. On a joined server an attempt can lose its race, and is then repeated.
+
+use std::{mem, sync::Arc, time::Instant};
+
+use proglog::Offset;
+use proglog_engine::joined::{JoinedLog, lost_race};
+
+use super::{
+    Appended, Commit, ServedLog,
+    commit::{Job, Way, answer},
+    joined::Turn,
+    queue::{Queue, Worker, submit},
+    writer::Writer,
+};
+use crate::{
+    Outcome, ServerError,
+    home::{Racing, until_won},
+    lock,
+    metrics::METRICS,
+};
+
+/// A commit whose requests have run, but whose records may not be durable yet.
+pub(super) struct Attempt<'a> {
+    commit: Commit<'a>,
+    turn: Outcome<Turn>,
+    /// The own outcomes of the jobs that have run.
+    answers: Vec<Outcome<Appended>>,
+    had_failed: bool,
+    began: Instant,
+}
+
+pub(super) struct Finished {
+    answers: Vec<Outcome<Appended>>,
+    /// After an error, any of the records from `stored_below` on may be missing.
+    committed: Outcome<()>,
+    stored_below: Offset,
+    pub(super) needs_maintenance: bool,
+}
+
+impl<'a> Attempt<'a> {
+    /// Runs the jobs. In a group, stops at the first that would have to wait.
+    pub(super) fn begin(
+        log: &'a ServedLog,
+        writer: &'a mut Writer,
+        jobs: &[Job],
+        is_grouped: bool,
+    ) -> Self {
+        let (had_failed, began) = (writer.failure.is_some(), Instant::now());
+        let turn = log.begin_turn(writer);
+        writer.policy.begin_commit();
+        let mut commit = Commit::new(log, writer, None);
+        (commit.shares_sync, commit.is_grouped) = (is_grouped || jobs.len() > 1, is_grouped);
+        let mut answers = Vec::with_capacity(jobs.len());
+        if turn.is_ok() {
+            let must_wait = |it: &Outcome<_>| is_grouped && matches!(it, Err(ServerError::Busy));
+            answers
+                .extend((jobs.iter().map(|job| commit.run(job))).take_while(|it| !must_wait(it)));
+        }
+        Self {
+            commit,
+            turn,
+            answers,
+            had_failed,
+            began,
+        }
+    }
+
+    pub(super) fn has_run(&self) -> bool {
+        self.turn.is_ok()
+    }
+
+    /// Makes the records durable, and publishes them.
+    pub(super) fn finish(mut self) -> Finished {
+        let committed = self.turn.and_then(|turn| {
+            let finished = self.commit.finish();
+            let (log, writer) = (self.commit.log, &mut *self.commit.writer);
+            writer.note(&finished);
+            if self.had_failed || writer.failure.is_some() {
+                (log.view).send_modify(|view| view.failure.clone_from(&writer.failure));
+            }
+            METRICS.committed(self.began.elapsed(), self.answers.len());
+            log.end_turn(writer, turn, finished)
+        });
+        let writer = self.commit.writer;
+        let joined = writer.open.as_ref().and_then(|it| it.engine().joined());
+        Finished {
+            answers: self.answers,
+            stored_below: joined.map(JoinedLog::published).unwrap_or_default(),
+            needs_maintenance: committed.is_ok() && writer.policy.needs_maintenance(),
+            committed,
+        }
+    }
+}
+
+impl Finished {
+    /// Answers the jobs, and returns those that are still undecided.
+    pub(super) fn answer(self, log: &ServedLog, jobs: Vec<Job>) -> Vec<Job> {
+        let (mut answers, now) = (self.answers.into_iter(), Instant::now());
+        let mut undecided = Vec::new();
+        for job in jobs {
+            let own = answers.next().unwrap_or_else(|| Err(lost_race().into()));
+            match answer(own, &self.committed, self.stored_below) {
+                Err(error) if error.is_lost_race() => undecided.push(job),
+                answer => job.finish(answer.map_err(|it| log.unless_erased(it)), now),
+            }
+        }
+        undecided
+    }
+}
+
+impl Worker for ServedLog {
+    type Job = Job;
+
+    fn queue(&self) -> &Queue<Job> {
+        &self.queue
+    }
+
+    /// Passes the jobs back to the journal if they were meant for it. Otherwise commits them, and repeats those that a
+    /// lost race has left undecided.
+    fn carry_out(&self, mut jobs: Vec<Job>) {
+        if jobs.iter().all(|job| job.way != Way::Direct)
+            && let (Some(member), Some(this)) = (&self.member, self.this.upgrade())
+            && self.prepare_to_stage()
+        {
+            let submit = |job| submit(&member.journal, (Arc::clone(&this), job), false);
+            return jobs.into_iter().for_each(submit);
+        }
+        let mut needs_maintenance = false;
+        let raced: Outcome<()> = until_won(|| {
+            let finished = Attempt::begin(self, &mut lock(&self.writer), &jobs, false).finish();
+            needs_maintenance = finished.needs_maintenance;
+            jobs = finished.answer(self, mem::take(&mut jobs));
+            jobs.first().map_or(Ok(()), |_| Err(lost_race().into()))
+        });
+        if let Err(error) = raced {
+            (jobs.into_iter()).for_each(|job| job.finish(Err(error.clone()), Instant::now()));
+        }
+        if needs_maintenance {
+            self.maintain(false);
+        }
+        self.limit_engine_memory();
+    }
+}
