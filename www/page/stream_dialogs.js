@@ -78,7 +78,9 @@ export function askToDelete(name, signal, onDone) {
  * @param {(message: string) => void} onDone
  */
 export function askToRedact(name, offset, signal, onDone) {
-  const dialog = confirmation("Redact", `record ${offset}`, "It is erased for good from this stream, its forks and its replicas. The other records keep their offsets.");
+  const consequence = "It is erased for good from this stream, its forks and its replicas. The other records keep their offsets. "
+    + "A summary that may contain the record is deleted too, so download it first.";
+  const dialog = confirmation("Redact", `record ${offset}`, consequence);
   ask(dialog, signal, async () => {
     /** @type {{ copies_left?: boolean, copies_in?: string[], summary_withdrawn?: boolean, history_gone?: boolean }} */
     const answer = await requestJson(`${pathOf("records", name)}?offset=${offset}`, { method: "DELETE" });
