@@ -52,7 +52,7 @@ export class Replica extends ReplicaBase {
   }
 
   /**
-   * Removes all replicas of a user from this device.
+   * Removes all replicas of a user from this device. Closes them, and the user's `Device`, wherever they are open.
    *
    * @param {Options} [options] `user`, and in Node.js `directory`
    */

@@ -257,7 +257,22 @@ test("a device counts and sends the records of earlier visits, each with the tok
   await Replica.remove(`${server.url}v1/stream/visit/0`, { directory: join(scratch.path, "visit") });
   assert.deepEqual([(await device.replicas()).length, filesWith("visit", "visit/0")], [6, []]);
   await Replica.removeAll({ directory: join(scratch.path, "visit") });
-  assert.deepEqual([await device.replicas(), filesWith("visit", "visit/")], [[], []]);
+  assert.deepEqual(filesWith("visit", "visit/"), []);
+});
+
+test("logging out closes the user's device, and its token serves no later replica", async (t) => {
+  const directory = join(scratch.path, "logout");
+  await saveOffline(t, "logout/held", "logout", { online: false });
+  const token = t.mock.fn(() => admin);
+  const [device, ofOther] = [await openDevice("logout", { token }), await openDevice("logout", { user: "other" })];
+  const waiting = assert.rejects(device.settled(), { kind: "Closed" });
+  const [, next] = await Promise.all([Replica.removeAll({ directory }), openDevice("logout", { token: undefined })]);
+  await waiting;
+  await assert.rejects(device.replicas(), { kind: "Closed" });
+  assert.deepEqual([device.status.pending, await next.replicas(), await ofOther.replicas()], [0, [], []]);
+  const later = await open("logout/later", "logout", { token: undefined });
+  await until(() => Boolean(later.status.error));
+  assert.equal(token.mock.callCount(), 0);
 });
 
 test("a device sends with its own token if that of a closed replica is bad, and beside tokens that do not come", async (t) => {

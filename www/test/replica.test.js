@@ -8,6 +8,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { decodeFrames, encodeBatch } from "../frame.js";
+import { Log } from "../src/node.js";
 import { openStorage } from "../src/node/hub.js";
 import { Replica } from "../src/node/replica.js";
 import { Hub } from "../src/replica/hub.js";
@@ -224,6 +225,28 @@ test("a reducer that throws and a record that is not of the type stop nothing", 
   json.watch((all, { value }) => (value === 2 ? assert.fail() : all + value), 0, (all) => (sum = all));
   await until(() => sum === 4);
   assert.deepEqual([json.shown, logged.mock.callCount()], [[1, 2, 3], 1]);
+});
+
+test("a record with invalid JSON is reported until it is redacted, also after reopening", async () => {
+  await ask("PUT", "stream/invalid", [1]);
+  // The server refuses such records, but the library knows no types.
+  await server.stop();
+  const log = await Log.open(join(scratch.path, "server/streams/invalid"));
+  await log.appendBatch(["{", "2", "}"]);
+  await log.close();
+  await start(new URL(server.url).host);
+  const first = await open("invalid", "invalid");
+  await until(() => first.shown.length === 2);
+  assert.deepEqual([first.shown, first.status.error?.kind], [[1, 2], "Corrupt"]);
+  await first.close();
+
+  const replica = await open("invalid", "invalid", { online: false });
+  assert.match(`${replica.status.error}`, /record 1 is not JSON/);
+  replica.connect();
+  await ask("DELETE", "records/invalid?offset=1");
+  await until(() => /record 3 is not JSON/.test(`${replica.status.error}`));
+  await ask("DELETE", "records/invalid?offset=3");
+  await until(() => !replica.status.error && replica.shown.length === 2);
 });
 
 test("watch reduces each record a few times, however many are pending", async () => {

@@ -209,7 +209,9 @@ test("a redacted record is in no file, and logging out removes the rest while an
 
   await open(first, "private", { user: "c" });
   await open(second, "private", { user: "c" });
+  for (const page of [first, second]) await run(page, "void (globalThis.device = await Device.open({ user: 'c' }))");
   await run(second, "Replica.removeAll({ user: 'c' })");
+  for (const page of [first, second]) await becomes(() => run(page, "device.replicas().catch(({ kind }) => kind)"), "Closed");
   for (const page of [first, second]) await becomes(() => run(page, "[shown.private, replicas.private.status.error?.kind]"), [[], "Closed"]);
   assert.equal(await run(first, "replicas.private.append(1).catch(({ kind }) => kind)"), "Closed");
   assert.equal(await filesWith(first, "public-4711"), 0);

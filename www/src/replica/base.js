@@ -22,7 +22,7 @@ import { Watch } from "./watch.js";
  * @typedef {object} Status
  * @property {"offline" | "catching-up" | "live"} state
  * @property {number} pending how many records the server has not confirmed
- * @property {ProglogError | undefined} error why a `watch` has stopped or syncing fails, or else why the last record was set aside
+ * @property {ProglogError | undefined} error why a `watch` has stopped or syncing fails, or else why a record was set aside or skipped
  * @property {true} [isStuck] with "catching-up": it was live, but its pending records do not get through, or new ones take long
  * @property {true} [isInMemory] the browser stores no files, so the records last only as long as this page
  */
@@ -40,8 +40,8 @@ import { Watch } from "./watch.js";
  * @property {Entry<T>[]} pending all pending records, in order
  */
 
-/** This page's removals so far. A replica that is opened later waits for them, or they would take it too. @type {unknown} */
-let removals;
+/** This page's removals so far. A replica or device that is opened later waits for them, or they would close it. @type {unknown} */
+export let removals;
 
 /**
  * A device's copy of a stream. Calls take effect in the order in which they are made.
@@ -162,8 +162,12 @@ export class ReplicaBase {
     let [pending, sequences, doubted] = /** @type {[Entry[], number[], number]} */ ([[], [], 0]);
     const hear = (/** @type {any} */ { changes }) => {
       const { view, floor, reset, added: frames } = changes ?? { view: wish.view, added: NO_BYTES, reset: { doubted: NO_BYTES, redacted: [] } };
-      if (reset) [pending, sequences] = [codec.entries(reset.doubted), []];
-      if (reset) doubted = pending.length;
+      if (reset) {
+        pending = codec.entries(reset.doubted);
+        sequences = [];
+        doubted = pending.length;
+        codec.error = undefined;
+      }
       let left = 0;
       while (Number(sequences[left]) < floor) left++;
       sequences.splice(0, left);
@@ -175,6 +179,7 @@ export class ReplicaBase {
       if (reset || left + added.length + confirmed.length > 0) {
         attempt(() => listener({ reset: Boolean(reset), summary, redacted, confirmed, added: reset ? pending : added, pending }, reset ? changes?.appended : undefined));
       }
+      this.#show();
     };
     const stop = () => {
       if (!this.#stops.delete(stop)) return;
@@ -207,15 +212,12 @@ export class ReplicaBase {
     const watch = new Watch(reduce, initial, render, options);
     for (const entries of this.#unsaved) watch.add(this.#codec.entries(entries.slice()));
     this.#watches.add(watch);
-    const stop = this.#subscribe((change, appended) => {
-      const { error } = watch;
-      attempt(() => watch.hear(change, (id) => Number(id.split(".")[1]) <= Number(appended)));
-      if (watch.error !== error) this.#show(this.#reported);
-    });
+    const stop = this.#subscribe((change, appended) => watch.hear(change, (id) => Number(id.split(".")[1]) <= Number(appended)));
     return () => {
       stop();
       watch.stop();
-      if (this.#watches.delete(watch) && watch.error) this.#show(this.#reported);
+      this.#watches.delete(watch);
+      this.#show();
     };
   }
 
@@ -379,10 +381,10 @@ export class ReplicaBase {
     return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
   }
 
-  /** @param {Status} reported */
-  #show(reported) {
+  /** Updates the status from the hub's report and this page's own errors. */
+  #show(reported = this.#reported) {
     this.#reported = reported;
-    const error = [...this.#watches].find(({ error }) => error)?.error ?? reported.error;
+    const error = [...this.#watches, reported, this.#codec].find(({ error }) => error)?.error;
     if (!this.#ended) this.#status.set({ ...reported, error, ...this.#client.flags });
   }
 

@@ -4,6 +4,7 @@ import { checkOptions, invalid } from "../check.js";
 import { ProglogError, receiveError } from "../error.js";
 import { retryMs } from "../sending.js";
 import { isLate, varied, within } from "../waiting.js";
+import { removals } from "./base.js";
 import { tokenOf } from "./callbacks.js";
 import { Client } from "./client.js";
 import { Drain } from "./drain.js";
@@ -119,7 +120,7 @@ export class DeviceBase {
    * @returns {Promise<void>}
    */
   close() {
-    this.#end(new ProglogError("Closed", "the device is closed; open it again"), undefined);
+    this.#end(new ProglogError("Closed", "the device is closed; open it again"));
     return /** @type {Promise<void>} */ (this.#closed);
   }
 
@@ -129,13 +130,15 @@ export class DeviceBase {
    */
   async #open(options, homeOf) {
     const { token } = options;
+    await removals;
     const client = (this.#client = await Client.take(await homeOf(options)));
     this.#wish = { id: client.newId(), callbacks: token ? ["token"] : [] };
-    const hear = (/** @type {any} */ { replicas, isAll, call, target }) => {
+    const hear = (/** @type {any} */ { replicas, isAll, removed, call, target }) => {
       if (call) return client.reply(target, call, () => tokenOf(typeof token === "function" ? () => token(target.url) : token));
       if (isAll) this.#replicas.clear();
       for (const [name, listed] of replicas) listed ? this.#replicas.set(name, listed) : this.#replicas.delete(name);
       this.#update();
+      if (removed) this.close();
     };
     client.listeners.set(this.#wish.id, { hear, rejoin: () => this.#attach(), end: (reason) => this.#end(reason, reason) });
     globalThis.addEventListener?.("online", this.#retryNow);
@@ -186,7 +189,7 @@ export class DeviceBase {
       if (listed.pending || !listed.isOpen) error ??= this.#errorOf(name);
     }
     // Those that have never failed go first.
-    for (const name of [...this.#replicas.keys()].filter((name) => !this.#failures.has(name))) this.#drain(name);
+    for (const name of this.#replicas.keys()) if (!this.#failures.has(name)) this.#drain(name);
     for (const [name, { timer }] of this.#failures) if (!timer) this.#drain(name);
     this.#status.set({ pending, refused, error, ...this.#client.flags });
   }
@@ -218,7 +221,7 @@ export class DeviceBase {
 
   /**
    * @param {ProglogError} reason
-   * @param {ProglogError | undefined} error for the status
+   * @param {ProglogError} [error] for the status
    */
   #end(reason, error) {
     if (this.#ended) return;

@@ -42,15 +42,15 @@ export class Drain {
     const wish = (this.#wish = { id: client.newId(), isOnline: true, isClosed: true, callbacks, create, revive, resends });
     const hear = (/** @type {any} */ { status, call, name }) => {
       if (call) return client.reply(target, call, async () => (name === "token" ? tokenOf(token) : Promise.reject(new Error("the replica is closed"))));
-      if (!status || (status.pending === 0 && !status.error)) return this.end();
+      if (!status) return this.end();
       if (status.pending !== this.#pending) this.#progress(status.pending);
       if (status.error) this.#fail(receiveError(status.error));
       if (status.pending === 0) this.end();
     };
     client.listeners.set(wish.id, { hear, rejoin: () => this.#attach("leader"), end: () => this.end() });
     globalThis.addEventListener?.("online", this.#networkChanged);
-    this.#progress(undefined);
-    this.begun = this.#attach(undefined);
+    this.#progress();
+    this.begun = this.#attach();
   }
 
   end() {
@@ -64,7 +64,7 @@ export class Drain {
 
   #networkChanged = () => void this.#attach("network");
 
-  /** @param {"network" | "leader" | undefined} cause */
+  /** @param {"network" | "leader"} [cause] */
   async #attach(cause) {
     try {
       await this.#client.connection.call("attach", [this.#target, this.#wish, cause]);
@@ -74,7 +74,7 @@ export class Drain {
     }
   }
 
-  /** @param {number | undefined} pending */
+  /** @param {number} [pending] */
   #progress(pending) {
     this.#pending = pending;
     clearTimeout(this.#timer);

@@ -2,6 +2,7 @@
 
 import { isBytes } from "../../frame.js";
 import { checkOptions, invalid } from "../check.js";
+import { ProglogError } from "../error.js";
 import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
 
 /**
@@ -38,6 +39,8 @@ const FIELDS = ["value", "key", "headers", "id", "timestampMs", "offset", "isPen
 /** The values of a stream's type. */
 export class Codec {
   #kind;
+  /** Names the first confirmed record that was left out because its JSON is invalid. @type {ProglogError | undefined} */
+  error;
 
   /** @param {string} type */
   constructor(type) {
@@ -79,6 +82,7 @@ export class Codec {
         if (bytes.length > 0) value = kind === "a Uint8Array" ? bytes : kind === "JSON" ? JSON.parse(textOf(bytes)) : textOf(bytes);
         else if (!key) continue;
       } catch {
+        if (sources) this.error ??= new ProglogError("Corrupt", `record ${offset} is not JSON; redact it`);
         continue;
       }
       const isMine = !sources || sources.includes(source);

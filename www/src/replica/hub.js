@@ -255,13 +255,13 @@ export class Hub {
   /** Removes the replicas whose names begin like this, also if tabs have them open. @param {string} prefix */
   async #remove(prefix) {
     const [catalogue, removed] = [this.#catalogue, new ProglogError(REMOVED.kind, REMOVED.message)];
+    if (!prefix) this.#overview.dismiss();
     const sessions = [...this.#sessions.values()].filter(({ name }) => name.startsWith(prefix));
     for (const session of sessions) {
       session.dismiss();
       this.#sessions.delete(session.name);
     }
     await Promise.all([...sessions.map((session) => session.close(removed)), ...this.#closing.values()]);
-    const names = prefix ? [prefix] : [...catalogue.entries.keys()];
     if (!prefix) await catalogue.clear(removed);
     // The outbox goes last, because it marks the replica as present.
     for (const name of (await this.#storage.names()).sort()) {
@@ -271,7 +271,7 @@ export class Hub {
       if (prefix) await catalogue.load(CALL);
     } finally {
       catalogue.drop(prefix);
-      names.forEach((name) => this.#overview.tell(name));
+      this.#overview.tell(prefix);
     }
     await catalogue.save(CALL);
   }

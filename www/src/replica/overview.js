@@ -60,6 +60,12 @@ export class Overview {
     for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [[name, listed]] } });
   }
 
+  /** Closes the device in all tabs, so that its token is no longer used. */
+  dismiss() {
+    for (const { id, post } of this.devices.values()) post({ news: { id, replicas: [], isAll: true, removed: true } });
+    this.devices.clear();
+  }
+
   /** @param {string} name @returns {Listed | undefined} */
   #listed(name) {
     const [entry, session] = [this.#catalogue.entries.get(name), this.#sessions.get(name)];
