@@ -1,7 +1,7 @@
 //! Commits the small appends of many joined logs on one thread, with one request to their storage.
 //!
 //! Like the journal, that thread waits for no single log. It passes a request to the log's own queue if the log is busy or
-//! behind, or loses its race. With a thread for each log, `make bench-postgres` is a third slower.
+//! behind, or loses its race. With a thread for each log, `make bench-postgres` has about half the rate on 1,000 streams.
 
 use std::{iter, num::NonZero, sync::Arc, thread};
 
@@ -18,6 +18,8 @@ use crate::blocking;
 /// A larger append would delay the others.
 const APPEND_BYTES_MAX: u64 = 32 << 10;
 const JOBS_MAX: usize = 256;
+/// While one group waits for the storage, another can use the processor.
+const GROUPS_MIN: usize = 2;
 /// Each group keeps one processor of the storage busy.
 const GROUPS_MAX: usize = 4;
 
@@ -31,7 +33,7 @@ pub(crate) struct Groups(Vec<Arc<Group>>);
 impl Groups {
     pub(crate) fn new() -> Self {
         let processors = thread::available_parallelism().map_or(1, NonZero::get);
-        let count = (processors / 2).clamp(1, GROUPS_MAX);
+        let count = (processors / 2).clamp(GROUPS_MIN, GROUPS_MAX);
         Self(iter::repeat_with(Arc::default).take(count).collect())
     }
 
