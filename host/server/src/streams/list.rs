@@ -14,8 +14,6 @@ use crate::{
     sound::store_bytes,
 };
 
-/// The longest page on a joined server, whose memory need not hold all names.
-const JOINED_PAGE_MAX: usize = 10_000;
 /// How many entries are read at once. With a delimiter most of them may be in one group.
 const READ_MAX: usize = 1000;
 const READ_MIN: usize = 32;
@@ -48,9 +46,8 @@ pub(crate) struct Details {
 impl Streams {
     /// Returns the first selected streams that clients can use, and whether there are more.
     pub(crate) fn list(&self, selection: &Selection) -> Outcome<(Page, bool)> {
-        let (mut page, mut limit, mut opened) = (Page::new(), selection.limit, 0);
+        let (mut page, limit, mut opened) = (Page::new(), selection.limit, 0);
         if let Some(catalog) = self.catalog() {
-            limit = limit.min(JOINED_PAGE_MAX);
             catalog.refresh()?;
         }
         let mut from = selection.past(&selection.after);

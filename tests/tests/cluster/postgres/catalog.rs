@@ -223,3 +223,12 @@ fn a_restore_of_an_old_dump_expires_no_stream() {
     );
     assert_eq!(server.ok("GET /v1/stream/s", ""), "[1]");
 }
+
+#[test]
+fn a_list_without_a_limit_has_all_names() {
+    let postgres = with_schema();
+    postgres.add_streams("s", 10_001, "");
+    let list = Served::start(&postgres, "--dir shop").json("GET /v1/streams", "");
+    assert_eq!(list["streams"].as_array().unwrap().len(), 10_001);
+    assert_eq!(list.get("next"), None);
+}
