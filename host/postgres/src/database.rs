@@ -44,6 +44,7 @@ impl PostgresDatabase {
         }
         let pool = Arc::new(Pool::new(Address::parse(url)?, options));
         schema::prepare(&pool)?;
+        pool.watch_hosts();
         Ok(Self {
             commits: Arc::new(Commits::new(Arc::clone(&pool))),
             lookups: Arc::new(Lookups::new(Arc::clone(&pool))),

@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
     },
     thread,
@@ -11,6 +11,7 @@ use std::{
 
 use proglog_engine::{Error, ErrorKind, Result, lock};
 use tokio::sync::Semaphore;
+use tokio_postgres::{Config, config::TargetSessionAttrs};
 
 use crate::{
     PostgresOptions,
@@ -24,6 +25,8 @@ const PAUSE_MIN: Duration = Duration::from_micros(250);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// A firewall may have dropped a connection without notice after this time.
 const IDLE_MAX: Duration = Duration::from_secs(180);
+/// How often each other host is asked whether it was promoted.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Pool {
     pub(crate) address: Address,
@@ -81,22 +84,68 @@ impl Pool {
 
     /// Connects to the primary. `option` is added to the backend's command line.
     pub(crate) fn connect(&self, option: Option<&str>) -> Result<Connection, Fault> {
-        let Address { hosts, tls, .. } = &self.address;
+        let hosts = &self.address.hosts;
         let mut connection = self.primary.connect(hosts.len(), |index| {
             let mut config = hosts[index].clone();
-            if let Some(file) = &self.options.password_file {
-                config.password(read_password(file)?);
-            }
             if let Some(option) = option {
                 config.options(format!(
                     "{} {option}",
                     config.get_options().unwrap_or_default()
                 ));
             }
-            Connection::open(&config, tls, self.address.connect_timeout)
+            self.open(config)
         })?;
         connection.timeout = self.options.timeout / 2;
         Ok(connection)
+    }
+
+    fn open(&self, mut config: Config) -> Result<Connection, Fault> {
+        if let Some(file) = &self.options.password_file {
+            config.password(read_password(file)?);
+        }
+        Connection::open(&config, &self.address.tls, self.address.connect_timeout)
+    }
+
+    /// Watches for a promotion until the pool is dropped, because the former primary may still accept writes. Each host
+    /// has a thread, so that a silent one delays no other.
+    pub(crate) fn watch_hosts(self: &Arc<Self>) {
+        let hosts @ 2.. = self.address.hosts.len() else {
+            return;
+        };
+        for host in 0..hosts {
+            let (pool, mut connection) = (Arc::downgrade(self), None);
+            thread::spawn(move || {
+                loop {
+                    thread::sleep(PROBE_EVERY);
+                    let Some(pool) = pool.upgrade() else { return };
+                    connection = pool.probe(host, connection);
+                }
+            });
+        }
+    }
+
+    /// Moves to a host if it was promoted. Returns the connection for the next probe. Ignores errors: the host may be down.
+    fn probe(&self, host: usize, connection: Option<Connection>) -> Option<Connection> {
+        if self.primary.is_at(host) {
+            return None;
+        }
+        let mut connection = connection.or_else(|| {
+            let mut config = self.address.hosts[host].clone();
+            config.target_session_attrs(TargetSessionAttrs::Any);
+            self.open(config).ok()
+        })?;
+        if self
+            .primary
+            .choose_if_promoted(host, &mut connection)
+            .ok()?
+        {
+            self.drop_connections();
+            tracing::warn!(
+                "another host of {} was promoted; stop the former primary if it still runs",
+                self.address.label
+            );
+        }
+        Some(connection)
     }
 
     /// Lends a connection to `work`, with the epoch that its statements must expect.

@@ -57,6 +57,31 @@ impl Primary {
         *last = instance;
         Ok(connection)
     }
+
+    pub(crate) fn is_at(&self, host: usize) -> bool {
+        lock(&self.0).host == host
+    }
+
+    /// Chooses a host if it is a primary with a later timeline. Returns whether it did.
+    pub(crate) fn choose_if_promoted(
+        &self,
+        host: usize,
+        connection: &mut Connection,
+    ) -> Result<bool, Fault> {
+        if connection
+            .query("SELECT WHERE NOT pg_is_in_recovery()", &[])?
+            .is_empty()
+        {
+            return Ok(false);
+        }
+        let instance = Instance::of(host, connection)?;
+        let mut last = lock(&self.0);
+        let is_later = instance.timeline > last.timeline;
+        if is_later {
+            *last = instance;
+        }
+        Ok(is_later)
+    }
 }
 
 impl Instance {

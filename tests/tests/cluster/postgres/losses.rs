@@ -110,6 +110,30 @@ fn no_reader_gets_other_messages_after_a_standby_is_promoted_while_behind() {
 }
 
 #[test]
+fn a_server_leaves_a_former_primary_that_still_accepts_writes() {
+    let mut primary = Postgres::start(&[]);
+    Served::start(&primary, "--dir shop").ok("PUT /v1/stream/s", "0");
+    let standby = primary.standby();
+    primary.url = primary
+        .url
+        .replace('@', &format!("@127.0.0.1:{},", standby.port()));
+    let server = Served::start(&primary, "--dir shop");
+    // Only the former primary gets the next append.
+    standby.sql_as_superuser("ALTER SYSTEM SET primary_conninfo = ''");
+    standby.control("stop");
+    standby.control("start");
+    server.ok("POST /v1/stream/s", "1");
+    let lost = read_from_end(&server, "s");
+    standby.control("promote");
+    wait_until("the server has moved", || server.status(&lost) == 409);
+    server.ok("POST /v1/stream/s", "2");
+    assert_eq!(
+        Served::start(&standby, "--dir shop").ok("GET /v1/stream/s", ""),
+        "[0,2]"
+    );
+}
+
+#[test]
 fn no_reader_gets_other_messages_after_a_dump_is_restored() {
     let (postgres, dump) = (Postgres::shared(), tempfile::NamedTempFile::new().unwrap());
     let dump = dump.path().to_str().unwrap();
