@@ -1,7 +1,7 @@
 //! A block is a run of consecutive frames, stored in one row. The frames are the same as in a store file.
 
 use bytes::Bytes;
-use proglog::{Frame, Frames, Offset};
+use proglog::{Frame, Frames, Gap, GapCause, Offset};
 use proglog_engine::{Error, ErrorKind, Result};
 
 /// The maximum size of a block with more than one frame. Every read fetches whole blocks.
@@ -18,18 +18,49 @@ impl Block {
     /// Returns the consecutive sound frames that include an offset. Without damage, those are all.
     pub(crate) fn frames_around(&self, offset: Offset) -> Result<Vec<Frame>> {
         self.parse().or_else(|error| {
-            let mut frames = Frames::new(self.frames.clone());
-            let sound = std::iter::from_fn(|| frames.next_frame())
-                .flatten()
-                .filter(|it| {
-                    let is_checked = !matches!(it, Frame::Record(record) if !record.is_checked());
-                    is_checked && self.first <= it.offsets().start && it.offsets().end <= self.next
-                });
-            let sound = Vec::from_iter(sound);
+            let sound = self.sound_frames();
             let mut runs = sound.chunk_by(|one, next| one.offsets().end == next.offsets().start);
             let run = runs.find(|run| run.iter().any(|it| it.offsets().contains(&offset)));
-            run.map(<[_]>::to_vec).ok_or(error)
+            run.map(<[_]>::to_vec)
+                .ok_or_else(|| unreadable(offset, &error))
         })
+    }
+
+    /// Returns the sound frames, with gaps in place of the damage. Damaged offsets other than `redacted` count as lost.
+    pub(crate) fn salvage(&self, redacted: Offset) -> Vec<Frame> {
+        let gaps = |first: Offset, next: Offset| {
+            let [start, end] = [redacted, redacted.next()].map(|it| it.max(first).min(next));
+            let parts = [
+                (first, start, GapCause::Lost),
+                (start, end, GapCause::Redacted),
+                (end, next, GapCause::Lost),
+            ];
+            let parts = parts.into_iter().filter(|it| it.0 < it.1);
+            parts
+                .filter_map(|(first, next, cause)| Gap::of(first..=Offset(next.0 - 1), cause))
+                .map(Frame::Gap)
+        };
+        let (mut frames, mut next) = (Vec::new(), self.first);
+        for frame in self.sound_frames() {
+            frames.extend(gaps(next, frame.offsets().start));
+            next = frame.offsets().end;
+            frames.push(frame);
+        }
+        frames.extend(gaps(next, self.next));
+        frames
+    }
+
+    /// Returns the frames that have a correct checksum, and ascending offsets within the block's.
+    fn sound_frames(&self) -> Vec<Frame> {
+        let (mut frames, mut sound) = (Frames::new(self.frames.clone()), Vec::<Frame>::new());
+        for frame in std::iter::from_fn(|| frames.next_frame()).flatten() {
+            let is_checked = !matches!(&frame, Frame::Record(record) if !record.is_checked());
+            let first = sound.last().map_or(self.first, |it| it.offsets().end);
+            if is_checked && first <= frame.offsets().start && frame.offsets().end <= self.next {
+                sound.push(frame);
+            }
+        }
+        sound
     }
 
     /// Checks the checksum and the offset of every frame.
@@ -53,6 +84,12 @@ pub(crate) fn damaged(offset: Offset, why: &str) -> Error {
     let message = format!(
         "the row of proglog.blocks with offset {offset} cannot be read: {why}; restore it from a backup"
     );
+    Error::new(ErrorKind::Corrupt, message)
+}
+
+/// Extends the error of a [`damaged`] row for one of its records that cannot be read.
+pub(crate) fn unreadable(offset: Offset, of_row: &Error) -> Error {
+    let message = format!("{of_row}, or give up record {offset} with `proglog redact`");
     Error::new(ErrorKind::Corrupt, message)
 }
 

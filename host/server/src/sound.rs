@@ -91,6 +91,13 @@ pub(crate) fn is_absent(engine: &dyn Engine, offset: Offset) -> bool {
     matches!(read_if_present(engine, offset), Ok(None))
 }
 
+pub(crate) fn is_damaged(engine: &dyn Engine, offset: Offset) -> Result<bool> {
+    match read_if_present(engine, offset) {
+        Err(error) if error.kind() == ErrorKind::Corrupt => Ok(true),
+        read => read.map(|_| false),
+    }
+}
+
 /// Reads a record. Returns `None` if it is missing, removed or damaged.
 pub(crate) fn read_sound(engine: &dyn Engine, offset: Offset) -> Result<Option<Record>> {
     match read_if_present(engine, offset) {

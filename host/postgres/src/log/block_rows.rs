@@ -32,6 +32,7 @@ struct Edited {
 }
 
 /// Replaces records within `offsets` by gaps. Joins adjacent gaps of the same cause as a segment does, even across blocks.
+/// A redaction in a damaged block also gives up that block's damaged records.
 pub(super) fn remove(
     transaction: &mut Transaction<'_>,
     log: u64,
@@ -44,12 +45,18 @@ pub(super) fn remove(
         WHERE log = $1 AND next BETWEEN $2 AND coalesce((SELECT min(next) FROM proglog.blocks WHERE log = $1 AND next > $3), $3)
         ORDER BY next";
     let (mut blocks, mut removed, mut last) = (Vec::<Edited>::new(), Removed::default(), 0);
+    let is_redaction = cause(offsets.start) == Some(GapCause::Redacted);
+    if is_redaction {
+        insert_if_missing(transaction, log, offsets.start)?;
+    }
     for row in transaction.query(SQL, &[&log, &offsets.start, &offsets.end])? {
         let old = block_of(&row)?;
         let frames = match old.parse() {
             Ok(frames) => frames,
-            // The first record must go. Other damaged blocks stay as they are.
-            Err(error) if (old.first..old.next).contains(&offsets.start) => return Err(error),
+            Err(_) if is_redaction && (old.first..old.next).contains(&offsets.start) => {
+                removed.records += u64::from(old.frames_around(offsets.start).is_err());
+                old.salvage(offsets.start)
+            }
             Err(_) => continue,
         };
         blocks.push(Edited {
@@ -83,6 +90,19 @@ pub(super) fn remove(
         (removed.bytes_before, removed.bytes_after) = replace(transaction, log, &blocks)?;
     }
     Ok(removed)
+}
+
+/// If the log has an offset but no block for it, fills the hole with a block without frames, which counts as damaged.
+fn insert_if_missing(transaction: &mut Transaction<'_>, log: u64, offset: Offset) -> Result<()> {
+    const SQL: &str = "
+        INSERT INTO proglog.blocks (log, first, next, latest_ms, appended_ms, frames)
+        SELECT id, coalesce(earlier.next, lowest), coalesce(later.first, log.next),
+            coalesce(earlier.latest_ms, 0), coalesce(earlier.appended_ms, 0), ''
+        FROM proglog.logs log
+        LEFT JOIN (SELECT * FROM proglog.blocks WHERE log = $1 AND next <= $2 ORDER BY next DESC LIMIT 1) earlier ON true
+        LEFT JOIN (SELECT * FROM proglog.blocks WHERE log = $1 AND next > $2 ORDER BY next LIMIT 1) later ON true
+        WHERE id = $1 AND lowest <= $2 AND $2 < coalesce(later.first, log.next)";
+    transaction.query(SQL, &[&log, &offset]).map(drop)
 }
 
 /// Removes the last frames, down to `end` at most, and updates `head`.

@@ -13,7 +13,7 @@ use proglog_engine::{
 
 use super::PostgresLog;
 use crate::{
-    block::{Block, bytes_of, damaged},
+    block::{Block, bytes_of, damaged, unreadable},
     lookup::{Found, Head, Lookup, SMALL_BYTES},
 };
 
@@ -197,7 +197,7 @@ impl PostgresLog {
             .is_some_and(|it| (it.first..it.next).contains(&from))
         {
             true => Ok(found.blocks),
-            false => Err(self.named(&damaged(from, "it is missing"))),
+            false => Err(self.named(&unreadable(from, &damaged(from, "it is missing")))),
         }
     }
 

@@ -220,13 +220,18 @@ impl Rewritable for PostgresLog {
     /// Always reports copies: dead rows, the write-ahead log and backups keep the value for some time.
     fn redact_if(&self, offset: Offset, precondition: Precondition<'_>) -> Result<bool> {
         let known = self.head_to_change()?;
-        self.read(offset)?;
+        // There is no repair, so a redaction is also the way to give up a damaged record.
+        if let Err(error) = self.read(offset)
+            && error.kind() != ErrorKind::Corrupt
+        {
+            return Err(error);
+        }
         let cause = |_| Some(GapCause::Redacted);
         match self
             .remove(&known, offset..offset.next(), cause, precondition)?
             .records
         {
-            // The record was removed or damaged meanwhile.
+            // The record was removed meanwhile.
             0 => Err(self.read(offset).err().unwrap_or_else(lost_race)),
             _ => Ok(true),
         }

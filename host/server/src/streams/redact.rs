@@ -20,7 +20,7 @@ use crate::{
     lock,
     served::{Bounds, Change},
     sha256,
-    sound::{fingerprint, read_if_present, sound_records},
+    sound::{fingerprint, is_damaged, read_if_present, read_sound, sound_records},
 };
 
 impl Streams {
@@ -95,7 +95,7 @@ impl Streams {
         // Sync first: a failed log may still show a buffered record that it will lose when it is reopened.
         stream.log().flush()?;
         let record = record_at(stream, offset)?;
-        if record.is_none() && !is_summarized(stream, offset)? {
+        if record.is_none() && !may_have_value(stream, offset)? {
             return Err(self.missing(family, offset, visible));
         }
         // Empty the journal first, so that no crash can leave the record there. It cannot return: `record_at` has
@@ -112,7 +112,7 @@ impl Streams {
                 Ok(Some(copy)) if self.is_dependent(member, stream) => {
                     dependents.push((member, copy))
                 }
-                Ok(Some(None)) if matches!(is_summarized(member, offset), Ok(false)) => {}
+                Ok(Some(None)) if matches!(may_have_value(member, offset), Ok(false)) => {}
                 Err(error) if self.is_joined() && !joined::is_unreadable(&error) => {
                     return Err(of_another_stream(error));
                 }
@@ -173,7 +173,7 @@ impl Streams {
     }
 
     /// Returns the copy that `member` has of a stream's record, or `Some(None)` if the member once had one. `record` is
-    /// `None` if only the stream's summary has it.
+    /// `None` if it is damaged, or only the stream's summary has it.
     fn copy_in(
         &self,
         member: &Arc<Stream>,
@@ -231,11 +231,12 @@ impl Streams {
         // A truncation may have taken the record from this stream, but not from its forks.
         for member in (family[1..].iter()).filter(|it| self.is_dependent(it, stream)) {
             let redacted = record_at(member, offset).and_then(|copy| {
-                let is_copy = copy
-                    .as_ref()
-                    .is_some_and(|it| Some(sha256(it.frame())) == intent.record)
-                    || offset < lowest
-                        && self.life_of(stream, offset) == self.life_of(member, offset);
+                let is_copy = self.is_intended(
+                    &intent,
+                    (offset < lowest).then_some(stream),
+                    member,
+                    copy.as_ref(),
+                );
                 let redact = || redact_in(member, offset, copy.as_ref(), &mut Copies::default());
                 is_copy.then(redact).transpose()
             });
@@ -248,6 +249,20 @@ impl Streams {
         Ok(stream
             .file
             .update(|config| drop(config.redacting.take_if(|it| *it == intent)))?)
+    }
+
+    /// Returns whether an intent means the record that `member` has, or once had, at its offset. `origin` is the intent's
+    /// stream, if that still knows the record's life.
+    fn is_intended(
+        &self,
+        intent: &Intent,
+        origin: Option<&Arc<Stream>>,
+        member: &Arc<Stream>,
+        copy: Option<&Record>,
+    ) -> bool {
+        let life = |stream| self.life_of(stream, intent.offset);
+        copy.is_some_and(|it| Some(sha256(it.frame())) == intent.record)
+            || origin.is_some_and(|it| life(it) == life(member))
     }
 
     /// Returns whether two streams have the same message at an offset. The messages may differ after a truncation.
@@ -311,7 +326,7 @@ impl Streams {
                 && visible(&fork.config.name)
                 && self.lineage(fork).any(|it| Arc::ptr_eq(&it, stream))
                 && (matches!(record_at(fork, offset), Ok(Some(_)))
-                    || matches!(is_summarized(fork, offset), Ok(true)))
+                    || matches!(may_have_value(fork, offset), Ok(true)))
         };
         let forks: Vec<_> = family[1..]
             .iter()
@@ -353,11 +368,23 @@ fn of_another_stream(error: ServerError) -> ServerError {
     Error::new(kind, message).into()
 }
 
-/// Returns `None` only if the stream certainly has no record at this offset.
+/// Returns `None` if the stream has no record at this offset. Damage is an error, except on a joined server, whose storage
+/// can redact a damaged record.
 fn record_at(stream: &Stream, offset: Offset) -> Outcome<Option<Record>> {
-    stream
-        .log()
-        .inspect(|engine, _| Ok(read_if_present(engine, offset)?))
+    let read = if stream.file.home.is_joined() {
+        read_sound
+    } else {
+        read_if_present
+    };
+    stream.log().inspect(|engine, _| Ok(read(engine, offset)?))
+}
+
+/// Returns whether a stream without a sound record at this offset may still store its value: in a summary, or damaged.
+fn may_have_value(stream: &Stream, offset: Offset) -> Outcome<bool> {
+    Ok(is_summarized(stream, offset)?
+        || stream
+            .log()
+            .inspect(|engine, _| Ok(is_damaged(engine, offset)?))?)
 }
 
 /// Returns whether a stream's summary may contain its record at this offset.

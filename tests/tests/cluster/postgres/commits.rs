@@ -333,7 +333,7 @@ fn writers_that_race_get_distinct_offsets() {
 }
 
 #[test]
-fn a_damaged_or_missing_block_fails_only_its_own_reads() {
+fn a_damaged_or_missing_block_fails_only_its_own_reads_until_it_is_redacted() {
     let postgres = Postgres::shared();
     let log = open(&postgres, "log");
     (0..7).for_each(|it| assert_eq!(append(&*log, "value"), Ok(it)));
@@ -365,6 +365,17 @@ fn a_damaged_or_missing_block_fails_only_its_own_reads() {
         [7, 8, 9].map(|it| log.read_batch(Offset(it), 1000).map(Iterator::count).ok()),
         [Some(1), None, Some(1)]
     );
+
+    for offset in [1, 3, 5, 7] {
+        log.redact(Offset(offset)).unwrap();
+    }
+    let cause = |it| log.locate(Offset(it)).unwrap().gap.map(|it| it.cause);
+    assert_eq!(
+        [1, 3, 5, 7].map(cause),
+        [Some(proglog::GapCause::Redacted); 4]
+    );
+    assert_eq!(cause(8), Some(proglog::GapCause::Lost));
+    assert_eq!(log.read_batch(Offset(0), 1000).unwrap().count(), 5);
 }
 
 #[test]

@@ -354,3 +354,38 @@ fn a_subscription_ends_if_its_last_record_is_replaced() {
     log.append_batch(&["x", "y"].map(NewRecord::new)).unwrap();
     assert!(subscription.next_timeout(Default::default()).is_err());
 }
+
+#[test]
+fn a_damaged_record_is_redacted_in_all_forks_and_then_a_mirror_continues() {
+    let (postgres, directory) = (Postgres::shared(), tempfile::tempdir().unwrap());
+    let [a, b] = &two_servers(&postgres);
+    a.ok("PUT /v1/stream/s", r#"[0,"secret!?!?",2]"#);
+    assert_eq!([fork(a, "s", "sound"), fork(a, "s", "damaged")], [201; 2]);
+    a.ok(&(a.summary_request("s") + "&history=keep"), r#""secret""#);
+    postgres.sql(
+        "UPDATE proglog.blocks SET frames = set_byte(frames, position('!?!?' IN frames), 0)
+         WHERE log IN (SELECT id FROM proglog.logs WHERE name <> 'sound')",
+    );
+    let mirror = || {
+        postgres
+            .proglog("mirror --from shop")
+            .arg(directory.path())
+            .output()
+            .unwrap()
+    };
+    let stopped = mirror();
+    assert_eq!(stopped.status.code(), Some(1));
+    assert!(
+        format!("{stopped:?}").contains("give up record 1 with `proglog redact`"),
+        "{stopped:?}"
+    );
+
+    b.ok("DELETE /v1/records/s?offset=1", "");
+    assert_eq!(copies(&postgres, "secret"), "0");
+    assert!(mirror().status.success());
+    for server in [a, b, &Served::in_directory(directory.path())] {
+        for name in ["s", "sound", "damaged"] {
+            assert_eq!(server.ok(&format!("GET /v1/stream/{name}"), ""), "[0,2]");
+        }
+    }
+}

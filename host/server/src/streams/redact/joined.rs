@@ -8,13 +8,14 @@ use std::{collections::HashSet, sync::Arc};
 use proglog::{Offset, Record};
 use proglog_engine::joined::lost_race;
 
-use super::{intent_at, is_summarized, of_another_stream, record_at, withdraw_summary};
+use super::{
+    intent_at, is_summarized, may_have_value, of_another_stream, record_at, withdraw_summary,
+};
 use crate::{
     Copies, Engine, ErrorKind, Outcome, Result, ServerError,
     home::{CONFIG_FILE, until_won},
     served::{Change, Need, rewritable},
-    sha256,
-    sound::read_if_present,
+    sound::{is_damaged, read_sound},
     streams::{Stream, Streams, config::Intent, joined::finished_forks, summary},
 };
 
@@ -96,11 +97,9 @@ impl Streams {
                 continue;
             }
             let redacted = record_at(member, offset).and_then(|copy| {
-                let is_copy = copy
-                    .as_ref()
-                    .is_some_and(|it| Some(sha256(it.frame())) == intent.record)
-                    || has_life && self.life_of(stream, offset) == self.life_of(member, offset);
-                if is_copy && (copy.is_some() || is_summarized(member, offset)?) {
+                let is_copy =
+                    self.is_intended(intent, has_life.then_some(stream), member, copy.as_ref());
+                if is_copy && (copy.is_some() || may_have_value(member, offset)?) {
                     has_found = true;
                     redact_in(member, offset, copy.as_ref(), &mut Copies::default())?;
                 }
@@ -234,18 +233,20 @@ pub(super) fn redact_in(
     })
 }
 
-/// Redacts `record` if the log still has it. Fails as a lost race if another server has stored a summary of it.
+/// Redacts `record` if the log still has it, or a damaged record in its place.
+/// Fails as a lost race if another server has stored a summary of it.
 fn redact_unless_summarized(
     stream: &Stream,
     engine: &dyn Engine,
     offset: Offset,
     record: Option<&Record>,
 ) -> Result<()> {
-    let (Some(log), Some(record)) = (rewritable(engine), record) else {
-        return Ok(());
+    let has_record = || match read_sound(engine, offset)? {
+        Some(now) => Ok(record.is_some_and(|it| it.frame() == now.frame())),
+        None => is_damaged(engine, offset),
     };
-    let has_record = || -> Result<bool> {
-        Ok(read_if_present(engine, offset)?.is_some_and(|it| it.frame() == record.frame()))
+    let Some(log) = rewritable(engine) else {
+        return Ok(());
     };
     let check = |had_record| {
         let (summary, lowest) = (
@@ -268,6 +269,6 @@ fn redact_unless_summarized(
             Err(lost_race())
         }
         Some(redacted) => redacted.map(drop),
-        None => check(false),
+        None => record.map_or(Ok(()), |_| check(false)),
     }
 }
