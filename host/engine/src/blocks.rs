@@ -1,15 +1,15 @@
 //! Shared by the engines that store a log as *blocks*, which are runs of consecutive frames, in another system.
 
 mod following;
+mod producers;
 
 use proglog::{Frame, Gap, GapCause, Location, NewRecord, Offset, Record};
 
-pub use self::following::Following;
+pub use self::{
+    following::Following,
+    producers::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, Skipped, find_producers},
+};
 use crate::{Error, ErrorKind, Result};
-
-/// How far back from a log's end to search for producers, in bytes and in frames. See core/FORMAT.md.
-pub const PRODUCER_WINDOW_BYTES: u64 = 256 << 20;
-pub const PRODUCER_WINDOW_FRAMES: u64 = 1_000_000;
 
 /// Returns the records in `frames`, skipping gaps.
 pub fn records(frames: &[Frame]) -> impl Iterator<Item = Record> {

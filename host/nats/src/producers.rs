@@ -2,14 +2,14 @@
 //!
 //! A server remembers those of removed records itself. Earlier versions have stored them in [`FILE`], which is only read.
 
-use std::{iter, ops::Range};
+use std::ops::Range;
 
 use proglog::{LastBatches, Offset, Options, Sequencer};
-use proglog_engine::blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES};
+use proglog_engine::blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, find_producers};
 use serde::Deserialize;
 
 use crate::{
-    ErrorKind, Result,
+    Result,
     block::records,
     reader::{Reader, SearchKey},
     scan::READ_BYTES,
@@ -82,31 +82,19 @@ impl Producers {
 
     /// Passes the sound records of whole blocks to the sequencer. Returns `false` if some were removed meanwhile.
     fn read(&mut self, reader: &Reader, offsets: Range<Offset>) -> Result<bool> {
-        let (mut next, end, mut outcome) = (offsets.start, offsets.end, Ok(true));
-        let mut damage = None;
-        let read = iter::from_fn(|| {
-            let mut found = Vec::new();
-            match (next < end).then(|| reader.blocks(next, READ_BYTES))? {
-                Ok(blocks) => {
-                    for block in blocks.iter().take_while(|it| it.head.first < end) {
-                        found.extend(records(&block.frames));
-                        next = block.head.next;
-                    }
-                }
-                Err(_) if next < reader.bounds().first.first => (next, outcome) = (end, Ok(false)),
-                Err(error) if error.kind() == ErrorKind::Corrupt => {
-                    (next, damage) = (next.next(), Some(error))
-                }
-                Err(error) => (next, outcome) = (end, Err(error)),
-            }
-            Some(found)
-        });
-        self.sequencer.remember(read.flatten());
-        if let Some(error) = damage {
+        let end = offsets.end;
+        let read = |from| {
+            let blocks = reader.blocks(from, READ_BYTES)?;
+            let found = blocks.iter().flat_map(|it| records(&it.frames)).collect();
+            Ok((found, blocks.last().map_or(end, |it| it.head.next)))
+        };
+        let lowest = || reader.bounds().first.first;
+        let skipped = find_producers(&mut self.sequencer, offsets, lowest, read)?;
+        if let Some(error) = skipped.damage {
             let message = format!("{error}; a retry of damaged records may be appended again");
             (reader.stream.cluster.options.warn)(&message);
         }
-        outcome
+        Ok(!skipped.is_overtaken)
     }
 }
 

@@ -1,11 +1,9 @@
 //! Tracks the head of a log, and reads its blocks.
 
-use std::iter;
-
 use proglog::{Frame, Frames, Offset, Sequencer};
 use proglog_engine::{
-    Error, ErrorKind, Result,
-    blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, frames_from, records},
+    Error, Result,
+    blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES, find_producers, frames_from, records},
     joined::lost_race,
     lock,
     scan::READ_BYTES,
@@ -282,30 +280,23 @@ impl PostgresLog {
                 && head.next.since(read.next) <= PRODUCER_WINDOW_FRAMES
                 && head.bytes.saturating_sub(read.bytes) <= PRODUCER_WINDOW_BYTES
         };
-        let (mut sequencer, mut from) = match known.take().filter(is_usable) {
+        let (mut sequencer, from) = match known.take().filter(is_usable) {
             Some(Producers(sequencer, read)) => (sequencer, read.next),
             None => (
                 Sequencer::new(self.options.clone()),
                 self.window_start(head)?,
             ),
         };
-        let mut outcome = Ok(());
-        let read = iter::from_fn(|| {
-            from = from.max(self.head().lowest);
-            let mut found = Vec::new();
-            match (from < head.next).then(|| self.batch(from, READ_BYTES))? {
-                Ok(frames) => {
-                    found.extend(frames.flatten().take_while(|it| it.offset() < head.next));
-                    from = found.last().map_or(head.next, |it| it.offset().next());
-                }
-                Err(_) if from < self.head().lowest => {}
-                Err(error) if error.kind() == ErrorKind::Corrupt => from = from.next(),
-                Err(error) => (from, outcome) = (head.next, Err(error)),
-            }
-            Some(found)
-        });
-        sequencer.remember(read.flatten());
-        outcome.map(|()| &known.insert(Producers(sequencer, head)).0)
+        let read = |from| {
+            let found = Vec::from_iter(self.batch(from, READ_BYTES)?.flatten());
+            let next = found.last().map_or(head.next, |it| it.offset().next());
+            Ok((found, next))
+        };
+        let skipped = find_producers(&mut sequencer, from..head.next, || self.head().lowest, read)?;
+        if let Some(error) = skipped.damage {
+            tracing::warn!("{error}");
+        }
+        Ok(&known.insert(Producers(sequencer, head)).0)
     }
 
     /// Returns the offset at which the search for producers begins.

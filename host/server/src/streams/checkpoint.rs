@@ -9,7 +9,10 @@ mod rewrite;
 use std::{num::NonZero, ops::Range};
 
 use proglog::{Offset, Record};
-use proglog_engine::joined::Mark;
+use proglog_engine::{
+    blocks::{PRODUCER_WINDOW_BYTES, PRODUCER_WINDOW_FRAMES},
+    joined::Mark,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{gaps::find_redacted, revision::Revision, summary::is_redacted};
@@ -30,9 +33,6 @@ const VERSION: u32 = 1;
 const DUE_BYTES: u64 = 64 << 20;
 /// The approximate size of a sender in the file.
 const SENDER_BYTES: u64 = 200;
-/// How far back to search for producers in records that no checkpoint has covered. A plain log searches as far.
-const SEARCHED_BYTES: u64 = 256 << 20;
-const SEARCHED_RECORDS: u64 = 1_000_000;
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
@@ -456,9 +456,9 @@ fn search_start(engine: &dyn Engine, end: Offset) -> Result<Offset> {
         let segments = engine.segments()?;
         let first = segments.iter().rev().filter(|it| it.base < end).find(|it| {
             bytes += it.store_bytes;
-            bytes >= SEARCHED_BYTES
+            bytes >= PRODUCER_WINDOW_BYTES
         });
         start = first.map_or(start, |it| it.base.max(start));
     }
-    Ok(start.max(Offset(end.0.saturating_sub(SEARCHED_RECORDS))))
+    Ok(start.max(Offset(end.0.saturating_sub(PRODUCER_WINDOW_FRAMES))))
 }
