@@ -168,3 +168,11 @@ pub trait JoinedHome {
     /// Notes the size of this stream, for a catalog that cannot ask the storage for it. Must not block.
     fn note_size(&self, _bytes: u64) {}
 }
+
+/// Returns the error for an append to the closed stream in a home.
+pub fn closed_stream(home: &dyn HomeBackend) -> crate::Error {
+    let message = format!(
+        "{home} is closed and takes no more messages; append to another stream, or to a fork"
+    );
+    crate::Error::new(crate::ErrorKind::Closed, message).with_refusal(true)
+}

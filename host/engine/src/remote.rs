@@ -32,7 +32,7 @@ use self::{
 };
 pub use self::{
     agent::{RemoteAccess, agent, describe},
-    streams::{ListedStream, RemoteStream, StreamList, StreamPage, StreamSettings},
+    streams::{ESCAPED, ListedStream, RemoteStream, StreamList, StreamPage, StreamSettings},
 };
 use crate::{
     Copies, Engine, Error, ErrorKind, Mode, Records, Result, Subscription, gap_error,

@@ -128,7 +128,7 @@ impl PostgresHome {
                 format!("there is no log at {self}; `proglog append` creates one")
             }
             (Role::Named, true) => {
-                format!("there is no stream at {self}; create it through a server")
+                format!("there is no stream at {self}; `proglog create` creates one")
             }
             _ => format!("{self} was deleted"),
         };

@@ -12,12 +12,12 @@ use proglog_engine::home::STREAMS;
 use serde::{Serialize, de::DeserializeOwned, de::IgnoredAny};
 
 #[doc(hidden)]
-pub use crate::streams::joined::remover::Remover;
+pub use crate::streams::joined::{direct::DirectStreams, remover::Remover};
 pub use crate::streams::offline::{Removal, remove_records};
 #[doc(hidden)]
 pub use crate::streams::offline::{
-    exchange_positions, export_effects, import_effects, keep_senders, last_sent, stream_home,
-    takes_only_json,
+    check_not_closed, exchange_positions, export_effects, import_effects, keep_senders, last_sent,
+    stream_home, takes_only_json,
 };
 use crate::{
     EngineKind, Error, ErrorKind, Home, Mode, Result,

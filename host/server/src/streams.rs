@@ -58,7 +58,7 @@ pub(crate) use self::{
     conditions::{DIRECTORY_REPLACED, DISK_FULL, INODES_FULL},
     config::{
         Config, Expiry, OwnerKey, StreamRetention, directory_name, encoded_name, home_of,
-        media_type,
+        is_reserved, media_type,
     },
     create::{Create, ForkFrom, without_state},
     files::METADATA_FILES,

@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod engine;
 mod nats;
 mod postgres;
+pub(crate) mod streams;
 
 use std::{
     collections::BTreeSet,
@@ -14,12 +15,15 @@ use std::{
 };
 
 use proglog::{Backend, Durability, FsBackend, Offset, Options, Report};
-use proglog_engine::{home::STREAMS, native::files_to_read};
+use proglog_engine::{
+    home::{CONFIG_FILE, STREAMS},
+    native::files_to_read,
+};
 use proglog_follow::Destination;
 use proglog_host::{
     CopiedStreams, DirectoryCopy, Engine, ErrorKind, Home, Mode, RemoteAccess, RemoteLog,
     journal::wait_for_stream,
-    metadata::{is_json_stream, takes_only_json},
+    metadata::{check_not_closed, is_json_stream, takes_only_json},
 };
 
 use crate::cli::{
@@ -124,12 +128,30 @@ impl EngineArgs {
         directory: &Path,
         options: Options,
     ) -> Result<Box<dyn Engine>, Failure> {
-        Ok(self.open_to_append(directory, options)?.0.log)
+        Ok(self.open_destination(directory, options)?.0.log)
     }
 
     /// Like [`EngineArgs::open_to_write`], but also returns the log's home, and whether it is a stream that takes only
-    /// JSON.
+    /// JSON. Refuses a closed stream, as its server would.
     pub(crate) fn open_to_append(
+        &self,
+        directory: &Path,
+        options: Options,
+    ) -> Result<(Destination, bool), Failure> {
+        let (to, is_json) = self.open_destination(directory, options)?;
+        if self.is_stream_in_cluster(directory)
+            || !self.is_remote(directory) && directory.join(CONFIG_FILE).exists()
+        {
+            check_not_closed(&self.metadata_home(directory)?, &*to.log)?;
+        }
+        Ok((to, is_json))
+    }
+
+    fn is_stream_in_cluster(&self, log: &Path) -> bool {
+        self.is_in_cluster(log) && log.iter().any(|it| it == STREAMS)
+    }
+
+    fn open_destination(
         &self,
         directory: &Path,
         options: Options,
@@ -141,7 +163,7 @@ impl EngineArgs {
         }
         let (log, home) = self.open_in_home(directory, |home| home.open(Mode::Write, options))?;
         // If the storage has lost commits, a stream must begin a life before its offsets are used again.
-        if directory.parent().is_some_and(|it| it.ends_with(STREAMS)) {
+        if self.is_stream_in_cluster(directory) {
             self.remover(directory)?;
         }
         let home = Some(home);
@@ -152,8 +174,7 @@ impl EngineArgs {
     pub(crate) fn takes_only_json(&self, log: &Path) -> Result<bool, Failure> {
         match self.is_in_cluster(log) {
             true => {
-                Ok(log.iter().any(|it| it == STREAMS)
-                    && takes_only_json(&self.metadata_home(log)?)?)
+                Ok(self.is_stream_in_cluster(log) && takes_only_json(&self.metadata_home(log)?)?)
             }
             false => Ok(is_json_stream(log)),
         }

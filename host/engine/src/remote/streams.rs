@@ -17,7 +17,7 @@ use super::{
 use crate::{Error, ErrorKind, Result};
 
 /// The characters of a name that are escaped in a URL.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+pub const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
     .remove(b'_')

@@ -6,6 +6,8 @@ use serde::{Serialize, Serializer};
 
 /// The header with the name of a record's author.
 pub const USER_HEADER: &str = ":user";
+/// The header of the record that closes a stream.
+pub const CLOSED_HEADER: &str = ":closed";
 
 /// Returns the name of a record's author.
 pub fn user_of(record: &Record) -> Option<&[u8]> {

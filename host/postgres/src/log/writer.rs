@@ -9,10 +9,12 @@ use std::{
 
 use proglog::{AppendOptions, Frame, NewRecord, Offset, Sequencer};
 use proglog_engine::{
-    Error, ErrorKind, Result,
+    Engine, Error, ErrorKind, Result,
     blocks::{may_repeat, records},
+    home::closed_stream,
     joined::{JoinedLog, Mark, Rewritable, Tip, is_lost_race, lost_race},
     lock, random,
+    wire::CLOSED_HEADER,
 };
 
 use super::{PostgresLog, reader::Producers};
@@ -46,6 +48,8 @@ pub(super) struct Writer {
     is_confirmed: bool,
     /// The history in which the stream is known to have begun a life. Only used outside a server.
     checked_history: Option<u64>,
+    /// The log's end when it was opened.
+    opened_at: Offset,
 }
 
 type Sent = (Arc<Change>, Option<Result<Head>>);
@@ -64,6 +68,7 @@ impl Writer {
             losses: 0,
             is_confirmed: false,
             checked_history: None,
+            opened_at: base.next,
         }
     }
 
@@ -92,8 +97,26 @@ impl Writer {
             false => &Sequencer::new(log.options.clone()),
         };
         let (offsets, frames) = sequencer.encode(batch, options, next, latest_ms)?;
+        if !log.is_joined && !options.copied && !frames.is_empty() {
+            self.check_still_open(log)?;
+        }
         self.buffer(log, frames.checked_from(next)?)?;
         Ok(offsets)
+    }
+
+    /// Fails if a server has closed the stream since it was opened. Earlier records prove nothing: a fork inherits them.
+    fn check_still_open(&self, log: &PostgresLog) -> Result<()> {
+        let Head { lowest, next, .. } = self.base;
+        if !log.home.is_stream() || [self.opened_at, lowest].contains(&next) {
+            return Ok(());
+        }
+        match log.read(Offset(next.0 - 1)) {
+            Ok(last) if last.headers().any(|it| it.0 == CLOSED_HEADER) => {
+                Err(closed_stream(&log.home))
+            }
+            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+            _ => Ok(()),
+        }
     }
 
     /// Buffers frames. They will be stored together.

@@ -57,9 +57,13 @@ impl Home {
     }
 
     pub(crate) fn damaged(&self, file: &str, why: &dyn Display) -> Error {
-        let message = format!(
-            "{file} in {self} is invalid: {why}; restore it from a backup, or run `proglog repair`"
-        );
+        let other_way = match self.backend.path() {
+            Some(_) => ", or run `proglog repair`",
+            None if file == super::CONFIG_FILE => ", or delete the stream",
+            None => "",
+        };
+        let message =
+            format!("{file} in {self} is invalid: {why}; restore it from a backup{other_way}");
         Error::new(ErrorKind::Corrupt, message)
     }
 }

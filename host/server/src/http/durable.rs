@@ -35,12 +35,9 @@ use crate::{
     Outcome, ServerError,
     access::{LogName, Right},
     served::{Bounds, Cursor, Need},
-    streams::{OwnerKey, Stream, media_type},
+    streams::{OwnerKey, Stream, is_reserved, media_type},
     tenant,
 };
-
-/// The first segment of the names that the protocol reserves.
-const RESERVED: &str = "__ds";
 
 /// The messages that have a header.
 #[derive(PartialEq, Eq)]
@@ -163,8 +160,7 @@ fn stream_of(call: &Call) -> Outcome<Arc<Stream>> {
 
 /// Refuses a path that the protocol reserves, unless a stream already has that name.
 fn check_reserved(call: &Call) -> Outcome<()> {
-    let is_reserved = call.name().split('/').next() == Some(RESERVED);
-    if is_reserved && matches!(call.stream(), Err(ServerError::NoSuchStream)) {
+    if is_reserved(call.name()) && matches!(call.stream(), Err(ServerError::NoSuchStream)) {
         let message = "paths below __ds are reserved for subscriptions, which this server does not have; \
                        follow streams with /v1/follow, or choose another name for a stream";
         return Err(ServerError::protocol(501, "unsupported", message));

@@ -4,6 +4,7 @@
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use proglog::{Header, NewRecord, Offset, Producer, Record};
+use proglog_engine::wire::CLOSED_HEADER;
 use serde::{Deserialize, Serialize};
 
 /// The prefix of reserved headers. Clients cannot send such names.
@@ -14,7 +15,6 @@ const PRODUCER_SEQ: &str = ":seq";
 /// Takes the place of [`PRODUCER_ID`] and [`PRODUCER_EPOCH`] in a record that was shipped from another log.
 const SOURCE: &str = ":source";
 const STREAM_SEQ: &str = ":stream-seq";
-const STREAM_CLOSED: &str = ":closed";
 /// In the first of several records: the effect as JSON, with the distance to the last record as its offset. It counts
 /// only if the last record is lost.
 pub(super) const ANNOUNCED: &str = ":effect";
@@ -24,7 +24,7 @@ pub(crate) const HEADERS: [&str; 7] = [
     PRODUCER_SEQ,
     SOURCE,
     STREAM_SEQ,
-    STREAM_CLOSED,
+    CLOSED_HEADER,
     ANNOUNCED,
 ];
 /// The header with a follower's fingerprint of its file. Only the follower interprets its value.
@@ -167,7 +167,7 @@ impl Effect {
                 (PRODUCER_EPOCH, Some(sender)) => sender.epoch = number(header),
                 (PRODUCER_SEQ, Some(sender)) => sender.seq = number(header),
                 (STREAM_SEQ, _) => effect.stream_seq = Some(text(header)),
-                (STREAM_CLOSED, _) => (effect.closes, effect.is_marker) = (true, value.is_empty()),
+                (CLOSED_HEADER, _) => (effect.closes, effect.is_marker) = (true, value.is_empty()),
                 _ => {}
             }
         }
@@ -187,7 +187,7 @@ impl Effect {
             last.push(Header::new(PRODUCER_SEQ, seq.to_string()));
         }
         last.extend(self.stream_seq.map(|seq| Header::new(STREAM_SEQ, seq)));
-        last.extend(self.closes.then(|| Header::new(STREAM_CLOSED, "true")));
+        last.extend(self.closes.then(|| Header::new(CLOSED_HEADER, "true")));
         [first, last]
     }
 

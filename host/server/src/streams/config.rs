@@ -109,6 +109,8 @@ pub(crate) struct StreamRetention {
 }
 
 impl StreamRetention {
+    pub(crate) const TOMBSTONE_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
+
     pub(super) fn of_log(&self) -> Retention {
         let mut retention = Retention::new();
         retention.bytes_max = self.retain_bytes;
@@ -296,6 +298,11 @@ pub(crate) fn encoded_name(given: &str) -> String {
     directory_name(&name)
         .filter(|_| !is_hashed)
         .unwrap_or_else(|| given.to_owned())
+}
+
+/// Returns whether the Durable Streams protocol reserves a name.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    name.split('/').next() == Some("__ds")
 }
 
 /// Returns the home of a server's stream.

@@ -175,7 +175,7 @@ impl Streams {
         Ok(Some((stream, bounds, true)))
     }
 
-    fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
+    pub(super) fn create_with_files(&self, name: &str, create: Create) -> Outcome<Created> {
         let home = self.home_for(name)?;
         if self.is_joined() {
             return self.create_joined(name, &home, &create);

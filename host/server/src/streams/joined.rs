@@ -6,6 +6,7 @@
 
 mod cache;
 mod checks;
+pub(crate) mod direct;
 mod forks;
 pub(super) mod inherited_trace;
 pub(crate) mod remover;

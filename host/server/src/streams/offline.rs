@@ -3,6 +3,7 @@
 use std::{ops::Range, path::Path};
 
 use proglog::{Clock, Offset, ProducerLast};
+use proglog_engine::home::closed_stream;
 
 use super::{
     Config, Remnants,
@@ -186,6 +187,17 @@ pub fn import_effects(home: &Home, log: &dyn Engine, json: &str) -> Result<bool>
         home.backend.write(summary::FILE, &content)?;
     }
     Ok(true)
+}
+
+/// Fails if a log is a closed stream, which an append would reopen. Damaged metadata stops no append.
+pub fn check_not_closed(home: &Home, log: &dyn Engine) -> Result<()> {
+    match load(home, log) {
+        Ok(Some(loaded)) if loaded.state.closed_at().is_some() => {
+            Err(closed_stream(&*home.backend))
+        }
+        Err(error) if error.kind() != ErrorKind::Corrupt => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Returns whether a home has a stream whose messages must be JSON.

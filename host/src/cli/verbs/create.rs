@@ -7,16 +7,13 @@ use std::{
 
 use clap::Args;
 use proglog::Offset;
-use proglog_engine::{
-    remote::{RemoteStream, StreamSettings},
-    wire::milliseconds,
-};
-use proglog_host::{Error, http::parse_time};
+use proglog_engine::{remote::StreamSettings, wire::milliseconds};
+use proglog_host::http::parse_time;
 use serde_json::json;
 
 use crate::cli::{
     failure::{Done, Failure},
-    open::remote_access,
+    open::{engine::EngineArgs, streams::with_direct_help},
     options::{parse_bytes, parse_duration, parse_number, parse_offset},
     output::{print_json, print_report},
     text::{time, visible_line},
@@ -28,13 +25,14 @@ use crate::cli::{
 /// changes nothing; with other settings, it fails. The token in PROGLOG_TOKEN needs the right to create the stream, and
 /// to read the source of a fork.
 #[derive(Debug, Args)]
+#[command(mut_arg("engine", with_direct_help))]
 #[command(after_help = "\
 Examples:
   proglog create http://localhost:8080/v1/stream/orders --type application/json
   proglog create http://localhost:8080/v1/stream/prices --compact
   proglog create http://localhost:8080/v1/stream/trial --fork orders --ttl 1h")]
 pub(crate) struct Create {
-    /// URL of the stream
+    /// URL of the stream, on a server or in PostgreSQL
     #[arg(value_hint = clap::ValueHint::Url)]
     url: String,
     /// Content type of the messages [default: application/octet-stream, or that of a fork's source]
@@ -75,24 +73,29 @@ pub(crate) struct Create {
     /// The format is {"created":true,"name":"orders"}. `created` is false if the stream existed.
     #[arg(long)]
     pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
 }
 
 impl Create {
     pub(crate) fn run(&self) -> Done {
-        let stream = RemoteStream::at(&self.url, &remote_access()?).map_err(Failure::of_options)?;
-        let created = stream.create(&StreamSettings {
-            content_type: self.content_type.clone(),
-            ttl_seconds: self.ttl,
-            expires_at: self.expires_at.clone(),
-            retain_bytes: self.retain_bytes,
-            retain_seconds: self.retain_age,
-            compacts: self.compact,
-            tombstone_seconds: self.tombstones_kept.map(|it| it.as_secs()),
-            forked_from: self.fork.clone(),
-            fork_offset: self.before,
-            fork_sub_offset: self.sub_offset,
-            is_closed: self.closed,
-        });
+        let stream = self.engine.stream(&self.url)?;
+        let created = stream.create(
+            &self.engine,
+            StreamSettings {
+                content_type: self.content_type.clone(),
+                ttl_seconds: self.ttl,
+                expires_at: self.expires_at.clone(),
+                retain_bytes: self.retain_bytes,
+                retain_seconds: self.retain_age,
+                compacts: self.compact,
+                tombstone_seconds: self.tombstones_kept.map(|it| it.as_secs()),
+                forked_from: self.fork.clone(),
+                fork_offset: self.before,
+                fork_sub_offset: self.sub_offset,
+                is_closed: self.closed,
+            },
+        );
         let is_new = created.map_err(|error| self.failure(error))?;
         let name = visible_line(&stream.name());
         match (self.json, is_new) {
@@ -104,13 +107,14 @@ impl Create {
     }
 
     /// Rewords a server's refusal, which names headers and does not say which stream is missing.
-    fn failure(&self, error: Error) -> Failure {
-        let mut failure = Failure::of_options(error);
+    fn failure(&self, mut failure: Failure) -> Failure {
         failure.message = (failure.message)
             .replace("Stream-Fork-Offset", "--before")
             .replace("Stream-Fork-Sub-Offset", "--sub-offset")
             .replace("Stream-Compact", "--compact");
         match &self.fork {
+            // A URL may have a password.
+            Some(source) if source.contains("://") => failure.while_trying("fork"),
             Some(source) => failure.while_trying(&format!("fork {source}")),
             None => failure,
         }

@@ -6,11 +6,11 @@ use std::{
 };
 
 use clap::Args;
-use proglog_engine::remote::{ListedStream, StreamList};
+use proglog_engine::remote::ListedStream;
 
 use crate::cli::{
-    failure::{Done, Failure},
-    open::remote_access,
+    failure::Done,
+    open::{engine::EngineArgs, streams::with_direct_help},
     options::parse_number,
     output::{json_line, note},
     text::{count, visible_line},
@@ -24,12 +24,13 @@ const PAGE_STREAMS: u64 = 5000;
 /// Prints the names of the streams that the token in PROGLOG_TOKEN may read, one on each line, sorted by their bytes.
 /// Control characters are shown as escapes; --urls and --json have the exact names.
 #[derive(Debug, Args)]
+#[command(mut_arg("engine", with_direct_help))]
 #[command(after_help = "\
 Examples:
   proglog list http://localhost:8080
   proglog list http://localhost:8080 --prefix shop/ --limit 100 --json")]
 pub(crate) struct List {
-    /// URL of the server
+    /// URL of the server, or of its log in PostgreSQL
     #[arg(value_hint = clap::ValueHint::Url)]
     url: String,
     /// List only the names that begin with this text
@@ -50,17 +51,19 @@ pub(crate) struct List {
     /// "waiting":0}. `is_closed` and `next_offset` are missing until the stream is used after the server's start.
     #[arg(long)]
     pub(crate) json: bool,
+    #[command(flatten)]
+    engine: EngineArgs,
 }
 
 impl List {
     pub(crate) fn run(&self) -> Done {
-        let list = StreamList::at(&self.url, &remote_access()?).map_err(Failure::of_options)?;
+        let pages = self.engine.pages(&self.url)?;
         let prefix = self.prefix.as_deref().unwrap_or_default();
         let mut after = self.after.clone().unwrap_or_default();
         let mut left = self.limit.unwrap_or(u64::MAX);
         let mut out = BufWriter::new(io::stdout().lock());
         let damaged = loop {
-            let page = list.page(prefix, &after, left.clamp(1, PAGE_STREAMS))?;
+            let page = pages(prefix, &after, left.clamp(1, PAGE_STREAMS))?;
             for (stream, _) in page.streams.iter().zip(0..left) {
                 self.print(stream, &mut out)?;
                 left -= 1;

@@ -21,7 +21,6 @@ const DIGITS: usize = 16;
 const GROUP: u64 = 10_000_000_000_000_000;
 /// An offset's first group of digits is `life * LIFE_FACTOR + offset / GROUP`.
 const LIFE_FACTOR: u64 = 10_000;
-const TOMBSTONE_SECONDS_DEFAULT: u64 = 24 * 60 * 60;
 /// Follows the offset in the id of the event that reports a stream's closure.
 pub(super) const CLOSED_MARK: &str = ".closed";
 
@@ -120,7 +119,9 @@ pub(super) fn create_request(headers: &HeaderMap) -> Outcome<Create> {
         number(headers, &TOMBSTONE_SECONDS)?,
     ) {
         (None, None) => None,
-        (Some("key"), seconds) => Some(seconds.unwrap_or(TOMBSTONE_SECONDS_DEFAULT)),
+        (Some("key"), seconds) => {
+            Some(seconds.unwrap_or(StreamRetention::TOMBSTONE_SECONDS_DEFAULT))
+        }
         _ => {
             return Err(ServerError::invalid(
                 "Stream-Compact is invalid, or missing beside Stream-Tombstone-Seconds; give `Stream-Compact: key`",

@@ -6,7 +6,8 @@ use proglog_engine::catalog::{CHECK_WITHIN, Catalog, Entry, LogState, RETAIN_EVE
 
 use crate::{
     Engine, ErrorKind, Home, Outcome, ServerError, Streams, blocking,
-    home::Racing,
+    home::{CONFIG_FILE, Racing},
+    lock,
     metrics::METRICS,
     served::Need,
     sound::past_gaps,
@@ -42,7 +43,25 @@ impl Streams {
             let name = &stream.config.name;
             unless_outage(self.confirm(name, Need::end()), name)?;
         }
+        self.forget_erased_damage()?;
         Ok(catalog.erase_abandoned()?)
+    }
+
+    /// Forgets the damaged streams that another program has deleted.
+    fn forget_erased_damage(&self) -> Outcome<()> {
+        let homes = Vec::from_iter(lock(&self.damaged).keys().cloned());
+        for home in homes.iter().take_while(|_| !self.is_stopping()) {
+            let stream = self
+                .home()
+                .backend
+                .stream(home.rsplit('/').next().unwrap_or(home));
+            match stream.read_start(CONFIG_FILE, 0) {
+                Ok(None) => drop(lock(&self.damaged).remove(home)),
+                Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Checks one batch of the streams that are due. Returns whether there were any.

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use proglog::{Compacted, Compaction, Offset, Options};
 
+use super::direct::{join_servers, plain};
 use crate::{
-    Copies, Engine, Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, Streams,
+    Copies, Engine, Home, Mode, Result, ServerError, Streams,
     home::until_won,
     served::{Change, Need, ServedLog},
     streams::{Config, Stream},
@@ -23,18 +24,10 @@ pub struct Remover {
 impl Remover {
     /// Opens the log at `/`, or the stream with this encoded name. A stream begins a life if that is due.
     pub fn open(server: &Home, stream: Option<&str>) -> Result<Self> {
-        let server = server.to_joined()?;
-        // Unlike a server, this does not take the home over, so a mirror can continue.
-        server.check_finished()?;
-        super::join(&server)?;
-        let streams = Streams::unloaded(
-            server.clone(),
-            Options::new(),
-            Default::default(),
-            Default::default(),
-        );
+        let streams = join_servers(server)?;
+        let server = streams.home();
         let find = |encoded| {
-            let config = Config::read(&crate::streams::offline::stream_home(&server, encoded))?;
+            let config = Config::read(&crate::streams::offline::stream_home(server, encoded))?;
             streams.get_confirmed(&config.ok_or(ServerError::NoSuchStream)?.name, Need::end())
         };
         let stream = plain(stream.map(find).transpose())?;
@@ -80,14 +73,4 @@ impl Remover {
     ) -> Result<T> {
         plain(until_won(|| self.log.mutate(change, &apply))).map(Option::unwrap_or_default)
     }
-}
-
-fn plain<T>(outcome: Outcome<T>) -> Result<T> {
-    outcome.map_err(|error| match error {
-        ServerError::Log(error) | ServerError::NoSuchRecord { error, .. } => error,
-        ServerError::NoSuchStream | ServerError::Deleted => {
-            Error::new(ErrorKind::NotFound, error.to_string())
-        }
-        error => Error::new(ErrorKind::Unavailable, error.to_string()),
-    })
 }

@@ -1,0 +1,140 @@
+//! Lets the command line list, create and delete streams directly in the storage. It joins the servers for that.
+
+use percent_encoding::{percent_decode_str, utf8_percent_encode};
+use proglog::Options;
+use proglog_engine::remote::{ESCAPED, ListedStream, StreamPage, StreamSettings};
+use serde_json::json;
+
+use crate::{
+    Error, ErrorKind, Home, Mode, Outcome, Result, ServerError, Streams,
+    streams::{Config, Create, Expiry, ForkFrom, Selection, StreamRetention, is_reserved},
+};
+
+/// The streams of joined servers, none of which need be running.
+pub struct DirectStreams {
+    server: Home,
+    streams: Streams,
+}
+
+impl DirectStreams {
+    /// Fails unless the servers' log at `/` exists, because its name may be mistyped.
+    pub fn open(server: Home) -> Result<Self> {
+        server.open(Mode::Read, Options::new())?.close()?;
+        let streams = join_servers(&server)?;
+        Ok(Self { server, streams })
+    }
+
+    /// Returns the name that a part of a URL stands for.
+    pub fn unescape(name: &str) -> String {
+        percent_decode_str(name).decode_utf8_lossy().into_owned()
+    }
+
+    /// Returns a page like that of `GET /v1/streams`. `url_of` gets each name with escapes.
+    pub fn page(
+        &self,
+        prefix: &str,
+        after: &str,
+        limit: u64,
+        url_of: impl Fn(&str) -> String,
+    ) -> Result<StreamPage> {
+        let (page, has_more) = plain(self.streams.list(&Selection {
+            prefix: prefix.to_owned(),
+            after: after.to_owned(),
+            delimiter: None,
+            limit: limit.try_into().unwrap_or(usize::MAX),
+            caller: None,
+        }))?;
+        let describe = |config: &Config| {
+            let mut details = json!(config.expiry)
+                .as_object()
+                .cloned()
+                .unwrap_or_default();
+            details.insert("content_type".to_owned(), json!(config.content_type));
+            // A log's name loses empty parts, and parts that are a dot.
+            let escaped = utf8_percent_encode(&config.name, const { &ESCAPED.add(b'/').add(b'.') });
+            ListedStream {
+                name: config.name.clone(),
+                url: url_of(&escaped.to_string()),
+                details,
+            }
+        };
+        Ok(StreamPage {
+            streams: page.values().flatten().map(|it| describe(it)).collect(),
+            next: page.into_keys().next_back().filter(|_| has_more),
+            damaged: self.streams.damaged_count() as u64,
+        })
+    }
+
+    /// Creates a stream without an owner. Returns `false` if it exists with these settings.
+    pub fn create(&self, name: &str, settings: StreamSettings) -> Result<bool> {
+        let tombstone_seconds = settings
+            .tombstone_seconds
+            .unwrap_or(StreamRetention::TOMBSTONE_SECONDS_DEFAULT);
+        let reserved = || ServerError::invalid("names below __ds are reserved; choose another");
+        let create = Create {
+            content_type: settings.content_type,
+            expiry: Expiry {
+                ttl_seconds: settings.ttl_seconds,
+                expires_at: settings.expires_at,
+            },
+            retention: StreamRetention {
+                retain_bytes: settings.retain_bytes,
+                retain_seconds: settings.retain_seconds,
+                compact_tombstone_seconds: settings.compacts.then_some(tombstone_seconds),
+            },
+            fork: settings.forked_from.map(|name| ForkFrom {
+                name,
+                cursor: settings.fork_offset.map(Into::into),
+                sub_offset: settings.fork_sub_offset.unwrap_or(0),
+            }),
+            messages: Default::default(),
+            is_closed: settings.is_closed,
+            owner: None,
+            objection: is_reserved(name).then(reserved),
+        };
+        plain(self.streams.create_with_files(name, create)).map(|(.., is_new)| is_new)
+    }
+
+    /// Deletes a stream with its records.
+    pub fn delete(&self, name: &str) -> Result<()> {
+        plain(self.streams.delete_joined(name, None))?;
+        // Closing a writer sends the notices that wake live readers, before the program ends.
+        self.server.open(Mode::Write, Options::new())?.close()
+    }
+}
+
+/// Unlike a server, this does not take the home over, so a mirror can continue.
+pub(super) fn join_servers(server: &Home) -> Result<Streams> {
+    let server = server.to_joined()?;
+    server.check_finished()?;
+    super::join(&server)?;
+    Ok(Streams::unloaded(
+        server,
+        Options::new(),
+        Default::default(),
+        Default::default(),
+    ))
+}
+
+/// Converts the error of a request to that of a command.
+pub(super) fn plain<T>(outcome: Outcome<T>) -> Result<T> {
+    outcome.map_err(|error| {
+        let kind = match error {
+            ServerError::Log(error)
+            | ServerError::NoSuchRecord { error, .. }
+            | ServerError::Damaged { error, .. } => return error,
+            ServerError::NoSuchStream => {
+                let message = "the stream does not exist; `proglog list` shows those that do";
+                return Error::new(ErrorKind::NotFound, message);
+            }
+            ServerError::Deleted => ErrorKind::NotFound,
+            ServerError::Invalid(_) => ErrorKind::InvalidArgument,
+            ServerError::UnknownOffset { .. } => ErrorKind::OffsetOutOfRange,
+            ServerError::Busy | ServerError::Leaving(_) | ServerError::Bug => {
+                ErrorKind::Unavailable
+            }
+            _ => ErrorKind::Refused,
+        };
+        Error::new(kind, error.to_string())
+    })
+}
