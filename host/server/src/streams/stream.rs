@@ -193,7 +193,7 @@ impl Stream {
     }
 
     /// Returns the time since the last request, or `None` while a request is using the stream.
-    fn unused_for(&self) -> Option<Duration> {
+    pub(super) fn unused_for(&self) -> Option<Duration> {
         match &*lock(&self.log) {
             Served::Awake(log) => log.unused_for(),
             Served::Resting(resting) => Some(resting.used.elapsed()),

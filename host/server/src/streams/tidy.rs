@@ -60,6 +60,7 @@ impl Streams {
         }
         self.tidy_joined()
             .unwrap_or_else(|error| self.note_failure(&error));
+        self.evict_unused(IDLE);
         // Keep `clock.json` current even without streams, or the next start would suspect a clock jump.
         let has_state = self.settings.state_bytes_max.load(SeqCst) > 0;
         if has_streams || has_state || self.settings.clock.is_stored() {

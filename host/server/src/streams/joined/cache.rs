@@ -3,7 +3,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     sync::{Arc, Mutex, Weak},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use crate::{Streams, budget::BUDGET, lock, streams::Stream};
@@ -45,6 +45,18 @@ impl Streams {
             self.make_room(cache);
         }
         cached
+    }
+
+    /// Evicts the streams that no request has used for this long. They may have expired, or been deleted elsewhere.
+    pub(in crate::streams) fn evict_unused(&self, time: Duration) {
+        let Some(cache) = &self.cache else { return };
+        let queued = lock(&cache.queue).clone();
+        for stream in queued.into_iter().filter_map(|it| it.0.upgrade()) {
+            if stream.unused_for() > Some(time) && !self.is_stopping() {
+                self.evict(cache, &stream);
+            }
+        }
+        lock(&cache.queue).retain(|it| it.0.strong_count() > 0);
     }
 
     fn make_room(&self, cache: &Cache) {
