@@ -75,7 +75,7 @@ fn no_descriptors_and_some_again(engine: &str) {
     let served = Served::start(engine, directory.path(), &small, &[]);
     let seen = served.under_load(|load| {
         load.until_appended();
-        // Some are open for a moment only, and would be free again later.
+        // Sample repeatedly, because some descriptors are open only briefly.
         let open = (0..10).map(|_| {
             thread::sleep(Duration::from_millis(2));
             let open = fs::read_dir(format!("/proc/{}/fd", served.running.id())).unwrap();
@@ -518,8 +518,7 @@ fn fill(disk: &Path) -> PathBuf {
     path
 }
 
-/// Whether this process may mount disks that no other process sees. If it may not, runs the test in another process
-/// that may, if possible.
+/// Returns whether this process can make private mounts. If not, tries to run the test in a child process that can.
 fn may_mount(engine: &str, test: &str) -> bool {
     const MAY_MOUNT: &str = "PROGLOG_OUTAGES_MAY_MOUNT";
     if env::var_os(MAY_MOUNT).is_some() {

@@ -1,4 +1,4 @@
-//! A stream's metadata files. The parts replace those of [`FILES`], unless they are empty.
+//! Fuzzes a stream's metadata files. Each non-empty part of the input replaces one of [`FILES`].
 
 use std::fs;
 
@@ -56,8 +56,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Other streams are not affected, and only `stream.json` can cost a record. An acknowledged append survives a restart.
-/// A repair leaves no damaged file.
+/// Checks that damaged metadata affects no other stream, and that only damage to `stream.json` can make records
+/// unavailable. Acknowledged appends must survive a restart, and a repair must leave no damaged file.
 pub(crate) fn check(input: &[u8]) {
     let (flags, parts) = split(input);
     let root = sample_directory();

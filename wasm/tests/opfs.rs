@@ -437,7 +437,7 @@ fn old_bytes_do_not_come_back_under_another_name() {
             browser.files.open("b", Access::Create).unwrap();
             browser.files.rename("b", "a").unwrap();
             assert!(file.is_removed().unwrap());
-            // Who has it open goes on reading it.
+            // An open handle still reads the old contents.
             assert_eq!(read_all(&file), b"old bytes");
         }
         drop(file);

@@ -34,7 +34,7 @@ function unescaped(name) {
   try {
     return decodeURIComponent(name);
   } catch {
-    // The address was typed, and has a `%` that is no escape.
+    // A hand-typed address may have a `%` that does not start a valid escape.
     return name;
   }
 }

@@ -22,7 +22,7 @@ const NO_FILES =
 
 /** All tabs show the same demo. @type {Stored<Started>} */
 const stored = new Stored("localStorage", "demo");
-/** Settles when the latest step is done. Steps take turns, also those of a view that was left and opened again. */
+/** Settles when the latest step is done. Steps run one at a time, even across leaving and reopening the view. */
 let steps = Promise.resolve();
 
 class Demo {
@@ -109,7 +109,7 @@ class Demo {
 
   /** @param {string} stream */
   async #open(stream) {
-    // Wait for both, so that none is left to open after a failure.
+    // Wait for both devices, so that neither is still opening after a failure.
     for (const opened of await Promise.allSettled(this.#devices.map((it) => it.open(stream)))) {
       if (opened.status === "fulfilled") continue;
       await this.#close();

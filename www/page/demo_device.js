@@ -133,7 +133,7 @@ export class Device {
     // Sort by text, because a compaction changes the order in which keys first appear.
     [...items].sort(([a], [b]) => a.localeCompare(b) || (a < b ? -1 : 1)).forEach(([key, { done, isPending }], at) => {
       const row = rows.get(key) ?? list.insertBefore(this.#rowOf(key), list.children[at] ?? null);
-      // Leave a box alone that was just ticked, and whose record is not durable yet.
+      // Do not reset a checkbox that was just ticked while its record is still being saved.
       if (row.dataset["done"] !== `${done}`) control(row, "done").checked = done;
       row.dataset["done"] = `${done}`;
       find(row, ".pending").hidden = !isPending;

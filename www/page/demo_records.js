@@ -79,7 +79,7 @@ export class DemoRecords {
     this.#drawAuthors();
   }
 
-  /** Keeps the rows that it has, so that only new ones light up. @param {import("../frame.js").LogRecord[]} records */
+  /** Reuses existing rows, so that only new ones are highlighted. @param {import("../frame.js").LogRecord[]} records */
   #draw(records) {
     const rows = new Map([...this.#list.querySelectorAll("li")].map((row) => [row.dataset["checksum"], row]));
     for (const [checksum, row] of rows) if (!records.some((it) => `${it.checksum}` === checksum)) row.remove();

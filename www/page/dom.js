@@ -66,7 +66,7 @@ export function onSubmit(form, submit) {
   });
 }
 
-/** Sets an element's text unless it has it, so that a selection stays. @param {Element} of @param {string} text */
+/** Sets an element's text only if it differs, which preserves the user's selection. @param {Element} of @param {string} text */
 export function setText(of, text) {
   if (of.textContent !== text) of.textContent = text;
 }

@@ -1,4 +1,4 @@
-// Follows where a stream begins and ends, and whether records were removed from it.
+// Watches a stream's bounds and removals.
 
 import { pause, visible } from "./dom.js";
 import { ServerError, request } from "./server.js";

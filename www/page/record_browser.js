@@ -32,7 +32,7 @@ export class RecordBrowser {
   #bounds;
   /** @type {Filter} */
   #filter = { key: "", text: "" };
-  /** The list has all matches from `#from` up to, but without, `#to`. */
+  /** The list has all matches from `#from` (inclusive) to `#to` (exclusive). */
   #from = 0n;
   #to = 0n;
   /** Where the list was last told to begin. Undefined for the end. @type {bigint | undefined} */

@@ -7,14 +7,14 @@ import { ServerError, pathOf, request } from "./server.js";
 /** @typedef {import("../frame.js").LogRecord} LogRecord */
 /** @typedef {import("./records.js").Excerpt} Excerpt */
 /** @typedef {{ key: string, text: string }} Filter the whole key, and a part of the value; an empty one matches all */
-/** @typedef {{ found: Excerpt[], reached: bigint }} Step the matches, and the offset up or down to which there are no others */
+/** @typedef {{ found: Excerpt[], reached: bigint }} Step the matches, and the offset that the search has reached */
 
 /** The most matches of one step. */
 export const STEP_RECORDS = 100;
 const READ_BYTES_MIN = 16 << 10;
 const READ_BYTES_MAX = 1 << 20;
 
-/** Gives each byte a character of its own, so that the browser's search for text finds bytes. */
+/** Decodes each byte as one character, so that a string search can find byte sequences. */
 const bytewise = new TextDecoder("latin1");
 
 export class RecordSearch {
@@ -24,7 +24,7 @@ export class RecordSearch {
   #text;
   /** How many offsets the next step backward covers. The server reads only forward. */
   #span = STEP_RECORDS / 4;
-  /** The bytes for each offset in the latest answer. */
+  /** The average number of bytes per offset in the latest answer. */
   #density = 0;
 
   /**
@@ -56,7 +56,7 @@ export class RecordSearch {
   }
 
   /**
-   * Takes a step from an offset, which it leaves out, toward a lower one.
+   * Searches one step backward from `end` (exclusive) toward `lowest`.
    *
    * @param {bigint} end
    * @param {bigint} lowest

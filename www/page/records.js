@@ -188,7 +188,7 @@ export class RecordList {
 
 /** @param {Excerpt} record */
 function rowOf({ offset, timestampMs, key, value, frame }) {
-  // A timestamp can be any u64, and a `Date` ends before that.
+  // A timestamp can be any u64, which may be out of range for a `Date`.
   const [date, time] = (new Date(timestampMs ?? NaN).toJSON() ?? "").split(/[TZ]/);
   return element(
     "tr",
@@ -201,7 +201,7 @@ function rowOf({ offset, timestampMs, key, value, frame }) {
   );
 }
 
-/** Returns the beginning of some bytes as text, or as hex digits if it is none. @param {Uint8Array} bytes */
+/** Returns the first bytes as text, or as hex digits if they are not text. @param {Uint8Array} bytes */
 export function excerptText(bytes) {
   const isCut = bytes.length > EXCERPT_BYTES;
   const text = textOf(bytes.subarray(0, EXCERPT_BYTES), isCut);

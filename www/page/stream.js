@@ -17,7 +17,7 @@ import { count, expiry, nameText, offsetOf, reason, size, span, timeOf } from ".
 
 /** Pause between two updates of the size and the readers. */
 const DESCRIBED_MS = 2000;
-/** Of more readers, those with the greatest lag are shown. */
+/** The maximum number of readers shown. Those with the greatest lag are chosen. */
 const READERS_MAX = 50;
 
 export class Stream {

@@ -87,7 +87,7 @@ export class StreamList {
     find(this.#root, "h2").focus();
   }
 
-  /** Returns the address of a stream, or of none, beside this page of the list. @param {string} name */
+  /** Returns the address that selects a stream (or none) and keeps the current page of the list. @param {string} name */
   hrefOf(name) {
     return hrefOf("streams", name, this.#place);
   }

@@ -22,7 +22,7 @@ export function open(parent, signal) {
       stream?.stop();
       stream = name ? new Stream(name, list) : undefined;
       find(root, ".chosen-stream").replaceChildren(...(stream ? [stream.root] : []));
-      // Lead the keyboard to what the user chose. On a narrow screen it replaces the list.
+      // Move the focus to the user's choice. On a narrow screen, the stream replaces the list.
       if (!isFirst) (stream ?? list).focus();
     }
     stream?.show(query);

@@ -29,7 +29,7 @@ export function fromHex(text) {
 /** The largest number of 64 bits. */
 export const OFFSET_MAX = 2n ** 64n - 1n;
 
-/** Returns the offset that a text has, or undefined if it is none. @param {string} text */
+/** Parses an offset. Returns undefined if the text is not a valid offset. @param {string} text */
 export function offsetOf(text) {
   return /^\s*\d+\s*$/.test(text) && BigInt(text) <= OFFSET_MAX ? BigInt(text) : undefined;
 }
@@ -148,7 +148,7 @@ export function expiry(ttlSeconds, time) {
 /** @param {number} ms */
 export function timeOf(ms) {
   const date = new Date(ms);
-  // A timestamp can be any u64, and a `Date` ends before that.
+  // A timestamp can be any u64, which may be out of range for a `Date`.
   if (Number.isNaN(date.getTime())) return `${ms} ms`;
   return date.toISOString().replace("T", " ").replace("Z", " UTC");
 }

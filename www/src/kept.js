@@ -1,6 +1,5 @@
-// Keeps appends that have no answer when their page is closed. The page can no longer wait for its worker, and of all
-// storage only localStorage can be written without waiting. The next page that opens the log appends the records,
-// unless the log has them.
+// Saves a closing page's unanswered appends in localStorage. A closing page cannot wait for its worker, and localStorage is the only
+// synchronous storage. The next page that opens the log appends any of these records that are missing.
 
 import { fromBase64, toBase64 } from "./base64.js";
 import { NOT_WRITTEN } from "./error.js";
@@ -12,8 +11,8 @@ import { within } from "./waiting.js";
 /** If the appends have more bytes than this in total, none is kept: localStorage has little space and is slow. */
 const BYTES_MAX = 32 << 10;
 /**
- * The kinds of keys. Version 0.2.0 has the second. Its tabs must not find the first: they repeat kept appends several
- * times at once, and its leader then stores each copy.
+ * The kinds of localStorage keys. Version 0.2.0 writes "kept". Later versions write "left" to hide their appends from 0.2.0, which would
+ * retry them concurrently and store duplicates.
  */
 const KINDS = /** @type {const} */ (["left", "kept"]);
 
@@ -51,13 +50,13 @@ export function keptKeys(name) {
 }
 
 /**
- * Appends what closed pages have kept, unless the log has it. If that fails, the next page tries again.
+ * Retries the appends that closed pages saved, skipping those already in the log. On failure, the next page tries again.
  *
  * @param {import("./tabs.js").Tab} tab
  */
 export async function appendKept(tab) {
   const append = async (/** @type {string} */ key) => {
-    // The leader answers this after the closed page's own calls, so it gets no append twice in a row.
+    // Wait until the leader has handled the closed page's own calls, so that it never gets the same append twice in a row.
     await tab.call("look", []);
     const [sender, text] = [newId(), localStorage.getItem(key)];
     const appends = JSON.parse(text ?? "[]", fromText).map((/** @type {AppendCall} */ kept) => ({ ...kept, sender }));

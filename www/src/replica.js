@@ -79,7 +79,7 @@ export class Device extends DeviceBase {
 async function homeOf(options) {
   const [user, isInMemory] = await Promise.all([nameOf(options.user ?? ""), Boolean(options.memory) && storesNothing()]);
   const key = `:${isInMemory ? "memory" : "replicas"}:${user}`;
-  // Another tab could not take the records over, so each has its own.
+  // Records in memory cannot be handed over to another tab, so each tab gets its own hub.
   const opening = { name: isInMemory ? key + newId() : key, options: {}, tar: undefined, isInMemory };
   return { key, isInMemory, connect: async () => (await openTab(opening, options, spawn))[0] };
 }

@@ -26,23 +26,23 @@ import { Passing, isLoss, numberIn, refusesRecords } from "./answer.js";
 
 /** The default of `batchBytes`, and the size of the parts of a larger batch. */
 export const REQUEST_BYTES = 512 << 10;
-/** Requests that the server finds too large shrink to this size, which is the least that it accepts for a part. */
+/** The minimum request size after a 413. The server accepts no smaller part. */
 const REQUEST_BYTES_MIN = 1 << 10;
-/** How often a part is sent in search of the joined server that has the earlier parts. */
+/** How many times a part is sent in order to reach the joined server that holds the earlier parts. */
 const PART_ATTEMPTS_MAX = 32;
 /** Requests that get no answer shrink to this size. */
 const UNANSWERED_BYTES_MIN = 16 << 10;
 const RETRY_MS_MIN = 250;
 const RETRY_MS_MAX = 30_000;
 
-/** Returns how long to pause after a failure. @param {number} failures the number of those directly before it */
+/** Returns how long to pause after a failure. @param {number} failures the number of consecutive earlier failures */
 export function retryMs(failures) {
   return Math.min(RETRY_MS_MIN * 2 ** failures, RETRY_MS_MAX);
 }
 
 export class Sending {
   #batchBytes;
-  /** `batchBytes`, or less while a refusal is narrowed down. */
+  /** `batchBytes`, or less while searching for the batch that the server refused. */
   #narrowedBytes;
   /** The size of requests, and the limit to which it grows back after a failure. */
   #requestBytes;
@@ -54,12 +54,12 @@ export class Sending {
     this.#requestBytes = this.#requestBytesMax = Math.max(batchBytes, REQUEST_BYTES);
   }
 
-  /** How many bytes of batches to send next, unless the first one is larger. */
+  /** The size limit for the next group of batches. A single batch may exceed it. */
   get bytesMax() {
     return Math.min(this.#narrowedBytes, this.#requestBytes);
   }
 
-  /** Ends the narrowing down. */
+  /** Restores the full size after the search for a refused batch. */
   widen() {
     this.#narrowedBytes = this.#batchBytes;
   }
@@ -74,7 +74,7 @@ export class Sending {
     const answer = yield* this.#transmit(request, frames, last);
     if (answer?.status === 200) this.#requestBytes = Math.min(2 * this.#requestBytes, this.#requestBytesMax);
     if (!answer || isLoss(answer) || !refusesRecords(answer) || batches === 1) return answer;
-    // Narrow it down, so that the records before the refused one arrive.
+    // Halve the size to isolate the refused batch, so that the records before it still arrive.
     this.#narrowedBytes = Math.max(Math.min(this.#narrowedBytes, frames.length) >> 1, 1);
     return undefined;
   }
@@ -93,7 +93,7 @@ export class Sending {
     for (let position = 0, attempts = 1; ; attempts++) {
       const body = frames.subarray(position, position + partBytes);
       const answer = yield* this.#post({ ...request, body, part: { last, position, bytes } });
-      // An older server takes a part for frames that are cut short.
+      // An older server rejects a part as truncated frames, so send everything in one request.
       if (position === 0 && answer.status === 400) return yield* this.#post({ ...request, body: frames });
       if (answer.status !== 202) return position === 0 ? this.#unlessTooLarge(answer, partBytes) : answer;
       // After a failure, the server may have later parts already.

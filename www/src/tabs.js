@@ -171,7 +171,7 @@ export class Tab extends KnownOffsets {
    */
   call(call, args, sinceMs = performance.now()) {
     if (this.#ended) return Promise.reject(this.#ended);
-    // Otherwise each of many queued calls would wait for a silent leader anew.
+    // Fail at once, or each queued call would wait out its own timeout on a silent leader.
     if (this.#isSilent(sinceMs)) return Promise.reject(new ProglogError("Unavailable", `${this.#silence()}; nothing was done`));
     const id = this.#calls++;
     return new Promise((resolve, reject) => {

@@ -383,7 +383,7 @@ async function summaryOf(stream) {
   return [`PUT summary/${stream}?offset=${offset}&revision=${revision}&history=keep`, "x"];
 }
 
-/** Lets the backend hang. Returns a list that gets a function for each question, which answers it. */
+/** Makes the backend hang. Returns a list that collects one function per question; calling it sends the answer. */
 function hold() {
   /** @type {((judge: Judge) => void)[]} */
   const held = [];

@@ -129,7 +129,7 @@ test("what a tab appends while it is closed arrives once, and its closed replica
   for (const page of [stays, closes]) await open(page, "closing", { user: "e" });
   await open(closes, "alone", { user: "e" });
   await run(stays, "void (globalThis.device = await Device.open({ user: 'e' }))");
-  // The tab's worker and its messages end at the worst moment, and the other tab hears twice of what it has kept.
+  // Stop the tab's worker and messages at the worst moment. The other tab is notified twice of the saved appends.
   await run(closes, `(
     BroadcastChannel.prototype.postMessage = () => {},
     dispatchEvent(new PageTransitionEvent("pagehide")),

@@ -65,7 +65,7 @@ for (const [n, [bug, file, right, wrong, failure]] of BUGS.slice(0, PLANTED).ent
     const path = join(copy, "src/replica", file);
     writeFileSync(path, readFileSync(path, "utf8").replace(right, wrong));
     const modules = await load(copy);
-    // It takes a few seeds.
+    // Finding a planted bug can take several seeds.
     for (let seed = FIRST_SEED; seed < FIRST_SEED + 500; seed++) {
       if (await search(modules, seed, /not sent/.test(failure.source)).catch((error) => failure.test(error.cause.message))) return t.diagnostic(`seed ${seed}`);
     }

@@ -152,7 +152,7 @@ test("five tabs append while the leader's is closed again and again: each record
       })();
     }, n);
   };
-  /** Waits until so many more appends of each page are acknowledged. */
+  /** Waits until each page has `records` more acknowledged appends. */
   const acknowledged = (/** @type {Page[]} */ pages, /** @type {number} */ records) => {
     const wait = async (/** @type {number} */ records) => {
       const shown = /** @type {any} */ (globalThis);

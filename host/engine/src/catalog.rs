@@ -56,8 +56,9 @@ pub trait Catalog: Sync {
     fn count(&self) -> Result<u64>;
     /// Returns what the streams of this owner amount to.
     fn totals(&self, owner: &str) -> Result<Totals>;
-    /// Improves totals that rest on [noted sizes](crate::home::JoinedHome::note_size): makes the owner's unmeasured streams
-    /// due and, if it `is_at_limit`, those that may have shrunk. Returns whether the totals may have changed already.
+    /// Refines totals that are based on [noted sizes](crate::home::JoinedHome::note_size): schedules the owner's
+    /// unmeasured streams for measuring. With `is_at_limit`, also schedules streams that may have shrunk. Returns
+    /// whether the totals may have changed already.
     fn measure(&self, _owner: &str, _is_at_limit: bool) -> Result<bool> {
         Ok(false)
     }

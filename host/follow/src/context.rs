@@ -11,6 +11,6 @@ pub(crate) struct Context {
     /// The paths of all followed files, in their real directories.
     pub(crate) followed: HashSet<PathBuf>,
     pub(crate) listings: Listings,
-    /// The log may have had lines of files that were created before this time, and has no positions for them.
+    /// For files created before this time, the log may have received lines whose positions are now lost.
     pub(crate) incomplete_ns: Option<u64>,
 }

@@ -22,7 +22,7 @@ use crate::{
     settings::Settings,
 };
 
-/// From so many batches on, several threads send them to a server, where they share syncs. Fewer keep their order.
+/// At least this many batches are sent to a server concurrently, to share syncs. Fewer are sent in order.
 const CONCURRENT_BATCHES_MIN: usize = 16;
 const THREADS: usize = 8;
 /// The most positions in one request.

@@ -42,8 +42,8 @@ pub(crate) struct Found {
 }
 
 impl Family {
-    /// Lists the family of a path, which led to `former` when it was last read. `is_deep` includes subdirectories, as for
-    /// logrotate's `olddir`.
+    /// Lists the files that may be parts of `path`. `former` is the path's link target at the last read. With
+    /// `is_deep`, also searches subdirectories, for logrotate's `olddir`.
     pub(crate) fn list(
         path: &Path,
         former: Option<&Path>,
@@ -158,7 +158,7 @@ impl Family {
         let is_stranger =
             part.rotation.is_some() && !part.is_compressed() && !self.mark.is_of(part);
         let part = match part.open() {
-            // Without a reason to believe that it is a part, an unreadable file is none.
+            // Ignore an unreadable file unless something suggests that it is a part.
             Err(error) if error.kind() != io::ErrorKind::Interrupted && is_stranger => {
                 return Ok(None);
             }
@@ -215,8 +215,8 @@ impl Family {
         })
     }
 
-    /// Returns the files with the marked content that may be the marked part, or an earlier one that was compressed
-    /// late. They are not read.
+    /// Returns files that have the marked content but cannot be dated: each may be the marked part, or an earlier part
+    /// compressed late. Their lines are not appended.
     pub(crate) fn undated_copies(&self) -> io::Result<Vec<PathBuf>> {
         let mut found = Vec::new();
         let is_open = !self.mark.is_short() && !self.mark.is_in_first_part();
@@ -227,8 +227,9 @@ impl Family {
         Ok(found)
     }
 
-    /// Returns the copy with the marked content if the current file was copied, truncated, and then got the same first
-    /// lines again. Sets `doubtful` to a copy whose lines are all in the current file, which may not have been truncated.
+    /// Detects that the current file was copied, truncated, and refilled with the same first lines, and returns the
+    /// copy. If the current file contains the whole copy, truncation is uncertain, and the copy goes into `doubtful`
+    /// instead.
     pub(crate) fn find_copy_before_truncation(
         &self,
         current: &OpenPart,
@@ -278,7 +279,7 @@ impl Family {
             }
         }
         self.drop_earlier(&mut copies)?;
-        // Prefer the files that can have the marked lines by their times, and among them those with a likely name.
+        // Prefer files modified late enough to contain the marked lines, and then files with a likely name.
         let rank = |it: &Part| {
             let is_likely = it.rotation.as_ref().is_some_and(|it| self.is_expected(it));
             (it.modified_ns < mark.modified_ns, !is_likely)
@@ -338,8 +339,8 @@ impl Family {
         Ok(is_backup && current.begins_with(other)?)
     }
 
-    /// Returns the first part with content after `last`, which is the marked part if that still exists. Leaves out the
-    /// parts that were `passed`. Adds the files that look like later parts but are not taken to `skipped`.
+    /// Returns the first non-empty part after `last`, ignoring those in `passed`. `last` is the marked part, if it
+    /// still exists. Files that look like later parts but are rejected go into `skipped`.
     pub(crate) fn after<'a>(
         &'a self,
         last: Option<&Part>,
@@ -367,7 +368,7 @@ impl Family {
             };
             let is_new = self.mark.may_precede(part)
                 && named.is_none_or(|it| part.modified_ns > it.modified_ns);
-            // Report a file that the order of the names contradicts.
+            // Report a file whose name and times disagree about its order.
             let is_misplaced = is_new
                 && named.is_some_and(|it| {
                     it.is_compressed() == part.is_compressed()
@@ -410,7 +411,7 @@ impl Family {
     fn belongs(&self, part: &Part, rotation: &Rotation, last: Option<&Part>) -> bool {
         let is_new = self.mark.may_precede(part);
         let Some((last, known)) = last.and_then(|it| Some((it, it.rotation.as_ref()?))) else {
-            // If the file was never moved, only a compressed copy of it may have another program's kind of name.
+            // If the file was never moved, accept an ambiguous name only for a compressed copy.
             let is_unmoved = self.is_unmoved();
             let is_archive = part.is_compressed()
                 && !rotation.is_too_high()

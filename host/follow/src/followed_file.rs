@@ -21,15 +21,15 @@ use crate::{
 
 #[derive(Default)]
 pub(crate) struct FollowedFile {
-    /// Absolute, but with its links.
+    /// An absolute path, with links unresolved.
     pub(crate) path: PathBuf,
     pub(crate) id: String,
-    /// Where the path led when it was last read, if that differs.
+    /// The resolved path at the last read, if it differs from `path`.
     target: Option<PathBuf>,
     pub(crate) former: FormerTargets,
     /// Whether the position must be stored before the next append, because no record will have `former`.
     pub(crate) must_store: bool,
-    /// The [identity](directory_of) of the directory then.
+    /// The [identity](directory_of) of the file's directory at the last read.
     directory: u64,
     part_number: u64,
     pub(crate) mark: Mark,
@@ -46,17 +46,18 @@ pub(crate) struct FollowedFile {
     pub(crate) part: Option<OpenPart>,
     /// Whether that part was deleted, and read to its end.
     pub(crate) is_drained: bool,
-    /// The rotated parts that were read since the current file last was. Misleading times must not lead back to them.
+    /// The rotated parts read since the last read of the current file. They are never read again, whatever their times
+    /// suggest.
     passed: Vec<Part>,
     /// The part before the marked one, with the size up to which it was read.
     previous: Option<Part>,
     /// Whether `target` and `directory` come from the log and may be outdated.
     is_restored: bool,
-    /// Whether the file was not read since then, so that it may have been rotated in any way.
+    /// Whether the file has not been read since its position was restored. Any rotation may have happened meanwhile.
     is_unread: bool,
     /// The [undated copies](super::family::Family::undated_copies) that the next batch must name.
     undated: Vec<PathBuf>,
-    /// The notes that the next line will bring, while the current file is empty.
+    /// Notes that are held back until the empty current file gets a line.
     pub(crate) pending_notes: Vec<String>,
     lost_since: Option<Instant>,
     /// What the files looked like when everything was read.
@@ -210,7 +211,8 @@ impl FollowedFile {
         Some(real_path(&self.path)).filter(|it| it != old)
     }
 
-    /// Returns a note, once, if the previous part has grown. A position cannot go back to those lines.
+    /// Returns a one-time note if the previous part has grown. Its new lines are skipped, because positions only
+    /// advance.
     pub(crate) fn late_lines_note(&mut self) -> Option<String> {
         let read = self.previous.take()?;
         let now = Part::readable_at(&read.path).filter(|it| it.is_same_file(&read))?;
@@ -249,8 +251,8 @@ impl FollowedFile {
         }
     }
 
-    /// Fits a batch to a log that has removed the file's last record, but still refuses its sequence. Returns the batch
-    /// unless the log has had all its lines.
+    /// Adjusts a batch when the log has removed the file's last record but still remembers its sequence. Returns `None`
+    /// if all its lines were already appended.
     pub(crate) fn continue_after(
         &mut self,
         last: ProducerLast,
@@ -261,7 +263,7 @@ impl FollowedFile {
             return Some(batch);
         }
         if batch.part_number != self.part_number || !self.is_in_doubt {
-            // No mark shows that this is the part which the log has had, so its lines come again.
+            // Without a mark, this may be a different part, so append all its lines again.
             batch.part_number = batch.part_number.max(part_number + 1);
             return Some(batch);
         }

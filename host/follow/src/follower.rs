@@ -27,7 +27,7 @@ use crate::{
 
 /// How long lines gather after a wake-up, so that a busy writer does not cause a sync for each.
 pub(crate) const GATHER: Duration = Duration::from_millis(20);
-/// How often files are polled that cannot be watched, and how much longer it takes for each further file.
+/// The poll interval for files that cannot be watched, and its increase per file.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_INTERVAL_PER_FILE: Duration = Duration::from_micros(100);
 const MISSING_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ pub(crate) struct Follower<'a> {
     pub(crate) has_missing: bool,
     /// Whether every file of the last round had more lines, so that the next round follows at once.
     has_backlog: bool,
-    /// The troubles of arguments that were reported.
+    /// The problems with arguments that have already been reported.
     reported: HashSet<String>,
     /// Notes that the caller must print before the next append.
     pub(crate) notes: Vec<String>,
@@ -152,7 +152,7 @@ impl<'a> Follower<'a> {
         let mut by_id: HashMap<_, _> = files.into_iter().map(|it| (it.id.clone(), it)).collect();
         for turn in &mut self.files {
             let stored = by_id.remove(&turn.file.id).unwrap_or_default();
-            // Only this follower knows whether it has appended anything unseen.
+            // Only this follower knows whether one of its batches went unanswered.
             turn.file.is_in_doubt |= stored.is_in_doubt && turn.is_unanswered;
             if stored.sequence != turn.file.sequence() {
                 turn.file.restore(&stored);
@@ -307,8 +307,8 @@ impl<'a> Follower<'a> {
         Ok(round)
     }
 
-    /// Prepares the append of a round: a position that retention could outrun must be marked as open first, and
-    /// lines that were cut from the log must come again first.
+    /// Prepares to append a round. Marks positions as open, in case retention removes their records. If the log was
+    /// truncated, reloads the positions so that the lost lines are appended first.
     pub(crate) fn open(&mut self, to: &Destination, round: &mut Round) -> Result<()> {
         if round.is_empty() {
             return Ok(());
@@ -353,7 +353,8 @@ impl<'a> Follower<'a> {
         if to.log.next_offset()? <= last {
             return Ok(true);
         }
-        // Other writers may have filled the log again. The record may also be removed, or the token may not read.
+        // Other writers may have reused the offset. Ignore errors: the record may be removed, or the token may lack
+        // read access.
         let record = to.log.read(last);
         Ok(record.is_ok_and(|it| it.producer().is_none_or(|it| it.sequence != sequence)))
     }

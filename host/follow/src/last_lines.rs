@@ -1,5 +1,5 @@
-//! Finds a position by the last lines in the log, where no mark can: in logs of the first release, and after a file's
-//! last line was redacted and removed from the file too.
+//! Finds a position by matching the log's last lines, when no mark is usable. This happens in logs of the first
+//! release, and when the last line was both redacted and removed from the file.
 
 use std::io;
 

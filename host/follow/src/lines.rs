@@ -13,7 +13,7 @@ pub(crate) const PIECE_HEADER: &str = "line-piece";
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// This many zeros at the start of a line are a hole. Text in UTF-16 or UTF-32 has fewer in a row.
 const HOLE_BYTES_MIN: usize = 16;
-/// Likewise within a line, and at the start of a file whose delimiter is zero.
+/// The minimum size of a hole within a line, or at the start of a file whose delimiter is zero.
 const LONG_HOLE_BYTES_MIN: usize = 512;
 
 /// How lines become records.
@@ -43,7 +43,7 @@ pub(crate) struct Start {
 
 #[derive(Default)]
 pub(crate) struct Lines {
-    /// The bytes of the part from `position` on, followed by the values that differ from them.
+    /// The part's bytes from `position` on, followed by any values that had to be rewritten.
     bytes: Vec<u8>,
     position: u64,
     pub(crate) records: Vec<Line>,
@@ -148,8 +148,8 @@ impl Lines {
         Ok(this)
     }
 
-    /// Reads on until the first line ends or exceeds `bytes_max`. Returns its length so far, and whether a hole with
-    /// text after it ends it.
+    /// Reads until the first line ends or exceeds `bytes_max`. Returns its length so far, and whether it ends at a hole
+    /// that is followed by text.
     fn read_first_line(
         &mut self,
         part: &OpenPart,

@@ -24,7 +24,7 @@ pub(crate) const POSITION_BITS: u32 = 44;
 /// beginnings, and among the candidates for the next part.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mark {
-    /// Not in the text: the record's sequence has it.
+    /// Not serialized with the mark, because the record's sequence contains it.
     pub(crate) position: u64,
     head: u64,
     tail: u64,
@@ -125,7 +125,7 @@ impl Mark {
         self.previous & PREVIOUS_BYTES == 0
     }
 
-    /// Returns whether the marked part cannot be taken for the previous one, as far as both were read.
+    /// Returns whether the marked part and the previous part have different head hashes.
     pub(crate) fn has_distinct_previous(&self) -> bool {
         (self.head ^ self.previous) & !PREVIOUS_BYTES != 0
     }
@@ -152,7 +152,7 @@ impl Mark {
         }
     }
 
-    /// Returns whether so little precedes the position that another part may well begin with the same lines.
+    /// Returns whether the position is so early that another part could easily begin with the same lines.
     pub(crate) fn is_short(&self) -> bool {
         self.position <= 2 * WINDOW_BYTES
     }
@@ -182,7 +182,7 @@ impl Mark {
         (part.modified_ns, part.created_ns) > (self.modified_ns, self.created_ns)
     }
 
-    /// Returns whether the first bytes of a file, at least [`WINDOW_BYTES`] if it has so many, are the marked ones.
+    /// Returns whether `head` matches the start of the marked part. Pass at least [`WINDOW_BYTES`], or the whole file.
     pub(crate) fn has_head(&self, head: &[u8]) -> bool {
         let bytes = usize::try_from(self.position.min(WINDOW_BYTES)).unwrap_or_default();
         // As in `Window::read`, the last delimiter may be missing.

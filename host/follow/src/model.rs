@@ -44,7 +44,7 @@ struct World<'a> {
     settings: &'a [Settings<'a>; 3],
     writers: Vec<Writer>,
     follower: Option<(Follower<'a>, Destination)>,
-    /// Whether lines were appended whose positions the checkpoint lacks, by a follower that does not know them.
+    /// Whether the log has lines whose positions are known to neither the checkpoint nor the follower.
     has_orphans: bool,
     /// Whether retention has removed lines whose positions only the running follower has.
     is_exposed: bool,

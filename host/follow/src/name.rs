@@ -9,10 +9,10 @@ const COMPRESSED: [&str; 3] = [".gz", ".zst", ".xz"];
 const UNREADABLE: [&str; 8] = [".bz2", ".br", ".lz", ".lz4", ".lzma", ".zip", ".7z", ".Z"];
 pub(crate) const TEMPORARY: &str = ".tmp";
 pub(crate) const SEPARATORS: [char; 3] = ['.', '-', '_'];
-/// A higher number is rather a port or a process id.
+/// A higher number is more likely a port or a process id than a counter.
 const COUNTER_MAX: u64 = 999;
 
-/// The addition of a rotation to the name of a file.
+/// The text that rotation has added to a file's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rotation {
     pub(crate) style: Style,
@@ -161,7 +161,7 @@ impl Rotation {
             Kind::Date => before.len() == 3,
             _ => false,
         };
-        // A time of day or a timestamp is no counter.
+        // A time of day or a timestamp is not a counter.
         let is_counter = self.kind == Kind::Counter || follows_date && last.len() <= 3;
         last.parse().ok().filter(|_| is_counter)
     }

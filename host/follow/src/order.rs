@@ -98,7 +98,8 @@ fn counts_up(series: &[(u64, &Part)]) -> bool {
                 (if is_disputed { 0 } else { 2 }, order)
             }
             Ordering::Equal => (i64::from(!is_close || !is_logrotate), by_time(high, low)),
-            // A compressed part is older than a plain one, but that does not overrule the custom.
+            // A compressed part is usually older than a plain one, but that alone does not override the scheme's usual
+            // direction.
             order if order.is_gt() == rotation.usually_counts_up() => (3, order),
             order if low.has_time_of_lines() && high.has_time_of_lines() => {
                 (i64::from(order == by_time(high, low)), order)

@@ -1,4 +1,4 @@
-//! Finds the files that the arguments name, and the directory entries whose changes can alter that.
+//! Finds the files that match the arguments, and the directory entries to watch for changes to that set.
 
 use std::{
     collections::HashSet,
@@ -50,7 +50,7 @@ impl Argument {
         for component in path.components() {
             let text = component.as_os_str();
             let is_name = matches!(component, Component::Normal(_));
-            // A name that exists is no pattern, even if it has such characters.
+            // An existing name is taken literally, even if it contains wildcard characters.
             let wildcard = text
                 .to_str()
                 .filter(|it| is_name && it.contains(['*', '?', '[']));
@@ -146,7 +146,7 @@ fn matches(names: &[&OsStr], wildcards: &[Wildcard]) -> bool {
 }
 
 impl Trail {
-    /// Adds the entries on the way to a path, also through links. `links` were followed to get to the path.
+    /// Adds the directory entries that lead to a path, following links. `links` counts the links followed so far.
     pub(crate) fn add(&mut self, path: &Path, links: u32) {
         for path in path.ancestors() {
             let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
@@ -155,7 +155,7 @@ impl Trail {
             if !self.seen.insert(path.to_owned()) {
                 return;
             }
-            // A directory reports its own move, which spares the events of its neighbours.
+            // Watch a directory itself rather than its parent, to avoid events about its siblings.
             let kind = path.symlink_metadata().map(|it| it.file_type()).ok();
             self.entries.push(match kind.is_some_and(|it| it.is_dir()) {
                 true => (path.to_owned(), Some(OsString::new())),

@@ -15,10 +15,11 @@ use crate::{
     watcher::{Waker, Watcher},
 };
 
-/// How soon changed positions are stored, unless that would take more than a share of the time.
+/// The delay before changed positions are stored. It grows if storing would take more than 1/`STORE_SHARE` of the time.
 const STORE_AFTER: Duration = Duration::from_secs(2);
 const STORE_SHARE: u32 = 50;
-/// How often files are searched where directories cannot be watched, and otherwise: a mount causes no event.
+/// How often to search for files, without and with directory watches. Watches are not enough, because a mount causes no
+/// event.
 const SEARCH_UNWATCHED: Duration = Duration::from_millis(500);
 const SEARCH_WATCHED: Duration = Duration::from_secs(300);
 const SEARCH_SHARE: u32 = 5;
@@ -32,7 +33,7 @@ pub trait Caller {
     /// Takes the offsets of the batches that a round has appended. `is_whole` is false if the round has failed.
     fn acknowledge(&mut self, batches: &[Range<Offset>], is_whole: bool)
     -> Result<(), Self::Error>;
-    /// Returns whether the session must end. Drop its [`Waker`] to have it ask at once.
+    /// Returns whether the session must end. Drop its [`Waker`] to trigger this check at once.
     fn is_stopped(&self) -> bool;
 }
 
@@ -67,7 +68,7 @@ impl<'a> Session<'a> {
         self.watcher.sleep(time);
     }
 
-    /// Returns why the first file was left out that `--resume` could not append. The others got notes.
+    /// Returns the error of the first file that `--resume` could not append. Later failures are reported as notes.
     pub fn failure(&self) -> Option<&Error> {
         self.follower.failure.as_ref()
     }

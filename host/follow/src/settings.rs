@@ -49,7 +49,7 @@ pub struct Settings<'a> {
 impl Settings<'_> {
     pub(crate) fn format(&self) -> Result<Format> {
         let bytes = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        // A path of more than this makes the log refuse the largest records, which are then split.
+        // Allow 100 bytes for the path. With a longer path, the log refuses the largest records, which are then split.
         let path_bytes = self.path_header.map_or(0, |name| name.len() + 100);
         let overhead_bytes = bytes(self.overhead_bytes) + Producer::ID_BYTES_MAX + 13 + path_bytes;
         let line_bytes_max =

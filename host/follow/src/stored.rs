@@ -83,7 +83,8 @@ impl StoredPositions {
         all.filter(|it| it.origin.as_ref() == Some(&self.origin))
     }
 
-    /// Returns the positions for a path, the newest first. With each comes whether it is certainly this machine's.
+    /// Returns the positions for a path, newest first, each with a flag that is true if it certainly belongs to this
+    /// machine.
     pub(crate) fn at_path(&self, path: &Path) -> Vec<(FilePosition, bool)> {
         let real = in_real_directory(path);
         let paths =
@@ -98,7 +99,7 @@ impl StoredPositions {
         let mut found: Vec<_> = named
             .map(|it| (it.clone(), it.origin.as_ref() == Some(&self.origin)))
             .collect();
-        // Where only records mention a file, its id reveals the path.
+        // A position recovered from records has no path, so match it by producer id.
         for origin in self.origins() {
             let stored = self.by_id.get(&producer_id(origin, &real, 0));
             let position = stored.map(|it| &it.0).filter(|it| it.origin.is_none());
@@ -168,7 +169,7 @@ impl StoredPositions {
                 let has_time = part.has_copied_time() && part.modified_ns == mark.modified_ns;
                 let likeness = match is_same(mark, part) {
                     true => Likeness::Same,
-                    // Two files with equal beginnings are two.
+                    // The original still exists, so this is a different file with the same beginning.
                     false if Path::new(&position.path).exists() => continue,
                     false if has_time || !mark.is_short() => Likeness::Copy,
                     false => Likeness::Doubtful,

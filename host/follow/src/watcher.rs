@@ -191,7 +191,7 @@ mod system {
                     && let Some(file) = self.files.remove(&watch)
                 {
                     self.watches.remove(&file);
-                    // Another file may have got the inode, and counted as watched.
+                    // A new file may have reused the inode, and been wrongly considered watched.
                     events.has_moves = true;
                 }
             }

@@ -111,7 +111,7 @@ struct Replicas {
 }
 
 impl Replicas {
-    /// Returns whether the leader has heard from so many so recently that there can be no other leader.
+    /// Returns whether a majority has answered the leader recently enough to rule out another leader.
     fn follow_their_leader(&self) -> bool {
         let is_heard = |it: &&Replica| it.active > 0 && Duration::from_nanos(it.active) < LEADS_FOR;
         2 * self.replicas.iter().filter(is_heard).count() >= self.replicas.len()

@@ -36,7 +36,7 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(5);
 const RENEW_AFTER: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// Begins the [`OWNER`] file of joined servers. The era follows.
+/// The prefix of the [`OWNER`] file of joined servers. The era follows it.
 const JOINED: &str = "joined ";
 
 pub(super) struct Joined {
@@ -181,7 +181,7 @@ impl Joined {
             true => Some(self.home.create(id)?),
             false => self.home.find()?,
         };
-        // Another number is that of a stream that another holder of the lease has created.
+        // A different number means that another lease holder created the stream.
         let mut stream = (stream.filter(|it| it.number() == id)).ok_or_else(lost_race)?;
         (stream.is_new, stream.is_served) = (is_new, !is_new);
         Ok(stream)
@@ -359,7 +359,7 @@ impl JoinedHome for Joined {
 
     fn erase_if(&self, version: u64) -> Result<()> {
         let lease = match self.take_lease(version) {
-            // A deletion is the way to make room. Nothing can be created meanwhile either.
+            // On a full cluster, delete without the lease: deletion frees space, and no creation can succeed meanwhile.
             Err(error) if error.kind() == ErrorKind::Full => version,
             lease => lease?,
         };

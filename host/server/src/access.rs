@@ -74,7 +74,7 @@ impl Tokens {
         }
     }
 
-    /// Also accepts the JWTs of this identity provider, in place of any other's.
+    /// Also accepts the JWTs of this identity provider. Replaces any provider set before.
     #[must_use]
     pub fn with_provider(mut self, provider: IdentityProvider) -> Self {
         self.provider = Some(provider.into());

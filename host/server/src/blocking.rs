@@ -140,7 +140,7 @@ pub fn map<T: Send, U: Send>(
 
 type Task = Box<dyn FnOnce() + Send>;
 
-/// A thread that is kept between short tasks, which [`map`] would each give a new one. It ends when this is dropped.
+/// A reusable thread for short tasks, where [`map`] would start a new thread each time. Ends when dropped.
 #[derive(Default)]
 pub(crate) struct SecondThread(Option<mpsc::Sender<Task>>);
 

@@ -24,7 +24,7 @@ const SMALL_APPEND_BYTES: usize = 256 << 10;
 const UNCOUNTED_RESPONSE_BYTES: usize = 1 << 10;
 /// The most records in one append: 1 MiB of one-byte values, which is a full batch of a Durable Streams producer.
 pub(crate) const RECORDS_MAX: u64 = 1 << 20;
-/// A small budget allows one record for each this many bytes, but at least `RECORDS_MAX_MIN`.
+/// With a small budget, an append may have one record per this many bytes of budget, but at least `RECORDS_MAX_MIN`.
 const BYTES_PER_RECORD: u64 = 1 << 10;
 const RECORDS_MAX_MIN: u64 = 100_000;
 /// The memory that is allowed for each cached stream, without its engine's buffers.
@@ -114,8 +114,8 @@ impl Budget {
         }
     }
 
-    /// Counts a response that was read for many requests for the running request's tenant, until the result is dropped.
-    /// Returns `None` if that tenant has no room for it. The request must then read by itself, and so wait for room.
+    /// Charges a shared response to the current request's tenant until the result is dropped. Returns `None` if the
+    /// tenant's share is full. The request must then do its own read, which waits for memory.
     pub(crate) fn adopt(&self, body: &Bytes) -> Option<Bytes> {
         let pool = self.responses(body.len());
         match (body.len() > UNCOUNTED_RESPONSE_BYTES).then(|| pool.held()) {
@@ -136,7 +136,7 @@ pub(crate) struct Pool {
 /// A reservation from a [`Pool`], released on drop.
 pub(crate) struct Share {
     permit: SemaphorePermit<'static>,
-    /// The same amount, as it counts for the tenant of the request that took it.
+    /// The same amount, charged to the requesting tenant.
     held: Option<Held>,
 }
 

@@ -104,7 +104,7 @@ pub(crate) enum ServerError {
     },
 }
 
-/// A log whose removal a request has met. The answer waits for the outcome of that removal.
+/// A log that was being removed when a request reached it. The answer waits for the removal's outcome.
 pub(crate) trait LeavingLog: Send + Sync {
     fn home(&self) -> Option<&Home>;
     fn is_deleted(&self) -> bool;

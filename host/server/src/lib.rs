@@ -52,7 +52,7 @@ fn sha256(bytes: &[u8]) -> String {
     hex::encode(Sha256::digest(bytes))
 }
 
-/// Returns a random number for an id. The simulator seeds these, because the length of an id moves the journal's records.
+/// Returns a random id. The simulator seeds these, because an id's length affects byte positions in the journal.
 fn random() -> u64 {
     #[cfg(test)]
     if blocking::is_simulated() {

@@ -114,7 +114,7 @@ struct Pair {
     files: BTreeMap<&'static str, Vec<u8>>,
     /// The copy's summary.
     summary: Option<Summary>,
-    /// The bases and sizes of the original's sealed segments whose redactions the copy has.
+    /// The base and size of each sealed segment whose redactions have been applied to the copy.
     searched: BTreeSet<(Offset, u64)>,
     /// The time of the original's directory when `source` was opened.
     modified: Option<SystemTime>,
@@ -257,7 +257,7 @@ impl Mirror {
         self.copy(None, mark, go_on)
     }
 
-    /// Copies the logs that are due, or else all that are open.
+    /// Copies the logs in `due`, or all open logs if that is `None`.
     fn copy(
         &mut self,
         due: Option<&Due>,
@@ -312,7 +312,7 @@ impl Mirror {
         Ok(alone.map(|(name, _)| name).collect())
     }
 
-    /// Opens the logs that are new, and closes those that were removed: among those that are due, or else among all.
+    /// Opens new logs and closes removed ones. Considers the logs in `due`, or all logs if that is `None`.
     fn find_logs(&mut self, due: Option<&Due>, mark: &mut Mark) -> Result<()> {
         let mut found = BTreeMap::from([(None, (self.from.clone(), self.to.clone()))]);
         let homes = match due {
@@ -490,7 +490,7 @@ impl Pair {
         changed.map_or(Cow::Borrowed(content), Cow::Owned)
     }
 
-    /// Empties the copy, and moves its end on, if a summary has replaced records that it lacks.
+    /// If a summary has replaced records that were not copied yet, empties the copy and skips past them.
     fn pass_summarized(&mut self, mark: Option<&mut Mark>) -> Result<()> {
         let lowest = self.source.lowest_offset()?;
         if let Some(target) = &self.target

@@ -33,7 +33,7 @@ const FORMER_OVERHEAD_BYTES: usize = 50;
 pub struct FilePosition {
     /// The producer of the file's records.
     pub id: String,
-    /// That id in base64 as the records have it, if a user's token has changed it. Only the checkpoint has this.
+    /// The id as stored in the records, in base64, if a user's token changed it. Set only in the checkpoint.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stored_id: String,
     /// The sequence of the file's last record, or 0.
@@ -42,7 +42,8 @@ pub struct FilePosition {
     pub offset: Option<Offset>,
     /// The value of its [`MARK_HEADER`]. Empty if it has none, as in logs of the first release.
     pub mark: String,
-    /// The name of the follower's machine. `None`, and the paths are empty, if only records mention the file.
+    /// The name of the follower's machine. If the file is known only from records, this is `None` and the paths are
+    /// empty.
     pub origin: Option<String>,
     /// The absolute path by which the file is followed.
     pub path: String,
@@ -60,7 +61,7 @@ pub struct FilePosition {
     /// Whether records were removed or redacted unseen, so that later lines may have been appended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_in_doubt: bool,
-    /// How far the files were read that the path led to before a link was switched, the oldest first.
+    /// The read positions in the link's earlier targets, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerTarget>,
 }
@@ -186,7 +187,7 @@ pub(crate) fn update(
     let is_overtaken = from < log.lowest_offset()?.min(unseen.end);
     let absent_below = replay(log, unseen, NO_HEADERS, |it| found.remember(it))?.absent_below;
     if let Some(state) = state.filter(|it| !it.is_full()) {
-        // The state also knows of a cut whose offsets have got other records, which were removed since.
+        // The state reveals a cut even if its offsets were reused and the new records have since been removed.
         let lasts = state
             .record_producers()
             .map(|(id, last)| (key(&id), last.offset));
@@ -243,8 +244,8 @@ pub(crate) fn update(
     Ok((response, is_changed.then_some(checkpoint)))
 }
 
-/// Marks the positions from `end` on as cut, before other records get their offsets. If those were removed before the
-/// next [`update`], nothing else would show the cut.
+/// Marks the positions from `end` on as cut, before their offsets are reused. Otherwise the cut would go unnoticed if
+/// the new records were removed before the next [`update`].
 pub(crate) fn note_cut(home: &Home, end: Offset) -> Result<()> {
     note_cut_if(home, end, home.version()?).map(drop)
 }

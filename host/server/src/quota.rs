@@ -21,8 +21,8 @@ pub(crate) const TENANT_PREFIX: &str = "token:";
 pub struct Quotas {
     /// The limits of each token of the tokens file. The tokens that it makes share them.
     pub token: Quota,
-    /// The limits of each user of an identity provider. Those on requests, live reads and the share also apply to each
-    /// user that a token of the file names, within that token's limits.
+    /// The limits of each user of an identity provider. The request, live-read and share limits also apply to users
+    /// named by a token from the tokens file, within that token's own limits.
     pub user: Quota,
     /// The named readers of one log, of all tenants together. Each change rewrites the file that has them all.
     pub readers_max: u64,
@@ -46,8 +46,8 @@ pub struct Quota {
     pub live_readers_max: u64,
     /// Named readers in each log.
     pub readers_max: u64,
-    /// The tenant's part, from 1 to 100, of the memory and the connections that other tenants leave free, and of the
-    /// threads.
+    /// The percentage (1 to 100) that the tenant may use of the threads, and of the memory and connections left free by
+    /// others.
     pub share_percent: u8,
 }
 

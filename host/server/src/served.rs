@@ -98,7 +98,7 @@ pub(crate) struct ServedLog {
     /// Allocated for the first round or waiting reader.
     audience: OnceLock<Box<Audience>>,
     calls: Arc<Semaphore>,
-    /// The threads of the calls that wait for `maintenance`, which must not take those of the readers.
+    /// Separate permits for calls that wait for `maintenance`, so that they cannot starve readers of threads.
     maintenance_calls: Arc<Semaphore>,
     /// Whether a task polls a shared engine for new records.
     is_polled: AtomicBool,
@@ -121,7 +121,7 @@ struct View {
     open: Option<Arc<OpenLog>>,
     /// The records that are not in the files yet. Frames from `bounds.next` on are not durable yet.
     tail: Tail,
-    /// The journal's opening in which `bounds` were checked against the files of the closed log, or 0.
+    /// The value of `Journal::opening` when `bounds` were last checked against the closed log's files, or 0.
     opening: u64,
     /// The error of the last append, if the log itself failed.
     failure: Option<Error>,
@@ -138,7 +138,8 @@ pub(crate) struct Bounds {
     /// The records below this offset came from the source of a fork.
     pub(crate) inherited_below: Offset,
     pub(crate) lives: Arc<Lives>,
-    /// Changes with the summary, and with every removal but a rise of `lowest`. A stream's survives a restart.
+    /// Changes when the summary changes or records are removed, except by raising `lowest`. For a stream, it survives
+    /// restarts.
     pub(crate) revision: u64,
     pub(crate) summary: Option<Arc<Summary>>,
     pub(crate) may_have_gaps: bool,
@@ -376,7 +377,7 @@ impl ServedLog {
         self.view.borrow().bounds.is_deleted
     }
 
-    /// Returns whether the log could be closed without waiting for other work, and without doing a checkpoint's.
+    /// Returns whether the log can be closed without waiting for other work or storing its tail.
     pub(crate) fn is_at_rest(&self) -> bool {
         let is_failing = || (self.member.as_ref()).is_some_and(|it| it.journal.failure().is_some());
         let is_free = !matches!(self.maintenance.try_lock(), Err(TryLockError::WouldBlock));

@@ -25,7 +25,7 @@ pub(crate) use self::{
 };
 use crate::{Error, Outcome, Result, ServerError, lives::Lives};
 
-/// Given as the first offset whose reserved headers count, this makes none count. So it is for the log at `/`.
+/// Pass this as the first offset whose reserved headers count, to ignore them all. Used for the log at `/`.
 pub(crate) const NO_HEADERS: Offset = Offset(u64::MAX);
 /// A log remembers at least this many senders. Beyond that, it forgets the least recently active ones.
 const SENDERS_MAX: usize = 100_000;
@@ -210,7 +210,7 @@ impl State {
         }
     }
 
-    /// Returns what reverts an effect that is applied next.
+    /// Returns the data needed to undo `effect`. Call this before applying it.
     pub(crate) fn before(&self, effect: &Effect) -> Undo {
         let id = effect.producer.as_ref().map(|it| &it.id);
         Undo {

@@ -109,7 +109,7 @@ pub struct Streams {
     root_retention: Retention,
     pub(crate) write_rules: WriteRules,
     deletions: Queue<Deletion>,
-    /// Read during a batch of removals in the background, and written while the streams are closed.
+    /// Read-locked during a batch of background removals, and write-locked while closing the streams.
     removing: RwLock<()>,
     /// Whether [`removal::FILE`] may exist. Held while it is written or removed.
     has_expired_file: Mutex<bool>,
@@ -132,7 +132,7 @@ impl Streams {
         let home = Home::directory(kind, server);
         let taken = home.backend.take_over();
         let mut streams = Self::unloaded(home, options, limits, JournalLimits::default());
-        // A directory has no outages, and `unreadable` has the error of a journal.
+        // Ignore errors: a directory has no outages, and a journal error is recorded in `unreadable`.
         let _ = streams.load();
         streams
             .unreadable
@@ -249,7 +249,7 @@ impl Streams {
             ErrorKind::Unavailable => outage.set(error).ok().and(None),
             _ => Some((home.to_string(), error)),
         };
-        // On NATS each stream takes requests, and the first outage ends the start.
+        // On NATS, loading each stream needs network requests, so stop at the first outage.
         let threads = self.settings.journal.as_ref().map_or(1, |_| READ_AT_ONCE);
         let failures = match homes {
             Ok(homes) => blocking::map(homes, threads, |home| {
@@ -435,12 +435,12 @@ impl Streams {
     }
 
     fn has_forks(&self, source: &Stream) -> bool {
-        // The last fork nearly always decides.
+        // Fast path: checking the newest fork is nearly always enough.
         let last = self.settings.forks.latest(&source.config, 1);
         !self.served(&last).is_empty() || !self.forks_of(source).is_empty()
     }
 
-    /// Returns the streams that have these values as their [`Stream::config`], unless their names lead to others.
+    /// Looks up streams by their [`Stream::config`]. Skips any whose name now belongs to another stream.
     fn served(&self, configs: &[Weak<Config>]) -> Vec<Arc<Stream>> {
         let find = |config: &Weak<Config>| {
             let config = config.upgrade()?;
@@ -450,7 +450,7 @@ impl Streams {
         configs.iter().filter_map(find).collect()
     }
 
-    /// Returns whether this is the stream that its name leads to.
+    /// Returns whether this stream is still registered under its name.
     fn is_named(&self, stream: &Arc<Stream>) -> bool {
         (self.named().get(&stream.config.name)).is_some_and(|it| Arc::ptr_eq(it, stream))
     }

@@ -114,7 +114,7 @@ pub(crate) fn print_line(line: &str) {
     let _ = Stderr.write(format!("{line}\n").as_bytes());
 }
 
-/// Makes [`Stderr`] queue its lines from now on. `report` returns the line that stands for so many dropped ones.
+/// Makes [`Stderr`] queue its lines from now on. `report` returns the message for a given number of dropped lines.
 pub(crate) fn use_queue(report: impl Fn(u64) -> String + Send + 'static) -> io::Result<()> {
     let writer = thread::Builder::new().name("stderr".to_owned());
     writer.spawn(move || write_queued(&report))?;

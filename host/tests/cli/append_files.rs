@@ -144,7 +144,7 @@ fn a_part_is_known_once_it_is_compressed(engine: &str) {
     fs::rename(&file, path("f.log.1")).unwrap();
     fs::write(&file, "").unwrap();
     assert_eq!(follower.line(), "1\n");
-    // A program goes on writing to the old part until it has something for the new one.
+    // A program may keep writing to the old part until its first write to the new one.
     thread::sleep(Duration::from_millis(1200));
     add(&path("f.log.1"), "3\n");
     assert_eq!(follower.line(), "2\n");

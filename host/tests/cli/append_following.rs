@@ -138,7 +138,7 @@ fn a_stream_keeps_positions_through_retention_kills_and_snapshots() {
         assert_eq!(resume(&log, &file, &[]), "");
         assert_eq!(lines(&log), "3");
     }
-    // A cut takes the position back, as it does with the lines.
+    // A truncation rewinds the position along with the lines.
     add(&file, "4\n");
     resume(site.url("s").as_ref(), &file, &[]);
     site.ok("DELETE /v1/records/s?after=2", "");
@@ -758,7 +758,7 @@ fn patterns_directories_and_future_times_get_advice() {
 
 #[test]
 fn renamecopy_loses_and_repeats_no_part() {
-    // The follower comes before the copy of the second part begins, while it is made, and when it is whole.
+    // Run the follower before, during and after the copying of the second part.
     for copied in [None, Some(""), Some("c\n"), Some("c\nd\n")] {
         let files = Files::new();
         let (temporary, first) = (files.path("app.log.tmp"), files.path("app.log.1"));

@@ -85,7 +85,7 @@ fn a_reader_says_that_its_stream_was_replaced(engine: &str) {
         ("tail", &[&url, &"--from=0"]),
         ("export", &[&url]),
     ];
-    // Each stops in the middle, when its output is full.
+    // Each command blocks midway, when its output pipe is full.
     let readers = commands.map(|(verb, args)| {
         let mut reader = Running::start(proglog(engine, verb, args));
         reader.line();

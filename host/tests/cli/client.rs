@@ -31,7 +31,7 @@ struct Asked<'a> {
     client: &'a mut BufReader<TcpStream>,
 }
 
-/// Returns the lines up to an empty one, and that.
+/// Reads lines up to and including the first empty one.
 fn read_head(from: &mut impl BufRead) -> Option<String> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -64,7 +64,7 @@ impl Asked<'_> {
         ));
     }
 
-    /// Passes the request to a server, without the start of its target, and passes the answer back.
+    /// Forwards the request to a server with the prefix `start` removed from its target, and relays the answer.
     fn pass(&mut self, server: &str, start: &str) {
         let rest = self.head.split_once(' ').unwrap().1;
         assert!(rest.starts_with(&format!("{start}/v1/")), "{}", self.head);
@@ -111,7 +111,7 @@ fn mock_log(handle: impl Fn(&mut Asked<'_>) + Send + Sync + 'static) -> String {
     })
 }
 
-/// Returns the command for a line in which the URL follows the verb, with only these variables.
+/// Builds a command from `line`, with the URL inserted after the verb and only these environment variables.
 fn command(line: &str, url: &str, variables: &[(&str, &str)]) -> Command {
     let mut words = line.split(' ');
     let mut command = proglog("native", words.next().unwrap(), &[&url]);

@@ -1,4 +1,4 @@
-//! A copy of a server's directory, or of a stream's, can be restored as it is, or every command refuses it.
+//! A copy of a server's or a stream's directory is either ready to restore, or refused by every command.
 
 use std::{
     ffi::OsStr,

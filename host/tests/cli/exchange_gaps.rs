@@ -401,7 +401,7 @@ fn what_is_left_of_two_producers_batches_is_told_apart(engine: &str) {
     };
     writer.append_batch(batch("a", 3)).unwrap();
     writer.truncate_after(Offset(0)).unwrap();
-    // Going by its number of records alone, this batch could be the rest of the first one.
+    // Judged only by its number of records, this batch could be the rest of the first one.
     writer.append_batch(batch("b", 2)).unwrap();
     writer.close().unwrap();
     let copy = log.path().join("copy");

@@ -1,4 +1,4 @@
-//! Exit code 0 means that a command has done all of its work: every verb is interrupted, and denied its inputs.
+//! Checks that exit code 0 means a command did all its work, by interrupting every verb and denying it its inputs.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -34,9 +34,9 @@ const RECORDS: usize = 200_000;
 #[derive(Clone, Copy, PartialEq)]
 enum Stop {
     Dies,
-    /// It exits with 130 or 143, and `new` is not there.
+    /// The command exits with 130 or 143, and leaves no output named `new`.
     Fails,
-    /// It has no other end, and exits with 0.
+    /// A signal is the normal way to stop the command, so it exits with 0.
     Ends,
 }
 
@@ -195,7 +195,7 @@ fn no_verb_succeeds_when_it_is_interrupted() {
 
 #[test]
 fn a_binary_export_that_is_killed_in_a_pipe_fails_the_import() {
-    // With frames of 32 bytes, a pipe is full where one ends.
+    // Try several sizes: with 32-byte frames, the pipe fills up exactly at a frame boundary.
     for value_bytes in 1..=16 {
         let log = NewLog::new("native");
         let options = Options::new().clock(Clock::NONE).initial_offset(1 << 16);
@@ -305,7 +305,8 @@ fn no_verb_succeeds_when_it_is_denied_an_input() {
             denied
                 .iter()
                 .for_each(|it| fs::set_permissions(it, Permissions::from_mode(0o0)).unwrap());
-            // Nothing is denied to root. Another user may not be able to reach the program by its path.
+            // Root bypasses permissions, so run as another user. That user may lack access to the program's path, so
+            // use a descriptor.
             let mut command = command("/proc/self/fd/0", line, &root);
             if geteuid().is_root() {
                 command.uid(65534).gid(65534);

@@ -1,4 +1,4 @@
-//! Other programs beside a server's journal, and a journal or a stream that is damaged.
+//! Tests other programs' access to streams while a journal exists, and damage to journals and streams.
 
 use std::{
     ffi::OsStr,
@@ -422,7 +422,7 @@ fn a_damaged_record_of_the_journal_becomes_a_gap(engine: &str) {
     });
 }
 
-/// Returns the store of the journal that has the creation of the stream `new`, and is no twin.
+/// Returns the store of the journal that has the creation of the stream `new`, ignoring twins.
 fn store_with_creation(Frozen { site, new, .. }: &Frozen) -> PathBuf {
     let stores = files_with(&site.file(".journal", ""), &format!("\"{new}\"")).into_iter();
     stores

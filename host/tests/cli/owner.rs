@@ -120,7 +120,7 @@ fn all_that_root_makes_in_a_servers_directory_is_its_owners(engine: &str) {
     let (user, group, _) = give(root.path(), 0o750);
     let mut site = Site::of(engine, &[], root);
     let check = |site: &Site, after: &str| {
-        // A server may end between creating a replacement and giving it away.
+        // A server may stop after creating a replacement file but before changing its owner.
         let is_begun = |path: &Path| {
             path.extension() == Some("new".as_ref())
                 && fs::metadata(path).is_ok_and(|it| it.len() == 0)

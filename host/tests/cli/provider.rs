@@ -81,7 +81,7 @@ impl Key {
         json!({"kty": "EC", "crv": "P-256", "kid": self.0, "x": base64(x), "y": base64(y)})
     }
 
-    /// Returns a token that is valid for an hour, but for `changes`. A claim that is `null` there is left out.
+    /// Returns a token that is valid for an hour, with `changes` applied to its claims. A `null` removes the claim.
     pub(crate) fn token(&self, changes: Value) -> String {
         let header = json!({"alg": "ES256", "typ": "JWT", "kid": self.0});
         let sign = |text: &[u8]| self.1.sign(&SystemRandom::new(), text).unwrap();

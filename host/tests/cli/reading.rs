@@ -1,4 +1,4 @@
-//! What `read` and `tail` print, and past which damage.
+//! Tests the output of `read` and `tail`, and which damage they can skip.
 
 use crate::program::{NewLog, flip_a_bit, on_both_engines, printed, run, stderr};
 

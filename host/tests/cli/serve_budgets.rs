@@ -61,7 +61,7 @@ fn stalled_readers_of_events_stay_within_the_budget(engine: &str) {
     thread::sleep(Duration::from_secs(2));
     assert_eq!(site.append("a", "1"), 204);
     assert_eq!(site.read("a?last=1"), "[1]");
-    // Each reader would hold a megabyte or more.
+    // Without the budget, each reader would hold a megabyte or more.
     let grown = memory_mib(&site, "VmHWM") - before;
     assert!(grown < 150, "{grown} MiB");
 }
@@ -86,7 +86,7 @@ fn waiting_arrays_stay_within_the_budget(engine: &str) {
         client.read_exact(&mut status).unwrap();
         assert!(status.ends_with(b"204") || status.ends_with(b"503"));
     }
-    // Parsed, the arrays have 400 MB.
+    // If they were parsed, the arrays would take 400 MB.
     let grown = memory_mib(&site, "VmHWM") - before;
     assert!(grown < 150, "{grown} MiB");
 }

@@ -1,4 +1,4 @@
-//! What caches and clients may conclude from the headers of a stream's answers, and what the server does with theirs.
+//! Tests the caching headers of stream responses, and the handling of conditional requests.
 
 use std::{fs, io::Read};
 

@@ -1,4 +1,4 @@
-//! An answer means durable, and an operation happens wholly or not at all.
+//! Acknowledged operations are durable, and all operations are atomic.
 
 use std::{fs, thread, time::Duration};
 

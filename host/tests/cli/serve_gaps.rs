@@ -1,4 +1,4 @@
-//! Counts and offsets that meet removed records, and records that are no messages.
+//! Tests counts and offsets around removed records, tombstones and close markers.
 
 use crate::{
     crowd::Crowd,

@@ -63,7 +63,7 @@ fn a_jwt_has_the_rights_that_its_claims_give_on_each_route() {
                 assert!(status != 401 && (status != 403) == is_allowed, "{told}");
             }
         }
-        // A claim cannot reach below its place in the rule.
+        // A claim that contains `/` must not grant access to a nested path.
         let token = key.token(json!({"org": "mine/a"}));
         assert_eq!(
             server.ask("HEAD", "/v1/stream/mine/a/b", &token, &[], ""),
@@ -228,7 +228,7 @@ fn keys_work_as_providers_write_them_and_an_unusable_one_is_named() {
     let told = server.tokens.reload().unwrap();
     assert!(told.contains(r#""odd\n" cannot verify"#), "{told}");
 
-    // A file that is half written may get the key.
+    // Expect 503: a half-written file may contain the key once it is complete.
     fs::write(&file, "{").unwrap();
     assert_eq!(status(&server, &Key::new("new").token(json!({}))), 503);
 }

@@ -110,7 +110,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
     assert_eq!([a.create("source", &[]), a.create("fork", &fork)], [201; 2]);
     let second = a.ask("PUT /v1/stream/second", &fork, "");
     assert_refused(&second, 507, "--token-forks-max");
-    // This many at once go through the journal.
+    // Enough concurrent requests to use the journal.
     let clients =
         Vec::from_iter((0..60).map(|it| a.begin(&format!("PUT /v1/stream/{it}"), "", b"")));
     let statuses = Vec::from_iter(clients.iter().map(|it| head(it).0));
@@ -139,7 +139,7 @@ fn streams_and_forks_are_counted_across_deletion_expiry_and_restarts() {
 fn bytes_are_counted_across_removals_and_restarts() {
     let mut site = site(&["--token-bytes-max", "1000000", "--segment-bytes-max", "64K"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
-    // So many streams go through the journal.
+    // Enough streams to use the journal.
     for name in (0..30).map(|it| it.to_string()) {
         assert_eq!([a.create(&name, &[]), b.append(&name, 30_000)], [201, 204]);
     }
@@ -222,11 +222,11 @@ fn every_kind_of_live_read_counts_until_its_client_has_left() {
     let too_many = a.ask(&format!("{follow}&stream=u&stream=v"), &[], "");
     assert_refused(&too_many, 507, "--token-live-readers-max");
     assert_eq!(a.read("s"), "[]");
-    // A client that only stops sending has not left.
+    // A client that closes only its sending side is still connected.
     let waiting = b.begin(poll, "", b"");
     waiting.shutdown(Shutdown::Write).unwrap();
     drop(readers);
-    // The server writes to a follower at once, and notices any other departure at its next event.
+    // The server detects a disconnect when it writes: at once for `/v1/follow`, otherwise at the next event.
     eventually(|| head(&a.begin(follow, "", b"")).0 == 200);
     assert_eq!([a.append("s", 1), head(&waiting).0], [204, 200]);
     eventually(|| head(&a.begin(&format!("{follow}&stream=u"), "", b"")).0 == 200);
@@ -263,7 +263,7 @@ fn a_makers_users_have_their_own_limits_within_the_makers() {
     drop(readers);
     eventually(|| [al, a].map(|it| it.status(poll, "")) == [200; 2]);
 
-    // Bodies have 16 MiB. Unfinished uploads fill one user's share, and then the maker's.
+    // The budget for bodies is 16 MiB. Unfinished uploads fill one user's share, then the share of the issuing token.
     let upload = |user: Tenant<'_>, bytes| {
         user.begin(
             "POST /v1/stream/s",
@@ -289,7 +289,7 @@ fn a_makers_users_have_their_own_limits_within_the_makers() {
 
 #[test]
 fn a_tenant_leaves_connections_to_the_others_and_to_its_own_appends() {
-    // There are 128 connections.
+    // This allows 128 connections.
     let site = site(&["--descriptors-max", "256"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -315,7 +315,7 @@ fn a_tenant_leaves_connections_to_the_others_and_to_its_own_appends() {
 
 #[test]
 fn unfinished_uploads_hold_only_their_tenants_share() {
-    // Bodies have 16 MiB.
+    // This gives request bodies a budget of 16 MiB.
     let site = site(&["--memory-max", "64M"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -327,7 +327,7 @@ fn unfinished_uploads_hold_only_their_tenants_share() {
         )
     };
     let mut uploads = Vec::new();
-    // Those that are refused hold nothing, so keep adding until the share is full.
+    // Refused uploads hold no memory, so keep adding uploads until the share is full.
     while a.append("s", 1_100_000) == 204 {
         uploads.extend((0..4).map(upload));
     }
@@ -340,7 +340,7 @@ fn unfinished_uploads_hold_only_their_tenants_share() {
 
 #[test]
 fn stalled_readers_hold_only_their_tenants_share() {
-    // Large responses have 12 MiB.
+    // This gives large responses a budget of 12 MiB.
     let site = site(&["--memory-max", "64M"]);
     let (a, b) = (Tenant(&site, "a"), Tenant(&site, "b"));
     assert_eq!(a.create("s", &[]), 201);
@@ -360,7 +360,7 @@ fn stalled_readers_hold_only_their_tenants_share() {
 
 #[test]
 fn a_stalled_follow_holds_no_memory_that_others_need() {
-    // Small responses have 1 MiB, and each of these messages takes 24 KB in an event.
+    // This gives small responses a budget of 1 MiB. Each message below takes 24 KB in an event.
     let site = site(&["--memory-max", "16M"]);
     let (a, b, plain) = (
         Tenant(&site, "a"),

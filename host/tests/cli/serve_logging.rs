@@ -20,7 +20,7 @@ use crate::{
     served::{Served, Site},
 };
 
-/// Their lines are twice as much as the queue and a pipe hold.
+/// Enough requests to log twice as much as the queue and a pipe can hold.
 const REQUESTS: u64 = 300;
 
 fn flood(site: &Site) {

@@ -22,7 +22,7 @@ on_both_engines!(
     a_read_at_now_has_no_messages_while_others_append,
 );
 
-/// Returns the offset at which a reader continues that has read everything.
+/// Returns the stream's next offset after a full read.
 fn end(site: &Site, stream: &str) -> String {
     site.get(stream).header("stream-next-offset").to_owned()
 }

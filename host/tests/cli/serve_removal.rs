@@ -98,7 +98,7 @@ fn expired_streams_do_not_use_up_the_inodes(engine: &str) {
     until(|| site.metric("disk_free_inodes") >= 100);
     assert!(site.metric("removed_streams") > 10, "too many were deleted");
 
-    // Streams that stay stop at the reserve, where the others can still append.
+    // Creating streams fails once only the reserve is left, but existing streams can still append.
     let mut names = (0..).map(|it| format!("PUT /v1/stream/live{it}"));
     until(|| {
         let mut statuses = names.by_ref().map(|it| site.send(&it, &[], "1").status());
@@ -248,7 +248,7 @@ fn a_full_disk_is_reported_when_it_begins_and_ends(engine: &str) {
     }
 }
 
-/// Stops the server as if it had been killed when it had only noted its intent for the record at an offset.
+/// Stops the server, and simulates a kill just after it stored an intent for the record at `offset`.
 fn stop_with_intent(site: &mut Site, stream: &str, kind: &str, offset: u64) {
     site.end(Signal::TERM);
     let log = Log::open_read_only(site.file(stream, ""), Options::new()).unwrap();

@@ -1,4 +1,5 @@
-//! A retry is appended once: by any route, after any restart, copy or removal but a cut, and despite damage.
+//! Retries never duplicate records: on any route, and after a restart, a copy, damage, or any removal except a
+//! truncation.
 
 use std::fs;
 

@@ -92,7 +92,7 @@ const ROUTES: &[Route] = &[
         "",
         &["append", "admin"],
     ),
-    // The name is compared as the streams get it, whatever way it is written.
+    // Rights are checked against the decoded name, however it is escaped.
     (
         "GET",
         "/v1/stream/%6dine%2Fa?offset=-1",
@@ -218,7 +218,7 @@ fn a_token_is_needed_for_each_route_and_gives_its_own_rights_only() {
             );
         }
     }
-    // Any token is enough to ask what the server does, and with whom one speaks.
+    // Any valid token may read the server's metrics and its own identity.
     for (method, path) in [
         ("GET", "/metrics"),
         ("GET", "/v1/metrics"),

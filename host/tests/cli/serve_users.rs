@@ -388,7 +388,7 @@ fn a_short_lived_token_survives_a_restart_and_ends_with_its_maker() {
     assert_eq!(users.read(&next.token(json!({}))), 200);
     assert_eq!(statuses(&users), [200, 401, 401, 401]);
 
-    // Copies cannot sign tokens, and the key is no damage.
+    // A snapshot cannot sign tokens, and the key file is not reported as damage.
     users.site.end(Signal::TERM);
     let (dir, copy) = (users.site.dir.clone(), users.site.beside("copy"));
     assert_eq!(users.site.run("snapshot", &[&dir, &copy]).0, 0);

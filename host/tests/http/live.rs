@@ -214,7 +214,7 @@ fn events_of(reader: &mut BufReader<TcpStream>, is_chunked: bool) -> String {
 
 fn every_reader_of_events_gets_each_message_once(engine: &str) {
     const AHEAD: u64 = 1 << 40;
-    // Together they overfill the socket of a reader that pauses.
+    // Enough messages to fill the socket buffer of a paused reader.
     const MESSAGES: usize = 1000;
     let live = Live::new(engine);
     let address = live.listen();

@@ -181,7 +181,7 @@ fn records_are_appended_together_and_read_from_where_one_wants(engine: &str) {
             let (status, told) = logs.ask(method, &format!("{log}{query}"), &[], body);
             assert_eq!(status, expected, "{method} {log}{query}: {told}");
         }
-        // Nobody can make a stream believe that it is closed.
+        // A client cannot close a stream by forging the reserved header.
         let reserved = "{\"value\":\"\",\"headers\":[{\"name\":\":closed\"}]}";
         let (status, told) = logs.ask("POST", log, &[], reserved);
         assert!(status == 400 && told.contains("reserved"), "{told}");
@@ -347,7 +347,7 @@ fn a_cut_stream_knows_its_producers_and_stays_closed(engine: &str) {
     let mut logs = Logs::new(engine, StreamLimits::default());
     logs.ask("PUT", "/v1/stream/s", &[TEXT], "");
     assert_eq!(produce(&logs, "p", 0, "zero"), 200);
-    // Its record is removed, but what it says is kept.
+    // The record is removed, but its effect on the stream's state is kept.
     logs.json("DELETE", "/v1/records/s?before=1", "");
     for message in ["one", "two", "three"] {
         logs.ask("POST", "/v1/stream/s", &[TEXT], message);
@@ -414,7 +414,7 @@ fn only_copies_of_the_same_record_are_redacted(engine: &str) {
         ("a0;a1;".into(), "a0;a1;a2;a3;".into())
     );
 
-    // A stream that others can read keeps its copy, and that is told. A deleted one does not.
+    // A readable stream keeps its copy, and the answer reports that. A deleted stream loses its copy.
     assert_eq!(
         logs.json("DELETE", "/v1/records/f?offset=0", "")["copies_left"],
         json!(true)
@@ -444,7 +444,7 @@ fn a_stream_opens_from_what_it_remembers(engine: &str) {
     let mut logs = Logs::new(engine, StreamLimits::default());
     logs.ask("PUT", "/v1/stream/s", &[TEXT], "");
     assert_eq!(produce(&logs, "p", 0, "zero"), 200);
-    // This writes what is remembered.
+    // This stores the stream's state in `state.json`.
     logs.json("DELETE", "/v1/records/s?before=0", "");
     assert_eq!(produce(&logs, "p", 1, "one"), 200);
     logs.restart();
@@ -452,7 +452,7 @@ fn a_stream_opens_from_what_it_remembers(engine: &str) {
     assert_eq!(produce(&logs, "p", 2, "two"), 200);
     let state = logs.directory.path().join("streams/s/state.json");
     assert!(state.exists());
-    // An older backup of the records is taken for what it is.
+    // A truncation also rewinds the producer's stored sequence.
     logs.json("DELETE", "/v1/records/s?after=0", "");
     assert_eq!(produce(&logs, "p", 2, "two"), 409);
     assert_eq!(produce(&logs, "p", 1, "another one"), 200);
@@ -527,7 +527,7 @@ fn json_streams_take_and_give_lines() {
         logs.ask("POST", "/v1/stream/s", &lines, "{\"a\":1}\n[2").0,
         400
     );
-    // An empty value deletes its key, and is no message.
+    // An empty value deletes its key, and does not count as a message.
     logs.json("POST", "/v1/records/s", "{\"value\":\"\",\"key\":\"aw==\"}");
     // The second is a string that is not UTF-8.
     for value in ["aGk=", "Iv8i"] {

@@ -128,7 +128,7 @@ fn a_summary_replaces_the_records_below_it(engine: &str) {
     );
     assert_ne!(removals["revision"], before);
 
-    // A summary that divides a segment leaves it to the next one.
+    // If a summary ends inside a segment, that segment stays until the next summary.
     logs.append("a", 1);
     assert_eq!(logs.summarize("a", &third, "first").0, 200);
     logs.append("a", 2);
@@ -414,7 +414,7 @@ fn a_push_can_be_conditional(engine: &str) {
         logs.push(&[], Vec::new()).1,
         json!({"appended": 0, "known": 0, "source": "ZA"})
     );
-    // Few records and many take different ways.
+    // Small and large requests take different code paths.
     for (first, count) in [(0, 2), (10, 4500)] {
         let (old, sent) = (logs.end("a"), vec![("k", "1"); count]);
         logs.append("a", 1);

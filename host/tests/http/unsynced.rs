@@ -1,4 +1,4 @@
-//! Readers do not get a record whose sender still waits for its sync, because a crash would give its offset to another.
+//! Readers do not see a record that is waiting for its sync, because its offset could be reused after a crash.
 
 use std::{
     sync::{

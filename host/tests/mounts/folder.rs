@@ -34,7 +34,7 @@ pub(crate) struct Behaviour {
     pub(crate) can_hang: bool,
 }
 
-/// While this file is there, a disk that [can hang](Behaviour::can_hang) does.
+/// A disk that [can hang](Behaviour::can_hang) blocks its syncs while this file exists.
 pub(crate) const HOLD: &str = "hold";
 
 /// A mounted folder. Dropping it unmounts the folder.

@@ -1,4 +1,4 @@
-//! The floor of catching up: what any server must do that verifies each record, without HTTP and without parsing.
+//! The baseline for catch-up reads: the minimum work of a server that verifies each record, without HTTP or parsing.
 //!
 //! 16 connections on 127.0.0.1 send a cached file of 290-byte frames again and again, and one thread receives. Linux
 //! only.

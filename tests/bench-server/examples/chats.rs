@@ -35,7 +35,7 @@ use crate::{chat::chat, wire::Connection};
 const CLIENTS: usize = 64;
 const TTL_SECONDS: u64 = 5;
 const POLL: Duration = Duration::from_millis(100);
-/// The signal that ends the server, by the tenth in whose middle it is sent.
+/// When to stop the server, and with which signal. Each is sent in the middle of the given tenth of the run.
 const SIGNALS: [(usize, &str); 3] = [(4, "KILL"), (6, "TERM"), (8, "TERM")];
 const TABLES: &str = "
     SELECT relname || ', KiB', pg_total_relation_size(relid)::float8 / 1024

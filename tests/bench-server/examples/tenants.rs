@@ -32,7 +32,7 @@ const LARGE_BYTES: usize = 1_000_000;
 const KINDS: [&str; 3] = ["append of 256 bytes", "read of it", "read of 1 MB"];
 const FLOODS: usize = 16;
 
-/// The server and its files. Dropping it ends the one and removes the others.
+/// The server and its directory. Dropping this stops the server and removes the directory.
 struct Server(Child, PathBuf);
 
 impl Drop for Server {
@@ -237,10 +237,11 @@ fn store(tenant: &Tenant) -> Result<()> {
     Ok(())
 }
 
-/// Uses up a tenant's shares of memory, live readers and connections, and returns the connections that hold them.
+/// Exhausts a tenant's quotas of memory, live readers and connections. They stay exhausted while the returned
+/// connections are open.
 fn hold(tenant: &Tenant) -> Result<Vec<Connection<'_>>> {
     let mut held = Vec::new();
-    // Without shares, these would take all memory for large responses, and all for bodies.
+    // Without per-tenant limits, these requests would exhaust the memory for large responses and for request bodies.
     for last in (0..200).map(|it| 30 + it % 100) {
         held.push(tenant.connect()?);
         let request = format!("GET /v1/stream/full?live=sse&last={last}");
@@ -260,7 +261,7 @@ fn hold(tenant: &Tenant) -> Result<Vec<Connection<'_>>> {
             let mut connection = tenant.connect()?;
             match connection.ask(request, "", b"")? {
                 200 => held.push(connection),
-                // Only a refusal for the share closes the connection. One for the rate passes.
+                // A 429 for the connection limit closes the connection. A 429 for the rate limit is temporary.
                 429 if connection.2 => break,
                 429 => thread::sleep(Duration::from_millis(20)),
                 status => bail!("{request}: {status}"),

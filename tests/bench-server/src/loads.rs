@@ -96,7 +96,7 @@ pub enum Work {
 pub struct Load<'a> {
     pub server: &'a mut Server,
     pub clients: usize,
-    /// Replaces the time that the work takes by itself.
+    /// Overrides the workload's default duration.
     pub time: Option<Duration>,
 }
 
@@ -503,7 +503,7 @@ struct Appends {
     /// The number of messages in each stream.
     counts: Vec<Cell<usize>>,
     last_stream: Cell<usize>,
-    /// The longest that the journal was seen to be.
+    /// The largest journal size observed.
     journal_bytes_max: Cell<f64>,
 }
 

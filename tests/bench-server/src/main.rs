@@ -55,7 +55,7 @@ async fn run() -> Result<()> {
     };
     for round in 0..arguments.rounds {
         for row in &arguments.rows {
-            // Another subject begins in each round.
+            // Rotate the subject that goes first in each round.
             let subjects = row.subjects.iter().cycle().skip(round);
             for &subject in subjects.take(row.subjects.len()) {
                 let began = Instant::now();

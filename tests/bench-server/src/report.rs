@@ -167,7 +167,7 @@ impl Report<'_> {
         }
     }
 
-    /// Returns how many times as good a subject is as what the line compares it to, round by round.
+    /// Compares a subject with the line's baseline, round by round. A ratio above 1 means that the subject is better.
     fn ratio(&self, row: &Row, line: &Line, subject: Subject) -> Option<Spread> {
         let own = self.numbers(row.id, subject, line.figure)?;
         let other = match line.goal {

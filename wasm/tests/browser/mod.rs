@@ -22,7 +22,7 @@ pub(crate) struct Calls {
     pub(crate) bytes_max: Rc<Cell<Option<usize>>>,
     /// By how many bytes all files may still grow, if that is limited.
     pub(crate) room_bytes: Rc<Cell<Option<u64>>>,
-    /// Whether files tell of more bytes than they were asked for, as Chromium does of a failure.
+    /// Whether files report more bytes than were requested, which is how Chromium signals a failure.
     pub(crate) lies: Rc<Cell<bool>>,
     /// Whether reads fail, which some browsers report as 0 bytes.
     pub(crate) reads_nothing: Rc<Cell<bool>>,

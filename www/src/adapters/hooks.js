@@ -12,7 +12,7 @@ const OPENING = { state: "offline", pending: 0, error: undefined };
 const COUNTING = { pending: 0, refused: 0, error: undefined };
 
 /**
- * Opens a replica. Opens it again when the URL changes, or an option that is no function.
+ * Opens a replica. Reopens it when the URL or any non-function option changes.
  *
  * @template [T=any]
  * @param {string | URL} url
@@ -36,7 +36,7 @@ export function useDevice(options = {}) {
 }
 
 /**
- * Returns the state that `replica.watch` computes. Only another replica makes it begin again, with the arguments of that time.
+ * Returns the state that `replica.watch` computes. Changes to the other arguments take effect only when `replica` changes.
  *
  * @template T, State
  * @param {Replica<T> | undefined} replica
@@ -85,7 +85,7 @@ function useOpened(open, url, options, first) {
 }
 
 /**
- * Returns options whose functions call those of the latest rendering.
+ * Wraps each function option so that it calls the function from the latest render.
  *
  * @template {object} Options
  * @param {{ options: Options }} latest

@@ -106,7 +106,7 @@ export class Presence {
   /** @param {number} kind */
   #announce(kind) {
     this.#due ||= kind;
-    // This raises the state's clock. Whoever has dropped the state ignores it under the old one.
+    // Advance the state's clock. Peers that have dropped the state would ignore it with the old clock.
     this.#awareness.setLocalState(this.#awareness.getLocalState());
   }
 

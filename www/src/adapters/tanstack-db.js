@@ -17,9 +17,9 @@ import { ProglogError } from "../error.js";
 /**
  * @template {object} Row
  * @typedef {object} Source
- * @property {Replica | Promise<Replica>} replica a replica of a JSON stream, best one that compacts itself by key
+ * @property {Replica | Promise<Replica>} replica a replica of a JSON stream, ideally one that compacts itself by key
  * @property {(json: any) => Row} [parse] turns a record's value into a row, for example its texts into dates
- * @property {(error: ProglogError, entry: Entry) => void} [onError] gets each record that is left out because it is no row. By
+ * @property {(error: ProglogError, entry: Entry) => void} [onError] gets each record that is left out because it is not a valid row. By
  *   default the error goes to the console
  */
 
@@ -59,7 +59,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
     const own = mutations.filter(({ collection }) => collection.id === id);
     if (own.length === 0) return;
     const records = own.map(({ type, key, modified, collection }) => {
-      // A record's key is text, and an empty one is no key.
+      // A record's key is text, and an empty key counts as absent.
       const twin = typeof key === "number" ? `${key}` : `${Number(key)}` === key ? Number(key) : undefined;
       if (key === "" || (twin !== undefined && collection.has(twin))) {
         throw new ProglogError("InvalidArgument", `invalid key ${JSON.stringify(key)}: keys must differ as texts, and not be empty`);
@@ -102,7 +102,7 @@ export function proglogCollectionOptions({ replica, parse = (json) => json, onEr
   return { ...config, id, sync: { sync, rowUpdateMode: "full" }, onInsert: persist, onUpdate: persist, onDelete: persist, utils: { acceptMutations } };
 }
 
-/** Turns the changes of a replica into those of rows. All maps are by the record's key. */
+/** Converts a replica's changes into row changes. All maps are keyed by the record's key. */
 class Rows {
   #getKey;
   #parse;
@@ -170,8 +170,8 @@ class Rows {
   }
 
   /**
-   * Returns undefined for a tombstone, and for a value that is no row with the record's key. Anybody who may append can
-   * write one, so it is reported, and does not stop the collection.
+   * Returns a record's row, or undefined for a tombstone or an invalid row. Any writer can append an invalid row, so it is reported without
+   * stopping the collection.
    *
    * @param {Entry} entry
    */

@@ -35,7 +35,7 @@ export function merge(updates) {
 export const HAS_EDITS = Symbol();
 
 /**
- * Applies a summary and records to a document, in one transaction. Skips records that are no updates.
+ * Applies a summary and records to a document, in one transaction. Skips records that are not valid updates.
  *
  * @param {Y.Doc} doc
  * @param {{ bytes: Uint8Array } | undefined} summary
@@ -97,7 +97,7 @@ export function missing(doc, summary, entries) {
  * Returns an update that deletes everything that this one inserts.
  *
  * @param {Uint8Array | undefined} update
- * @returns {Uint8Array | undefined} undefined if the bytes are no update
+ * @returns {Uint8Array | undefined} undefined if the bytes are not a valid update
  */
 export function erasure(update) {
   let structs;

@@ -1,7 +1,7 @@
 // The entry `proglog/yjs`: keeps a Y.Doc on the device and in a stream. Each record is an update.
 //
-// A Y.Doc cannot forget an update, and later ones depend on it. So whatever the stream loses, an open document appends
-// again. What a redacted record had inserted is deleted from the document first, so only its positions go back.
+// A Y.Doc cannot forget an update, and later ones depend on it. So an open document appends again any updates that the stream loses.
+// Content inserted by a redacted record is deleted first, so only its positions are sent again.
 
 import { Replica } from "proglog/replica";
 import { Awareness } from "y-protocols/awareness";
@@ -80,7 +80,7 @@ export class ProglogProvider extends Connector {
   #stored = { summary: undefined, confirmed: [], pending: [] };
   /** Whether the document had content before this provider, or got some from another before it was loaded. */
   #hasOtherContent;
-  /** Whether the app has edited within a transaction of this provider. That waits for the next append, or each would cause another. */
+  /** Whether the app made edits inside one of this provider's transactions. They wait for the next append, to avoid a loop of appends. */
   #hasStrayEdits = false;
   /** Whether the stream may lack something that the document has. */
   #mayLack = false;
@@ -235,13 +235,13 @@ export class ProglogProvider extends Connector {
   #fail = (/** @type {unknown} */ error) => this.emit("error", [error]);
 
   /**
-   * Does not listen to the updates that it applies. While a document has any such listener, Yjs encodes all that a transaction has
-   * added, even a whole summary.
+   * Avoids listening to the updates that this provider applies. With an update listener attached, Yjs encodes everything that a transaction
+   * adds, even a whole summary.
    *
    * @param {Y.Transaction} transaction
    */
   #beforeUpdate = ({ origin, local, meta }) => {
-    // The stream may already have what another provider loads, so that is compared instead of appended.
+    // Content loaded by another provider may already be in the stream, so compare it later instead of appending it.
     const isComparedLater = !local && origin !== this && !this.#replica;
     this.#hasOtherContent ||= isComparedLater;
     this.#hasStrayEdits ||= meta.has(HAS_EDITS);
@@ -291,7 +291,7 @@ export class ProglogProvider extends Connector {
   /** @param {Change} change */
   #onChange(change) {
     const { reset, summary, confirmed, added, pending } = change;
-    // React's StrictMode destroys a provider before it has loaded. It must still know what it need not append.
+    // React's StrictMode destroys a provider before it has loaded. Still record what is stored, to avoid appending it again.
     if (this.#destroyed && reset) this.#stored = { summary, confirmed, pending };
     if (this.#destroyed) return;
     const isRedacted = (/** @type {Entry} */ { offset = 0n }) => change.redacted.some(([first, last]) => first <= offset && offset <= last);
@@ -317,7 +317,7 @@ export class ProglogProvider extends Connector {
   }
 
   /**
-   * Returns whether a reset only replaces records that the document has by their summary. That spares reading it.
+   * Returns whether a reset only replaces already applied records with their summary, which then need not be read.
    *
    * @param {Change} change
    */
@@ -366,7 +366,7 @@ export class ProglogProvider extends Connector {
     const attempt = () => {
       this.#summaryTimer = undefined;
       if (!this.synced) return;
-      // Without the right to summarize, this makes attempts rare. A stored summary sets the size again.
+      // Back off, in case the token may not summarize. A stored summary resets the threshold.
       this.#dueBytes = 2 * this.#bytes;
       this.#summarize().catch(() => {});
     };
@@ -379,7 +379,7 @@ export class ProglogProvider extends Connector {
     if (update) this.#waiting.push(update);
   }
 
-  /** Returns an update with what the document has, and is neither stored nor about to be. */
+  /** Returns an update with the document's changes that are neither stored nor queued. */
   #missing() {
     const { summary, confirmed, pending } = this.#stored;
     const unstored = [...this.#unanswered, this.#waiting].flat().map((value) => ({ value }));

@@ -40,7 +40,11 @@ import { Watch } from "./watch.js";
  * @property {Entry<T>[]} pending all pending records, in order
  */
 
-/** This page's removals so far. A replica or device that is opened later waits for them, or they would close it. @type {unknown} */
+/**
+ * Settles when this page's removals have finished. Opening waits for it, or a removal would close the new replica or device.
+ *
+ * @type {unknown}
+ */
 export let removals;
 
 /**
@@ -58,7 +62,7 @@ export class ReplicaBase {
   /** Keeps the order of the page's calls to this replica. @type {import("../queue.js").Queue} */
   #queue = /** @type {any} */ (undefined);
   #status = new Observed(/** @type {Status} */ ({ state: "offline", pending: 0, error: undefined }));
-  /** The status as the hub has reported it, also after the end. @type {Status} */
+  /** The last status that the hub reported. Still updated after the replica is closed. @type {Status} */
   #reported = this.#status.value;
   /** @type {Set<Watch<any>>} */
   #watches = new Set();
@@ -66,7 +70,7 @@ export class ReplicaBase {
   #unsaved = new Set();
   /** The functions that stop the subscribers. @type {Set<() => void>} */
   #stops = new Set();
-  /** The confirmed end that the subscribers have got. */
+  /** The offset after the last confirmed record delivered to subscribers. */
   #seen = 0;
   /** @type {ProglogError | undefined} */
   #ended;
@@ -193,9 +197,9 @@ export class ReplicaBase {
   }
 
   /**
-   * Renders the state of everybody's records in the server's order, and then of this device's pending ones, soon and
-   * after each change. An append of this object is rendered at once, and taken back if it cannot be stored. Returns a function
-   * that stops it. While the stream has a summary that it cannot read, it renders nothing, and `status.error` says so.
+   * Reduces the confirmed records in the server's order, followed by this device's pending records, and renders the result. Renders soon
+   * after the call and after each change. An append through this object is rendered at once, and rolled back if it cannot be stored. If the
+   * stream's summary cannot be read, rendering pauses and `status.error` says why. Returns a function that stops watching.
    *
    * @template S
    * @param {(state: S, entry: Entry<T>) => S} reduce must not change the state that it gets, unless `copy` is given. An entry
@@ -337,13 +341,13 @@ export class ReplicaBase {
       if (this.#reported.state === "live") this.#show({ ...this.#reported, state: "catching-up" });
       this.#attach(wish, "leader");
     };
-    // The answer may have been the last word of the leader before it.
+    // The leader changed meanwhile, and the answer may have come from the old one.
     if (hasNewLeader) listener.rejoin();
     for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, this.#networkChanged);
     if (!isOnline) return this;
     if (this.status.state === "offline") this.#show({ ...this.#reported, state: "catching-up" });
     wish.isOnline = true;
-    // Connect one call later, so that a subscriber that comes at once gets what the device had before.
+    // Delay connecting by one call, so that an immediate subscriber first sees the locally stored records.
     this.#ask("look").then(() => this.#attach(wish), () => {});
     return this;
   }
@@ -354,7 +358,8 @@ export class ReplicaBase {
    * Tells the hub what this replica or a subscriber wants.
    *
    * @param {import("./session.js").Wish} wish
-   * @param {"network" | "leader"} [cause] a new leader hears of it first, so that a subscriber gets a record before its append returns
+   * @param {"network" | "leader"} [cause] with "leader", this call goes ahead of the others, so that a subscriber gets a record before its
+   *   append returns
    */
   #attach(wish, cause) {
     const client = this.#client;
@@ -373,10 +378,10 @@ export class ReplicaBase {
   /** @param {any} news */
   #hear(news) {
     const [{ status, removed }, client] = [news, this.#client];
-    // A connected replica is offline only because of an error. Without one, the hub has not heard of the wish yet.
+    // A connected replica is offline only after an error. Without an error, the hub has yet to get the request to connect.
     if (status?.state === "offline" && !status.error && this.#wish.isOnline) status.state = "catching-up";
     if (status) return this.#show({ ...status, pending: status.pending ?? this.#reported.pending, error: status.error && receiveError(status.error) });
-    // Let the subscribers hear of it first.
+    // Notify the subscribers before closing.
     if (removed) return this.#ask("look").finally(() => this.#end(receiveError(removed))).catch(() => {});
     return client.reply(this.#target, news.call, () => callBack(news, this.#options, this.#codec, () => client.newId("r")));
   }
@@ -415,7 +420,7 @@ export class ReplicaBase {
     return this.#queue.change((call) => call(name, name === "look" ? undefined : this.#target, ...args));
   }
 
-  /** Throws if the replica is closed, or an argument is no function. @param {unknown[]} functions */
+  /** Throws if the replica is closed, or if an argument is not a function. @param {unknown[]} functions */
   #check(...functions) {
     if (this.#ended) throw this.#ended;
     if (functions.some((given) => typeof given !== "function")) throw invalid("an argument must be a function");
@@ -434,7 +439,7 @@ export class ReplicaBase {
     this.#stops.forEach((stop) => stop());
     const detach = async () => {
       const [{ id, isOnline, create, revive }, { token, resend }] = [this.#wish, this.#options];
-      // By now the earlier appends are counted. The drain joins first, so that the connection stays.
+      // `pending` now includes all earlier appends. Attach the drain before detaching, to keep the connection open.
       const isSending = isWanted && isOnline && this.#reported.pending > 0;
       if (isSending) await client.keep(new Drain(client, this.#target, { create, revive, resends: Boolean(resend) }, token));
       client.listeners.delete(id);

@@ -1,6 +1,6 @@
-// The list of a device's replicas, in a log of its own. Each record is an entry as JSON, and the last one of a name counts.
+// The list of a device's replicas, stored in its own log. Each record is a JSON entry, and the last entry for a name wins.
 //
-// An entry says how many records are pending, but only while its *stamp* is that of the outbox's files. A replica is *marked*,
+// An entry's count of pending records is valid only while its *stamp* matches the outbox's files. A replica is *marked*,
 // by an empty stamp, before its outbox gets a record. Earlier versions of the package set no mark, but they change the files.
 
 import { encodeBatch } from "../../frame.js";
@@ -10,7 +10,7 @@ import { SYNC, openOrReplace } from "./open_files.js";
 import { textOf } from "./records.js";
 
 /**
- * What a replica's last opening has asked for. It never has a token.
+ * The options with which a replica was last opened. Never includes a token.
  *
  * @typedef {object} Settings
  * @property {Record<string, string> | undefined} [create] the headers that create the stream
@@ -21,9 +21,9 @@ import { textOf } from "./records.js";
 
 /** @typedef {Settings & { url?: string | undefined, pending?: number, refused?: number, stamp?: string }} Entry */
 
-/** Changes that nobody waits for share a write after this time. */
+/** Changes that are not urgent are collected for this long, then written together. */
 const SAVED_AFTER_MS = 500;
-/** The log is rewritten when it has this many records more than twice its entries. */
+/** The log is rewritten once it exceeds two records per entry by this many records. */
 const DEAD_RECORDS_MAX = 100;
 
 export class Catalogue {
@@ -92,7 +92,11 @@ export class Catalogue {
     this.#mustRewrite = this.entries.delete(name) || this.#mustRewrite;
   }
 
-  /** Forgets all entries, and closes the files so that they can be removed. @param {unknown} error for those who wait */
+  /**
+   * Forgets all entries, and closes the files so that they can be removed.
+   *
+   * @param {unknown} error rejects the tasks that are waiting for the files
+   */
   async clear(error) {
     this.#timer = clearTimeout(this.#timer);
     [this.entries, this.#stored, this.#changed, this.#mustRewrite] = [new Map(), new Map(), new Set(), false];
@@ -112,7 +116,7 @@ export class Catalogue {
     for (const { key, value } of log.records(0)) if (key && ++this.#records) stored.set(key, textOf(value));
     for (const [name, json] of stored) this.entries.set(name, { ...JSON.parse(json), ...this.entries.get(name) });
     this.#stored = stored;
-    // A lost record may have been a mark, or a disconnection.
+    // A lost record may have marked a replica as changed or disconnected.
     if (log.damage) this.#distrust();
   }
 
@@ -132,7 +136,7 @@ export class Catalogue {
   }
 
   /**
-   * Runs a task on the log. Replaces a log that is too damaged, because no append could be marked.
+   * Runs a task on the log. Replaces a corrupt log, which would otherwise block all appends.
    *
    * @param {number} rank
    * @param {() => void} task

@@ -15,7 +15,7 @@ export class Client {
   #key;
   #users = 0;
   #isEnded = false;
-  /** The name of this page in the ids of its records. A letter comes first, so that it is no number. */
+  /** Identifies this page in record ids. Starts with a letter so that it is never numeric. */
   #writer = `r${toBase64(crypto.getRandomValues(new Uint8Array(9))).replace(/[+/]/g, "_")}`;
   #records = 0;
   #isExclusive;
@@ -26,7 +26,7 @@ export class Client {
   /** @type {Promise<void> | undefined} */
   #closed;
   connection;
-  /** For every status. @type {{ isInMemory?: true }} */
+  /** Fields that are added to every status. @type {{ isInMemory?: true }} */
   flags;
   /** The page's replicas and subscribers, by their ids. @type {Map<string, import("../queue.js").Listener>} */
   listeners = new Map();
@@ -57,7 +57,7 @@ export class Client {
     this.#isExclusive = isExclusive;
     this.connection = connection;
     this.flags = isInMemory ? { isInMemory } : {};
-    // The records would end with the worker.
+    // Never release an in-memory hub: stopping its worker would lose the records.
     if (isInMemory) this.#users++;
     const { listeners } = this;
     connection.listener = {
@@ -73,13 +73,13 @@ export class Client {
   /**
    * Returns an id that no other record, replica or subscriber has.
    *
-   * @param {string} [series] the hub must get the records of a series in the order of their ids, or it takes some for repetitions
+   * @param {string} [series] the hub must get the records of a series in the order of their ids, or it drops some as duplicates
    */
   newId(series = "") {
     return `${this.#writer}${series}.${this.#records++}`;
   }
 
-  /** Returns the queue of a replica, whose calls wait for no other's. @param {string} name */
+  /** Returns a replica's call queue. The queues of different replicas are independent. @param {string} name */
   queueOf(name) {
     const queue = this.#queues.get(name) ?? new Queue(/** @type {any} */ (this.connection));
     this.#queues.set(name, queue);
@@ -92,7 +92,7 @@ export class Client {
   }
 
   /**
-   * Answers the hub's call of a function of the application.
+   * Runs an application callback that the hub requested, and sends back the result.
    *
    * @param {import("./hub.js").Target} target
    * @param {string} call
@@ -104,7 +104,7 @@ export class Client {
   }
 
   /**
-   * Keeps the connection for a drain: until it has ended, but an exclusive one only until it has stalled.
+   * Keeps the connection open until the drain ends. An exclusive connection stays open only until the drain stalls.
    *
    * @param {import("./drain.js").Drain} drain
    */

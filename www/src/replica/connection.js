@@ -1,4 +1,4 @@
-// A request to `/v1/follow`. When its streams change it is made again, and each goes on after its last notice.
+// A request to `/v1/follow`. It restarts when the set of streams changes, and each stream resumes after its last notice.
 
 import { Passing } from "../answer.js";
 import { fromBase64 } from "../base64.js";
@@ -28,11 +28,11 @@ import { checked, failure } from "./syncing.js";
 
 /** The server sends a comment every 15 s. */
 const SILENT_MS_MAX = 19_000;
-/** A change of the streams waits for the end of a notice, unless its bytes have stopped for this long. */
+/** A restart waits for a partly received notice, unless no bytes have arrived for this long. */
 const FLOWING_MS = 2000;
 /** The server sends no larger notice on the live connection. */
 const NOTICE_BYTES_MAX = 64 << 10;
-/** The statuses of a token that is at a limit, or cannot be checked now. */
+/** HTTP statuses that mean "retry later": the token is at a limit, or cannot be verified now. */
 const DELAYING = [429, 503];
 
 export class Connection {
@@ -40,14 +40,14 @@ export class Connection {
   #request = new AbortController();
   /** The followers that get the request's notices, by their streams. @type {Map<string, Follower>} */
   #followers = new Map();
-  /** Since when the server has sent notices that nobody wants. */
+  /** The time since which the request has included a stream that is no longer followed. */
   #unwantedMs = Infinity;
   /** The unfinished line, and when its last bytes came. */
   #rest = "";
   #heardMs = 0;
   /** The followers that wait for the end of that line. @type {Follower[] | undefined} */
   #next;
-  /** It runs on when the request is made again, or frequent changes would hide a dead network. @type {any} */
+  /** The timer that detects a silent server. It survives restarts, so frequent restarts cannot hide a dead network. @type {any} */
   #silence;
   #failures = 0;
 
@@ -153,7 +153,7 @@ export class Connection {
     const follower = this.#followers.get(notice.stream);
     if (!follower) return;
     const isLast = notice.status || notice.streamClosed;
-    // After a delay the server would try again, and the stream would count against its limits.
+    // The server retries a delayed stream, which still counts against its limits, so keep track of that stream.
     if (isLast && !DELAYING.includes(notice.status)) this.#followers.delete(notice.stream);
     if (isLast) this.#link.delete(follower);
     follower.cursor = notice.streamNextOffset ?? follower.cursor;
@@ -166,7 +166,7 @@ export class Connection {
   }
 
   /**
-   * Ends the request because of its token. The followers that have another go on.
+   * Ends a request whose token was rejected. Followers with a different token reconnect.
    *
    * @param {Token} token
    * @param {string} error
@@ -178,7 +178,7 @@ export class Connection {
     this.#link.plan(0);
   }
 
-  /** Begins again after a pause. The server may be another by then. @param {unknown} error none if the answer has ended */
+  /** Reconnects after a pause, possibly to a different version of the server. @param {unknown} error none if the answer has ended */
   #fail(error) {
     const [followers, hasNext] = [[...this.#followers.values()], this.#next];
     this.end();
@@ -205,7 +205,7 @@ function signerOf(followers) {
 
 /**
  * @param {Follower[]} followers
- * @param {Follower} first its token is that of the request
+ * @param {Follower} first the follower whose token authorizes the request
  * @param {boolean} isOld
  */
 function bodyOf(followers, first, isOld) {

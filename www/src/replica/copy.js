@@ -1,8 +1,8 @@
-// A device's copy of a stream: the two logs, and the rules by which they change. It knows no network and no clock, and
-// every method is synchronous. After any error, `load` makes it what it would be after a crash.
+// A device's copy of a stream: the confirmed log, the outbox, and the rules for changing them. All methods are synchronous, and none uses
+// the network or a clock. After any error, `load` recovers as it would from a crash.
 //
-// A record is *pending* from its append until the confirmed log has it, or has passed it. loss.js has what happens if the
-// server's history turns out to be another.
+// A record is *pending* from its append until the confirmed log has it, or has passed it. See loss.js for what happens when the server's
+// history diverges.
 
 import { Confirmed, Outbox } from "./logs.js";
 import { MAY_HAVE_LOST, Recovery } from "./loss.js";
@@ -19,8 +19,8 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
 /** @typedef {import("./loss.js").Last} Last */
 
 /**
- * What lies before the server's first record: the pending records up to `sequence`, and perhaps records whose first
- * sequence is at most `original`. `last` is the server's last sequence of this device.
+ * Describes which of this device's records precede the server's first record. Pending records up to `sequence` do. Records with an original
+ * sequence up to `original` may. `last` is this device's last sequence on the server.
  *
  * @typedef {Last & { original: number, last: number }} Passed
  */
@@ -39,7 +39,7 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {number | undefined} [basis] with `rebase`: the confirmed end on top of which the pending records go
  * @property {boolean} [isBasisCut]
  * @property {Record<string, number>} writers for each page, the number of its last record
- * @property {string | undefined} [life] that of the confirmed end, if this is at `lifeFrom` or above
+ * @property {string | undefined} [life] the cursor's life; valid once the confirmed log reaches `lifeFrom`
  * @property {number} lifeFrom
  * @property {string | undefined} [revision] the server's removals up to this one are applied
  * @property {string | null} [type] the stream's content type, if it is known
@@ -67,10 +67,10 @@ import { NO_BYTES, REDACTED, SKIPPED, cursorOf, join, numberOf, partsOf, records
  * @property {[number, number][]} [redacted] the first and last offsets of redacted records below `lowestOffset`
  */
 
-/** @typedef {{ epoch?: number, next: number, sent: number }} View what a subscriber has of the two logs */
+/** @typedef {{ epoch?: number, next: number, sent: number }} View how far a subscriber has read the two logs */
 
 export const NONE = { sequence: -1, offset: -1 };
-/** How many pages are remembered, so that an append which a page repeats for a new leader is made once. */
+/** How many pages are remembered in order to deduplicate the appends that they retry after a change of leader. */
 const WRITERS_MAX = 100;
 const OF_BACKUP = "this device was restored from a backup, so it is unknown whether the server has this record";
 /** The outbox is trimmed when it has this many bytes that it does not need. */
@@ -93,8 +93,8 @@ export class Copy {
   pending = [];
 
   /**
-   * Opens the logs, and completes what a crash has interrupted. Gives up confirmed records from a damaged one on: the
-   * server has them.
+   * Opens the logs and completes any work that a crash interrupted. Truncates the confirmed log at a damaged record, since the rest can be
+   * downloaded again.
    *
    * @param {Place[]} places of the confirmed log and the outbox
    * @param {any} [failure] the error that makes this necessary
@@ -120,7 +120,7 @@ export class Copy {
     }
     try {
       this.#saved = state.scanned;
-      // In this order, because the outbox must keep every record that is pending by the saved state.
+      // Purge first: the outbox must keep every record that the saved state considers pending.
       this.#purge();
       this.#recognize(confirmed.records(state.scanned));
     } catch (error) {
@@ -147,7 +147,7 @@ export class Copy {
     return this.#confirmed.next;
   }
 
-  /** The cursor of that end. Its life is 0 if it is unknown. */
+  /** The cursor at the end of the confirmed log. An unknown life is given as 0. */
   get cursor() {
     return cursorOf(this.next, this.next >= this.state.lifeFrom ? this.state.life : undefined);
   }
@@ -183,12 +183,12 @@ export class Copy {
     return this.pending[this.#indexFrom(sequence)]?.offset === sequence;
   }
 
-  // Calls of the application.
+  // Methods that serve the application's calls.
 
-  /** Appends batches with one sync. Leaves out those that it has, and repetitions among them. @param {Append[]} appends */
+  /** Appends batches with one sync. Skips duplicates and batches that are already stored. @param {Append[]} appends */
   append(appends) {
     const [state, outbox] = [this.state, this.#outbox];
-    // A tab that is being closed sends its appends itself, and another tab sends those that it has kept.
+    // An append can arrive twice: from a closing tab, and from another tab that found it in localStorage.
     const distinct = [...new Map(appends.map((append) => [append.id, append])).values()];
     const fresh = distinct.filter((append) => !this.has(append));
     let basis = this.pending.length > 0 ? state.basis : undefined;
@@ -222,15 +222,15 @@ export class Copy {
   }
 
   /**
-   * Returns what a subscriber lacks, if anything, and advances its view.
+   * Returns the changes that a subscriber has not seen, and advances its view.
    *
    * @param {View} view
-   * @param {boolean} isHeld whether a new beginning can wait, because more is being downloaded
+   * @param {boolean} isHeld whether a reset can wait, because more is being downloaded
    */
   changes(view, isHeld) {
     const { epoch, summary, lowest, floor, sources, redacted = [] } = this.state;
     const isStale = view.epoch !== epoch;
-    // The subscriber may still show the originals of copies.
+    // The subscriber may still show records that have since been replaced by copies.
     const hasCopies = isStale && this.pending.slice(this.#indexFrom(view.sent)).some(({ original }) => original !== undefined);
     const reset = isStale && (view.epoch === undefined || !isHeld || hasCopies);
     const isCurrent = reset || !isStale;
@@ -272,12 +272,12 @@ export class Copy {
     const whole = frames.subarray(0, end);
     this.#confirmed.append(whole);
     if (isAtEnd) this.#confirmed.skipTo(offset, SKIPPED);
-    // A device that has never pushed has no records there.
+    // A device that has never pushed cannot have written any of these records.
     this.#recognize(state.sources.length > 0 ? recordsIn(whole).filter(({ offset }) => offset >= from) : []);
     return frames.subarray(end);
   }
 
-  /** Removes what has piled up. This can wait until the subscribers have their records. */
+  /** Trims the outbox or saves the state, if either is due. Can wait until the subscribers have their records. */
   tidy() {
     const bytesMax = this.#kept.reduce((sum, { bytes }) => sum + bytes.length, DEAD_BYTES_MAX);
     if (this.#outbox.deadBytes > bytesMax * (this.pending.length > 0 ? 64 : 1)) this.#trim();
@@ -293,19 +293,19 @@ export class Copy {
     this.#save();
   }
 
-  /** Gives up the confirmed records from an offset on, because the server has others. @param {number} offset */
+  /** Discards the confirmed records from `offset` on, because the server's records differ. @param {number} offset */
   diverge(offset) {
     const own = [];
     for (const record of this.confirmed(offset)) if (this.state.sources.includes(record.source)) own.push(record);
     this.#cut(offset, own);
   }
 
-  /** Gives up all confirmed records, because the stream is gone. @param {number} deletedLife up to which it was deleted on purpose */
+  /** Discards all confirmed records, because the stream is gone. @param {number} deletedLife the last life that was deleted on purpose */
   clear(deletedLife) {
     const { state } = this;
     if (!this.recovery.hasStream) return;
     const lastLife = state.life ?? state.lastLife;
-    // Remember a deletion, which a restored server may forget: no server counts life 0 as lost.
+    // Record a deletion as life 0, which never counts as lost, even if a restored server forgets the deletion.
     state.lastLife = numberOf(lastLife ?? "0") <= deletedLife ? "0" : lastLife;
     this.diverge(0);
     this.#confirmed.cut(0);
@@ -315,7 +315,7 @@ export class Copy {
   }
 
   /**
-   * Returns the lost records that may have come back and been redacted, before this device could pull them.
+   * Returns the lost records that may have reappeared on the server and been redacted before this device pulled them.
    *
    * @param {number[][]} redacted the first and the last offsets of the server's redacted records
    */
@@ -326,7 +326,7 @@ export class Copy {
   }
 
   /**
-   * Erases those of the suspects that the server may have had.
+   * Erases the records from `suspects` that may have reached the server.
    *
    * @param {Aside[]} suspects
    * @param {Last} last
@@ -375,7 +375,7 @@ export class Copy {
       if (passed) this.#pass(passed);
       this.#trim(gaps.filter((gap) => gap[1] >= lowest).map(([first, ...rest]) => [Math.max(first, lowest), ...rest]));
     }
-    // Durably, because a server that is restored has an earlier revision again.
+    // Save the revision durably, because a restore can take the server back to an earlier one.
     state.revision = revision;
     this.#save();
     return missing !== undefined;
@@ -424,7 +424,7 @@ export class Copy {
   }
 
   /**
-   * Ends the pending of records that the server had removed before this device pulled them.
+   * Resolves pending records that the server accepted, but removed before this device pulled them.
    *
    * @param {Last} last below the confirmed end
    */
@@ -459,7 +459,7 @@ export class Copy {
   }
 
   /**
-   * Ends the doubt. Reports the lost records, except those that are sent again, before the pending ones.
+   * Finishes recovery from a loss. Queues the records in `resent` ahead of the pending ones, and reports the other lost records.
    *
    * @param {Last} last
    * @param {Aside[]} lost
@@ -475,8 +475,8 @@ export class Copy {
   }
 
   /**
-   * With `rebase`: returns the confirmed frames that the pending records have not seen, unless all are this device's. If
-   * some of those records are gone, the frames are partial: they begin after the summary, if there is one.
+   * For `rebase`: returns the frames confirmed since the pending records' basis, unless this device wrote them all. If some were removed,
+   * the result is partial, and starts after the summary if there is one.
    */
   conflict() {
     const { state } = this;
@@ -490,7 +490,7 @@ export class Copy {
   }
 
   /**
-   * Replaces the pending records. One that keeps its id also keeps the end of its batch.
+   * Replaces the pending records. A record that keeps its id also keeps its batch boundary.
    *
    * @param {import("./records.js").Draft[]} drafts
    * @param {number} basis
@@ -523,7 +523,7 @@ export class Copy {
       this.pending.push(record);
       const [writer = "", number] = record.id.split(".");
       const last = Math.max(writers[writer] ?? 0, Number(number));
-      // The page that has appended last is forgotten last.
+      // Move the latest writer to the end, so that it is evicted last.
       if (writer !== latest) delete writers[(latest = writer)];
       writers[writer] = last;
     }
@@ -541,7 +541,7 @@ export class Copy {
   }
 
   /**
-   * @param {number} count of the first pending records
+   * @param {number} count how many of the oldest pending records to set aside
    * @param {import("../error.js").SentError} reason
    * @param {boolean} [isUncertain]
    */
@@ -549,20 +549,24 @@ export class Copy {
     for (const { id, frame } of this.#leave(count)) this.state.aside.push({ id, bytes: frame.slice(), reason, isUncertain });
   }
 
-  /** Sets the pending records aside, up to the last uncertain one. @param {number} original its first sequence is at most this */
+  /**
+   * Sets the pending records aside, up to the last uncertain one.
+   *
+   * @param {number} original copies with an original sequence up to this are uncertain
+   */
   #setCopiesAside(original) {
     const count = this.pending.map((record) => Number(record.original) <= original).lastIndexOf(true) + 1;
     this.#setAside(count, { kind: "Gap", message: MAY_HAVE_LOST }, true);
   }
 
-  /** Stops showing the records that a summary may or may not have. @param {Passed} passed */
+  /** Hides this device's records if it is unknown whether the summary already includes them. @param {Passed} passed */
   #hide({ sequence, original, last }) {
     if (last >= this.state.floor && !this.isPending(last)) this.#setAside(this.#indexFrom(sequence + 1), { kind: "Gap", message: OF_BACKUP }, true);
     if (this.recovery.hasOriginals(last)) this.#setCopiesAside(original);
     this.recovery.mark(this.recovery.mayHave(last, this.recovery.doubted).filter((one) => Number(one.original) <= original));
   }
 
-  /** Removes the pending records up to one that the server has had, but the confirmed log never will. @param {Last} last */
+  /** Drops the pending records up to `last`. The server accepted them, but they will never be pulled. @param {Last} last */
   #pass(last) {
     const sequence = this.#leave(this.#indexFrom(last.sequence + 1)).at(-1)?.offset;
     if (sequence !== undefined) Object.assign(this.state, { receipt: { sequence, offset: last.offset }, erased: sequence });
@@ -595,7 +599,7 @@ export class Copy {
     const aside = state.aside.filter(({ id }) => !seen.has(id));
     let isUsual = aside.length === state.aside.length;
     if (!isUsual) Object.assign(state, { aside, epoch: state.epoch + 1 });
-    // Another device has the same source: this one's files are a backup of it.
+    // Detect another device with the same source, which means that this device was restored from its backup.
     const isTwin = own.filter(({ sequence }) => sequence >= state.floor).length > expected.length;
     if (isTwin || arrived.length > expected.length) {
       const rest = pending.filter(({ id }) => !seen.has(id));
@@ -611,7 +615,7 @@ export class Copy {
   }
 
   /**
-   * Begins a new source, because the server has sequences of this one that were never sent from here.
+   * Switches to a new source, because the server has sequences of the current source that this device never sent.
    *
    * @param {Stored[]} pending the records to send with it
    */
@@ -636,7 +640,7 @@ export class Copy {
    * Replaces all pending records, in one step, by records with new sequences.
    *
    * @param {Batched[]} drafts
-   * @param {Stored[]} records those that they are made of
+   * @param {Stored[]} records the records from which the drafts were made
    */
   #replace(drafts, records) {
     const [state, outbox] = [this.state, this.#outbox];
@@ -718,7 +722,7 @@ export function redactedIn({ gaps, redacted = [] }) {
 }
 
 /**
- * Returns a function that says whether gaps cover a stretch of offsets. Its stretches must ascend.
+ * Returns a function that tests whether the gaps cover a range of offsets. Call it with ranges in ascending order.
  *
  * @param {number[][]} gaps the first and the last offset of each
  */
@@ -753,7 +757,7 @@ function sequenceOf({ source, sequence, offset }) {
   return source ? sequence : offset;
 }
 
-/** Returns its first sequence. @param {Stored} record */
+/** Returns the sequence that a record had before any rebase or resend. @param {Stored} record */
 function originalOf(record) {
   return record.original ?? sequenceOf(record);
 }

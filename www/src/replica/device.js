@@ -35,7 +35,7 @@ import { Status } from "./status.js";
  * @property {ProglogError | undefined} error why its records cannot be sent
  */
 
-/** How many closed replicas send at a time. One that takes longer than `SLOW_MS` no longer counts, and so delays no other. */
+/** How many closed replicas may send at once. A drain gives up its slot after `SLOW_MS`, so that it cannot block the others. */
 const DRAINS_MAX = 4;
 const SLOW_MS = 1000;
 
@@ -54,7 +54,7 @@ export class DeviceBase {
   #failures = new Map();
   /** Resolves when the present leader has listed the replicas. @type {Promise<void>} */
   #listed = Promise.resolve();
-  /** Why it has not. @type {ProglogError | undefined} */
+  /** The error from listing the replicas, if that failed. @type {ProglogError | undefined} */
   #error;
   /** @type {ProglogError | undefined} */
   #ended;
@@ -163,7 +163,7 @@ export class DeviceBase {
     return listed;
   }
 
-  /** Waits until the status has all earlier appends of this page. */
+  /** Waits until the status reflects all earlier appends of this page. */
   async #current() {
     if (!this.#ended) await Promise.all([this.#client.idle(), this.#listed]);
     if (this.#ended) throw this.#ended;

@@ -1,5 +1,5 @@
-// Keeps a replica that is not open connected until the server has its pending records. A replica that is closed leaves a
-// drain behind, and a device starts one for each replica that needs it.
+// A drain keeps a closed replica connected until the server has its pending records. Closing a replica starts a drain, and a device starts
+// one for each replica that needs it.
 
 import { receiveError } from "../error.js";
 import { tokenOf } from "./callbacks.js";
@@ -23,7 +23,7 @@ export class Drain {
   stalled = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#stall = resolve));
   /** Resolves when it has ended. */
   ended = new Promise((/** @type {(value: void) => void} */ resolve) => (this.#finish = resolve));
-  /** Resolves when the hub knows of it. */
+  /** Resolves when the drain is attached to the hub. */
   begun;
   /** Gets each error. The drain goes on. @type {(error: ProglogError) => void} */
   onError = () => {};

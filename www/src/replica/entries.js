@@ -33,10 +33,10 @@ import { NO_BYTES, RESERVED, recordsIn, textOf, valuesOf } from "./records.js";
 
 /** @typedef {{ offset: bigint, bytes: import("../../frame.js").Bytes }} Summary the state of all records below the offset */
 
-/** Also those of an {@link Entry}, so that one can be appended again. */
+/** The allowed fields. Includes those of an {@link Entry}, so that an entry can be appended again. */
 const FIELDS = ["value", "key", "headers", "id", "timestampMs", "offset", "isPending", "isMine", "user", "reason"];
 
-/** The values of a stream's type. */
+/** Encodes and decodes values according to the stream's content type. */
 export class Codec {
   #kind;
   /** Names the first confirmed record that was left out because its JSON is invalid. @type {ProglogError | undefined} */

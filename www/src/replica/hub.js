@@ -13,7 +13,7 @@ import { CONFIRMED, OUTBOX, REMOVED, Session } from "./session.js";
 /** @typedef {import("../leader.js").Post} Post */
 /** @typedef {import("./open_files.js").Storage} Storage */
 /** @typedef {import("./session.js").Wish} Wish */
-/** @typedef {{ name: string, url: string }} Target a replica: the beginning of the names of its logs, and its stream */
+/** @typedef {{ name: string, url: string }} Target identifies a replica by the prefix of its log names and its stream's URL */
 
 export class Hub {
   #storage;
@@ -30,7 +30,7 @@ export class Hub {
   /** Set while files are removed. @type {Promise<unknown> | undefined} */
   #removal;
   #isClosed = false;
-  /** The leader passes these on, as it does for a log. */
+  /** Placeholders: the leader sends offsets to the tabs for a hub, just as for a log. */
   offsets = { lowestOffset: 0n, nextOffset: 0n, durableOffset: 0n };
 
   /**
@@ -76,7 +76,7 @@ export class Hub {
   }
 
   /**
-   * Appends batches. Those of a replica share a sync.
+   * Appends batches, with one sync per replica.
    *
    * @param {(import("./copy.js").Append & { target: Target, wish?: Wish })[]} appends
    */
@@ -89,7 +89,7 @@ export class Hub {
       try {
         if (!session.isLoaded) await session.use(APPEND, () => {});
         if (own.some(({ wish }) => !wish)) for (const replica of session.replicas) replica.isUndecided = false;
-        // The appends that a closed tab has kept come without an open replica.
+        // Appends saved by a closed tab may arrive while no replica is open, so they carry their own settings.
         const wishes = session.replicas.length > 0 ? [] : own.slice(-1).flatMap(({ wish }) => wish ?? []);
         this.#catalogue.note(name, { url, stamp: "", ...settingsOf(wishes) });
         await this.#catalogue.save(APPEND, name);
@@ -107,7 +107,7 @@ export class Hub {
   /** Does nothing: a replica opens its logs again by itself. */
   async reopen() {}
 
-  /** Calls that wait get no answer, so their tabs repeat them for the next leader. */
+  /** Closes the hub. Waiting calls get no answer, so their tabs retry them with the next leader. */
   async close() {
     this.#isClosed = true;
     this.#overview.devices.clear();
@@ -135,7 +135,7 @@ export class Hub {
       case "detach":
         session.handles.delete(first);
         session.update();
-        // A device must find out whether it may send these records.
+        // Save the settings, which tell a device whether it may send the remaining records.
         return void (session.isLoaded && copy.unsent > 0 && (await this.#catalogue.save(CALL, name).catch(() => {})));
       case "refused":
         if (!session.isLoaded) await session.use(CALL, () => {});
@@ -165,7 +165,7 @@ export class Hub {
     const known = handles.get(handle.id);
     session.mayCreate ||= cause === "create";
     handle.isUndecided = cause === "create" && handle.isHeld === undefined;
-    // The hub knows better than the tab what it has sent to a subscriber.
+    // Keep the hub's view of a known subscriber, because the tab's view may be out of date.
     handles.set(handle.id, known?.view && known.post === handle.post ? { ...handle, view: known.view } : handle);
     // A disconnection also stops what closed replicas are sending.
     const { isHeld } = { ...this.#catalogue.entries.get(session.name), ...settingsOf(session.replicas) };
@@ -205,7 +205,7 @@ export class Hub {
    * Returns the stamp of a replica's outbox, at a moment when no files are being removed.
    *
    * @param {string} name
-   * @returns {Promise<string | undefined>} never after the hub is closed
+   * @returns {Promise<string | undefined>} never resolves once the hub is closed
    */
   async #stamp(name) {
     const removal = this.#removal;
@@ -224,7 +224,7 @@ export class Hub {
       this.#catalogue.note(name, { url, ...settingsOf(replicas), ...(isSending && { isHeld: false }) });
     }
     this.#overview.tell(name);
-    // Not within a task of the session.
+    // Deferred, so that the session is not closed inside one of its own tasks.
     if (handles.size === 0) queueMicrotask(() => this.#closeIfUnused(session));
   }
 
@@ -252,7 +252,7 @@ export class Hub {
     return link;
   }
 
-  /** Removes the replicas whose names begin like this, also if tabs have them open. @param {string} prefix */
+  /** Removes the replicas whose names start with `prefix`, even if tabs have them open. @param {string} prefix */
   async #remove(prefix) {
     const [catalogue, removed] = [this.#catalogue, new ProglogError(REMOVED.kind, REMOVED.message)];
     if (!prefix) this.#overview.dismiss();
@@ -286,7 +286,7 @@ function settingsOf(wishes) {
   return { create, revive, resends, ...(decided.length > 0 && { isHeld: decided.every(({ isHeld, isOnline }) => isHeld ?? !isOnline) }) };
 }
 
-/** Returns a result for which later calls do not wait. @param {Promise<unknown>} result */
+/** Wraps a result so that it does not block later calls. @param {Promise<unknown>} result */
 function later(result) {
   result.catch(() => {});
   return () => result;

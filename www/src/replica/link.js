@@ -17,7 +17,7 @@ const LARGE_AT_ONCE = 2;
 const STREAMS_MAX = 1000;
 const TOKENS_BYTES_MAX = 1 << 20;
 const NAME_BYTES_MAX = 1024;
-/** A stream that is no longer followed leaves its connection after this time, unless that is made again anyway. */
+/** How long an unfollowed stream may stay in a request before the request is restarted without it. */
 const TIDIED_AFTER_MS = 1000;
 
 export class Link {
@@ -28,14 +28,14 @@ export class Link {
   uploads = new Slots(LARGE_AT_ONCE);
   /** Whether the server is of a version that takes one token for each request. */
   isOld = false;
-  /** At a limit of the server, the first ones are served, but those of open replicas before all others. @type {Set<Follower>} */
+  /** In order of arrival. At a server limit, open replicas have priority, and then earlier followers. @type {Set<Follower>} */
   #followers = new Set();
   /** @type {Map<string, Connection>} */
   #connections = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   #timer;
   #dueMs = Infinity;
-  /** A new live connection costs the server a read of each stream, so the next one waits a millisecond for each. */
+  /** The earliest time for the next reconnect. The server rereads every stream, so reconnects are 1 ms per stream apart. */
   #calmMs = 0;
 
   /**

@@ -1,4 +1,4 @@
-// The logs of a replica and of the catalogue. They have to be right after a crash between any two calls of the module.
+// The logs of a replica and of the catalogue. They must survive a crash between any two calls into the wasm module.
 
 import { encodeBatch } from "../../frame.js";
 import { ProglogError } from "../error.js";
@@ -17,7 +17,7 @@ import { LOST, NO_BYTES, SKIPPED, encode, recordsIn, skim, textOf } from "./reco
 
 /** @typedef {{ at?: number | undefined, bytes: Bytes }} Kept bytes that the state refers to by their offset in the outbox */
 
-/** A removal rewrites a whole segment. The server has its own limit for records. */
+/** Segments are small because a removal rewrites a whole segment. Limiting the record size is left to the server. */
 const OPTIONS = /** @type {const} */ ({ durability: "buffered", segmentBytesMax: 4 << 20, recordBytesMax: 1 << 30 });
 const READ_BYTES = 1 << 20;
 /** A gap of this many offsets ends a segment. */
@@ -91,7 +91,7 @@ class Base {
   }
 
   /**
-   * Is called at a damaged record, which is then skipped.
+   * Handles a damaged record. Throws by default; if an override returns, the record is skipped.
    *
    * @param {number} offset
    * @param {ProglogError} error
@@ -133,13 +133,13 @@ class Base {
 
 /** The server's frames, byte for byte, at the server's offsets. */
 export class Confirmed extends Base {
-  /** Appends whole batches durably. Leaves out those that it has, and fills holes with gaps. @param {Bytes} frames */
+  /** Appends whole batches durably. Skips batches that are already stored, and fills holes with gaps. @param {Bytes} frames */
   append(frames) {
     try {
       if (frames.length > 0) this.log.appendFrames(frames);
       return this.moved();
     } catch (error) {
-      // Only then does it pay to decode the frames.
+      // Decode the frames only after an offset conflict, because decoding is slow.
       if (!(error instanceof ProglogError && error.kind === "Conflict")) throw error;
     }
     let [start, end, next] = [0, 0, this.next];
@@ -156,7 +156,7 @@ export class Confirmed extends Base {
   }
 }
 
-/** A log that only this device has. So it reads on after damage. */
+/** A log that exists only on this device. It cannot be downloaded again, so reads skip damaged records. */
 export class OwnLog extends Base {
   /** @type {ProglogError | undefined} */
   damage;
@@ -170,7 +170,7 @@ export class OwnLog extends Base {
     this.damage = error;
   }
 
-  /** Leaves a damaged segment, so that it can be removed as a whole. */
+  /** Starts a new segment after damage, so that the damaged segment can be removed whole. */
   leaveDamage() {
     if (this.damage) this.skipTo(this.next + WIDE_GAP, LOST);
   }
@@ -184,8 +184,8 @@ export class OwnLog extends Base {
 }
 
 /**
- * The device's own records, whose offsets are their sequences. Between them are the replica's state as JSON, of which
- * the last counts, and the bytes that it refers to. Only a device's records have an id.
+ * The log of the device's own records, whose offsets are their sequences. It also holds JSON snapshots of the replica's state (the last one
+ * wins) and the bytes that they refer to. Only the device's own records have an id.
  */
 export class Outbox extends OwnLog {
   /** How many bytes are no longer needed. */
@@ -223,7 +223,7 @@ export class Outbox extends OwnLog {
   }
 
   /**
-   * Appends records that count only once a state follows them. Returns their first offset.
+   * Appends records that take effect only at the next `save`. Returns their first offset.
    *
    * @param {(import("./records.js").Draft & { remaining: number })[]} drafts
    */

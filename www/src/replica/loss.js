@@ -1,10 +1,10 @@
-// How a replica recovers when the server no longer has what it had. This only changes the state; copy.js stores it.
+// Recovers a replica after the server has lost records. This file only changes the state; copy.js stores it.
 //
 //     unseen ──see──► agreed ──doubt, cut──► doubting ──conclude──► agreed
 //                     agreed, doubting ──vanish──► missing ──see──► doubting, or agreed if the device has sent nothing
 //
-// A cut moves the device's own records of the old history aside, as *doubted* ones. Those that the server's present history
-// brings again are dropped there. The others are *lost* when the doubt is concluded: they are sent again, or reported.
+// A cut moves the device's own records of the old history aside, as *doubted* ones. A record stops being doubted if it is pulled again. The
+// others are *lost* when the doubt is concluded: they are sent again, or reported.
 //
 // A record that is rebased or sent again is a *copy*, with a new sequence. A backup or a late request may bring back an
 // earlier one, and a summary or a gap may hide it. Such a record is *uncertain*: it is reported, and never sent.
@@ -16,8 +16,8 @@ import { NO_BYTES } from "./records.js";
 /** @typedef {{ sequence: number, offset: number }} Last a source's last record on the server; -1 if it has none */
 
 /**
- * A record that is set aside, with the reason. A doubted one has no reason yet. A report without a record has no bytes.
- * `mayBeBack` marks a lost one if the server's history has changed again since.
+ * A record that is set aside. A doubted record has no `reason` yet, and a report without a record has no bytes. `mayBeBack` is set on a
+ * lost record if the server's history has changed again since the loss.
  *
  * @typedef {import("./logs.js").Kept & { id: string, offset?: number, sequence?: number, original?: number, isUncertain?: boolean,
  *   mayBeBack?: boolean, reason?: import("../error.js").SentError }} Aside
@@ -29,10 +29,10 @@ import { NO_BYTES } from "./records.js";
  * @typedef {object} LossState
  * @property {boolean} [isMissing] undefined in the phase "unseen"
  * @property {boolean} [isInDoubt] whether the server may have lost records of this device
- * @property {boolean} [hasLost] whether it ever has
+ * @property {boolean} [hasLost] whether the server has ever lost any
  * @property {string | undefined} [lastLife] the latest life in which this device has seen the stream
- * @property {Last} receipt the last record that has left the pending ones
- * @property {number} erased the highest sequence of a record that has left them, and whose bytes are gone
+ * @property {Last} receipt the last record that stopped being pending
+ * @property {number} erased the highest sequence of a record that is no longer pending, and whose bytes are gone
  * @property {{ first: number, base: number, baseMin?: number }} [copies] the sequence of the first of the latest copies. A server
  *   whose last sequence is `base`, or from `baseMin` up to it, has none of their records
  * @property {Aside[]} aside
@@ -57,12 +57,12 @@ export class Recovery {
     return isMissing ? "missing" : isInDoubt ? "doubting" : isMissing === undefined ? "unseen" : "agreed";
   }
 
-  /** Whether the device has the stream, as far as it knows. */
+  /** Whether the stream existed when the device last heard from the server. */
   get hasStream() {
     return this.#state.isMissing === false;
   }
 
-  /** Whether it is doubting, or will be once the missing stream is back. */
+  /** Whether the phase is "doubting", or will be once the missing stream is back. */
   get isUnsure() {
     return Boolean(this.#state.isInDoubt);
   }
@@ -92,10 +92,10 @@ export class Recovery {
   }
 
   /**
-   * The confirmed log gives up records.
+   * Records that the confirmed log was truncated.
    *
-   * @param {Stored[]} own the device's among them
-   * @param {string | undefined} present its present source
+   * @param {Stored[]} own the removed records that this device wrote
+   * @param {string | undefined} present the device's current source
    */
   cut(own, present) {
     const state = this.#state;
@@ -103,7 +103,7 @@ export class Recovery {
       state.aside.push({ id, bytes: frame.slice(), offset, sequence: source === present ? sequence : -1, original });
     }
     const { copies } = state;
-    // Consecutive sequences were given at the same time, so a cut among them brings no original back.
+    // Consecutive sequences were assigned together, so truncating among them cannot bring an original back.
     for (const { sequence } of this.doubted.reverse()) {
       if (copies && sequence === (copies.baseMin ?? copies.base)) copies.baseMin = sequence - 1;
     }
@@ -137,11 +137,11 @@ export class Recovery {
     Object.assign(state, { erased, receipt: last, isInDoubt: false });
   }
 
-  // What the server may have.
+  // Queries about which records the server may have.
 
   /**
-   * Returns the doubted records that the server has lost, and not removed. Marks the uncertain ones. Those that it may have
-   * redacted lose their bytes.
+   * Returns the doubted records that the server lost, as opposed to removed on purpose. Marks the uncertain records, and erases the bytes
+   * of any that may have been redacted.
    *
    * @param {Last} last
    * @param {Set<number>} held the offsets of the confirmed records
@@ -152,12 +152,12 @@ export class Recovery {
     this.mark(held.size < next ? this.mayHave(last.sequence, this.doubted) : []);
     for (const one of this.doubted) {
       const { offset = 0 } = one;
-      // Another record is in its place, so later redactions are those of another history.
+      // A different record has this offset, so the histories diverge here and later redactions do not apply.
       if (held.has(offset)) break;
       if (redacted.some(([first = 0, end = 0]) => first <= offset && offset <= end)) one.bytes = NO_BYTES;
     }
     return this.doubted.filter(({ sequence = -1, offset = 0 }) => {
-      // Until the first loss, a server that has a sequence has had all earlier ones. Later only the offset tells.
+      // Before the first loss, a sequence on the server implies all earlier ones. After a loss, check the offset too.
       const isPrefix = !this.#state.hasLost && sequence >= 0;
       return sequence > last.sequence || (!isPrefix && (offset >= next || held.has(offset)));
     });
@@ -169,12 +169,12 @@ export class Recovery {
    * @param {boolean} hasNewRedaction whether the server has redacted a record that the device has not seen
    */
   suspects(hasNewRedaction) {
-    // A late request can bring a record back only until the server has a later one.
+    // A delayed request can restore a record only until the server accepts a later sequence.
     return this.reported.filter(({ mayBeBack, sequence = -1 }) => mayBeBack || (hasNewRedaction && sequence > this.#state.receipt.sequence));
   }
 
   /**
-   * Erases those of the suspects that the server may have had. Returns whether there were any.
+   * Erases the records from `suspects` that may have reached the server. Returns whether there were any.
    *
    * @param {Aside[]} suspects
    * @param {Last} last
@@ -185,7 +185,7 @@ export class Recovery {
     return erased.length > 0;
   }
 
-  /** Returns whether the server may have records of the latest copies under earlier sequences. @param {number} last its last one */
+  /** Returns whether the server may have the originals of the latest copies. @param {number} last the server's last sequence */
   hasOriginals(last) {
     const { first = 0, base = -1, baseMin = base } = this.#state.copies ?? {};
     return last < first && (last < baseMin || last > base);
@@ -214,7 +214,7 @@ export class Recovery {
   }
 
   /**
-   * Reports something that has no record.
+   * Reports a problem for which no record can be shown.
    *
    * @param {string} id
    * @param {import("../error.js").Kind} kind

@@ -16,9 +16,9 @@ import { Signer, Source, headersOf } from "./tokens.js";
 
 const SILENT_MS_MAX = 40_000;
 const UPLOAD_MS_MAX = 300_000;
-/** A replica is stuck when no pending record has been confirmed for this long, or it has waited as long for the stream's end. */
+/** A replica is stuck after waiting this long for a confirmation, or for the pull to reach the stream's end. */
 const STUCK_AFTER_MS = 5000;
-/** A replica that has more notices than this to handle gets none until it is done. */
+/** A replica's follower is paused above this many queued notices, until all are handled. */
 const NOTICES_MAX = 64;
 
 export class Online {
@@ -29,7 +29,7 @@ export class Online {
   #link;
   #signer;
   #stop = new AbortController();
-  /** Ends the small pushes when the live connection fails, because theirs is probably dead too. */
+  /** Aborts small pushes when the live connection fails, because their connection is probably dead too. */
   #pushes = new AbortController();
   /** @type {Follower | undefined} */
   #follower;
@@ -106,7 +106,11 @@ export class Online {
     if (link.sessions.size === 0) link.shared = new Source();
   }
 
-  /** Between the steps "open" and "rest", a machine is resumed only while the files are open. @param {import("./syncing.js").Steps} steps */
+  /**
+   * Runs a state machine. Between its steps "open" and "rest", resumes it only while the files are open.
+   *
+   * @param {import("./syncing.js").Steps} steps
+   */
   #drive(steps) {
     let needsFiles = false;
     const perform = (/** @type {Step} */ step) => {
@@ -159,7 +163,7 @@ export class Online {
     this.#follower = undefined;
   }
 
-  /** Lets a follower go on that was paused, once its notices are handled. */
+  /** Resumes a paused follower once its notices are handled. */
   #resume() {
     if (!this.#follower?.isPaused || this.syncing.queued > 0) return;
     this.#follower.isPaused = false;
@@ -171,7 +175,7 @@ export class Online {
     this.#leave();
     const { signal } = (this.#joining = new AbortController());
     try {
-      // The link spends the last quarter, so that the attempts of several replicas share a request.
+      // Leave the last quarter of the delay to the link, which combines several replicas into one request.
       if (ms > 0) await pause(0.75 * ms, signal);
       this.#pull.await(true);
       const token = await this.#signer.take();
@@ -235,7 +239,7 @@ export class Online {
   }
 
   /**
-   * Makes a request. Repeats it if its token is refused, and another may do.
+   * Makes a request. If the token is rejected and another might work, retries with that one.
    *
    * @param {(remote: Remote) => Promise<Answer>} request
    * @returns {Promise<Answer>}

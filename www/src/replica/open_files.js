@@ -17,7 +17,7 @@ import { sendError } from "../error.js";
  */
 
 /**
- * A replica or the catalogue. Its files stay open only during a synchronous task.
+ * A replica or the catalogue. Its files are only guaranteed to stay open during a synchronous task.
  *
  * @typedef {object} Owner
  * @property {string} name
@@ -30,12 +30,12 @@ import { sendError } from "../error.js";
 
 /** The ranks of tasks, most urgent first: an append, another call of a tab, syncing, and work that nobody waits for. */
 export const [APPEND, CALL, SYNC, IDLE] = [0, 1, 2, 3];
-/** For each rank, its tasks wait while the files of this many owners are being opened. */
+/** How many owners may be opening their files at once, indexed by the rank of the waiting task. */
 const OPENING_MAX = [4, 3, 2, 1];
-/** Work that nobody waits for begins after this time, because a new leader first hears of all open replicas, and then of their appends. */
+/** Delays idle work at startup, because a new leader learns of all open replicas before it gets their urgent appends. */
 const IDLE_AFTER_MS = 200;
 const OPEN_MAX = 8;
-/** After this time without a task an owner's files are closed, unless it is among the latest `KEPT`. */
+/** An owner's files are closed after this idle time, except for the `KEPT` most recently used owners. */
 const UNUSED_MS = 2000;
 const KEPT = 3;
 
@@ -82,7 +82,7 @@ export class OpenFiles {
     const waiting = this.#waiting.get(owner) ?? { rank, tasks: [] };
     waiting.rank = Math.min(waiting.rank, rank);
     this.#waiting.set(owner, waiting);
-    // Not now, because that could close the files of the caller.
+    // Deferred, because opening other files now could close the caller's.
     queueMicrotask(() => this.#openNext());
     return new Promise((resolve, reject) => waiting.tasks.push({ task, resolve, reject }));
   }
@@ -91,7 +91,7 @@ export class OpenFiles {
    * Closes an owner's files at once. Resolves when none are being opened either.
    *
    * @param {Owner} owner
-   * @param {unknown} [error] for its waiting tasks; without one they never end
+   * @param {unknown} [error] rejects its waiting tasks; if omitted, they never settle
    */
   async release(owner, error) {
     if (error) this.#waiting.get(owner)?.tasks.forEach(({ reject }) => reject(error));
@@ -114,7 +114,7 @@ export class OpenFiles {
     /** @type {[Owner, number] | undefined} */
     let next;
     for (const [owner, { rank }] of this.#waiting) {
-      // Of the replicas that a new leader inherits, the user most likely looks at the latest.
+      // Among idle tasks, prefer the latest replica: the user is most likely looking at it.
       if (!this.#opening.has(owner.name) && (!next || rank < next[1] || next[1] === IDLE)) next = [owner, rank];
     }
     if (!next || (next[1] === IDLE && this.#starting) || this.#opening.size >= Math.min(Number(OPENING_MAX[next[1]]), this.#openMax)) return;
@@ -160,13 +160,13 @@ export class OpenFiles {
     const { places } = this.#open.get(owner) ?? {};
     if (!this.#open.delete(owner)) return;
     owner.closing();
-    // Ignore errors: all that counts was synced before.
+    // Ignore errors: all important data is already synced.
     places?.forEach(({ files }) => files.close().catch(() => {}));
   }
 }
 
 /**
- * Opens the files of a log that the device can do without. Begins anew if their list is damaged.
+ * Opens the files of a log that can be rebuilt. If its list of files is damaged, replaces the log with an empty one.
  *
  * @param {Storage} storage
  * @param {string} name

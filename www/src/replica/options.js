@@ -5,7 +5,7 @@ import { digest } from "../digest.js";
 
 /** @template [T=any] @typedef {import("./entries.js").Entry<T>} Entry */
 /** @template [T=any] @typedef {import("./entries.js").NewEntry<T>} NewEntry */
-/** @typedef {{ summary: import("./entries.js").Summary | undefined }} Missed says that records are gone, with the summary that has them, if any */
+/** @typedef {{ summary: import("./entries.js").Summary | undefined }} Missed passed to `rebase` if records were removed; has their summary, if any */
 
 /**
  * @template [T=any]
@@ -33,7 +33,7 @@ import { digest } from "../digest.js";
  */
 
 /**
- * Reaches a hub: a `Tab` of ../tabs.js in a browser.
+ * A connection to a hub. In a browser, this is a `Tab` from ../tabs.js.
  *
  * @typedef {object} Connection
  * @property {(call: string, args: any[]) => Promise<any>} call
@@ -42,12 +42,12 @@ import { digest } from "../digest.js";
  */
 
 /**
- * Where a hub is.
+ * Identifies a hub, and says how to connect to it.
  *
  * @typedef {object} Home
  * @property {string} key tells hubs apart
  * @property {() => Promise<Connection>} connect
- * @property {boolean} [isExclusive] whether it locks other programs out, and keeps its own from ending
+ * @property {boolean} [isExclusive] whether an open hub locks out other processes and keeps this process alive
  * @property {boolean} [isInMemory]
  */
 
@@ -56,7 +56,7 @@ export const HOME_OPTIONS = ["user", "directory", "memory", "persist", "wasmUrl"
 const OPTIONS = ["token", "type", "create", "revive", "online", "rebase", "resend", ...HOME_OPTIONS];
 const LIMITS = { retainBytes: "stream-retain-bytes", retainSeconds: "stream-retain-seconds", ttlSeconds: "stream-ttl" };
 
-/** Returns a name for files, which does not show the text. @param {string} text */
+/** Hashes a text into a file name that does not reveal it. @param {string} text */
 export async function nameOf(text) {
   return (await digest(text)).slice(0, 32);
 }
@@ -66,7 +66,7 @@ export async function targetOf(given) {
   let url = "";
   try {
     const { origin, pathname, username } = new URL(given, globalThis.location?.href);
-    // Each stream has one spelling.
+    // Normalize the URL, so that each stream has only one.
     if (!username) url = origin + decodeURIComponent(pathname).split("/").map(encodeURIComponent).join("/");
   } catch {
     // It is refused below.

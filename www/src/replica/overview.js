@@ -1,4 +1,4 @@
-// Tells the tabs that have the device open about all its replicas, open or closed. device.js is their side.
+// Reports the state of all replicas, open or closed, to the tabs that have a `Device` open. device.js receives the reports.
 
 import { sendError } from "../error.js";
 import { retryMs } from "../sending.js";
@@ -8,7 +8,7 @@ import { OUTBOX } from "./session.js";
 /** @typedef {import("./session.js").Handle} Handle */
 
 /**
- * A replica, as a device hears of it.
+ * A replica's state, as reported to a device.
  *
  * @typedef {Omit<import("./catalogue.js").Entry, "stamp"> & { isOpen: boolean, error: import("../error.js").SentError | undefined }} Listed
  */
@@ -23,7 +23,7 @@ export class Overview {
   #checked;
   /** Why outboxes could not be read, by name. @type {Map<string, import("../error.js").SentError>} */
   #errors = new Map();
-  /** The JSON that the devices have for each name. @type {Map<string, string>} */
+  /** The JSON last sent to the devices, by replica name. @type {Map<string, string>} */
   #told = new Map();
 
   /**
@@ -50,7 +50,7 @@ export class Overview {
     return true;
   }
 
-  /** Tells the devices of a replica, if it has changed. @param {string} name */
+  /** Sends a replica's state to the devices, if it has changed. @param {string} name */
   tell(name) {
     if (this.devices.size === 0) return;
     const listed = this.#listed(name);
@@ -76,7 +76,7 @@ export class Overview {
     return { ...listed, ...counts, isOpen: Number(session?.replicas.length) > 0, error: session?.error ?? this.#errors.get(name) };
   }
 
-  /** Makes the catalogue agree with the files, which a crash or an earlier version may have left ahead of it. */
+  /** Updates the catalogue from the files. A crash or an earlier version may have left it out of date. */
   async #check() {
     const catalogue = this.#catalogue;
     await catalogue.load(CALL);

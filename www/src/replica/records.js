@@ -1,5 +1,5 @@
-// Encodes and decodes a replica's records. `decodeFrames` of frame.js also describes each field, with bigints, and takes
-// several times as long. Offsets are numbers here: a stream never gets to 2^53.
+// Encodes and decodes a replica's records. This is several times as fast as `decodeFrames` in frame.js, which describes every field and
+// uses bigints. Offsets are numbers here: a stream never gets to 2^53.
 
 import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
 
@@ -16,7 +16,7 @@ import { LENGTH_BYTES, encodeBatch } from "../../frame.js";
  *
  * @typedef {object} Stored
  * @property {Bytes} frame
- * @property {number} offset of a gap, its last
+ * @property {number} offset for a gap, its last offset
  * @property {number} gap how many offsets it has if it is a gap, otherwise 0
  * @property {number} cause of the gap
  * @property {Bytes} value
@@ -137,7 +137,7 @@ function frameEnd(frames, start) {
 }
 
 /**
- * Returns the offset after these frames, and the size of the whole batches with which they begin. Allocates nothing.
+ * Returns the offset after these frames, and their size up to the end of the last complete batch. Allocates nothing.
  *
  * @param {Uint8Array} frames
  */
@@ -176,7 +176,7 @@ export function join(parts) {
   return joined;
 }
 
-/** Returns what the values of a content type are. @param {string} type */
+/** Returns the kind of value that a content type decodes to. @param {string} type */
 export function valuesOf(type) {
   return /^application\/json\s*(;|$)/i.test(type) ? "JSON" : /^text\//i.test(type) ? "a string" : "a Uint8Array";
 }
@@ -194,7 +194,7 @@ export function numberOf(life) {
 
 /**
  * @param {number} offset
- * @param {string} [life] by default the one that matches any
+ * @param {string} [life] defaults to "0", which matches any life
  */
 export function cursorOf(offset, life = "0") {
   return `${life.padStart(16, "0")}_${`${offset}`.padStart(16, "0")}`;

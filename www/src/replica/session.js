@@ -13,7 +13,7 @@ import { valuesOf } from "./records.js";
 /** @typedef {import("../leader.js").Post} Post */
 
 /**
- * What a `Replica` of a tab wants, or one of its subscribers, which has only a view.
+ * The settings that a tab's `Replica` or subscriber sends to the hub. A subscriber sends only a view.
  *
  * @typedef {import("./catalogue.js").Settings & WishFields} Wish
  *
@@ -27,8 +27,8 @@ import { valuesOf } from "./records.js";
  */
 
 /**
- * `told` identifies the last news. A tab of version 0.2.0 is *undecided* while it opens a replica: it says only later, or
- * never, that it wants to connect.
+ * A wish that is attached to the hub. `told` identifies the last update sent to the tab. `isUndecided` marks a tab of version 0.2.0 that is
+ * opening a replica, and has not yet said whether to connect.
  *
  * @typedef {Wish & { post: Post, told?: string, isUndecided?: boolean }} Handle
  */
@@ -45,7 +45,7 @@ import { valuesOf } from "./records.js";
 
 export const [CONFIRMED, OUTBOX] = [".confirmed", ".outbox"];
 export const REMOVED = /** @type {const} */ ({ kind: "Closed", message: "the replica was removed; open it again" });
-/** Time limit for a function of the application. After that, another tab's is called. */
+/** Time limit for an application callback. On timeout, another tab's callback is tried. */
 const CALLBACK_MS_MAX = 20_000;
 /** If the logs cannot be opened, the next attempt is made after this time. */
 const RELOADED_MS = 1000;
@@ -61,7 +61,7 @@ export class Session {
   calls = new Map();
   /** How many calls of tabs are running. */
   users = 0;
-  /** False for a tab that had the replica open before: it may have been removed since. */
+  /** Whether missing files may be created. False when a tab reattaches, because the replica may have been removed since. */
   mayCreate = false;
   /** Whether the logs were read once. */
   isLoaded = false;
@@ -107,7 +107,7 @@ export class Session {
   }
 
   /**
-   * Starts or stops syncing, as the tabs want, and tells them what they lack.
+   * Starts or stops syncing as the tabs request, and sends them any updates.
    *
    * @param {boolean} [isNew] whether the network or a token may have changed, so that a new attempt is worth it
    */
@@ -194,7 +194,7 @@ export class Session {
     });
   }
 
-  /** Opens the logs again after an error, unless it is that of a request. Tells the tabs. @param {unknown} error */
+  /** Reopens the logs after any error other than a failed request, and notifies the tabs. @param {unknown} error */
   recover(error) {
     if (this.#isClosed) return;
     if (!this.isLoaded && sendError(error).kind === REMOVED.kind) this.dismiss();
@@ -211,7 +211,7 @@ export class Session {
   /**
    * Tells the tabs what has changed: first the subscribers, so that a status is never ahead of them.
    *
-   * @param {boolean} [mayHold] whether a subscriber's new beginning can wait until the replica has caught up
+   * @param {boolean} [mayHold] whether a subscriber's reset can wait until the replica has caught up
    */
   report(mayHold = true, isRepeated = false) {
     if (this.#isClosed) return;
@@ -223,7 +223,7 @@ export class Session {
     try {
       for (const handle of subscribers) this.#tell(handle, mayHold && this.#online?.syncing.state === "catching-up");
     } catch (error) {
-      // Each repetition gives up more of a damaged log.
+      // Retrying after damage makes progress, because each reload discards more of the damaged log.
       if (isRepeated && !(error instanceof ProglogError && error.kind === "Corrupt")) this.#fail(error);
       else this.#reload(error);
       return void this.report(mayHold, true);
@@ -262,7 +262,7 @@ export class Session {
   async open(storage) {
     const isThere = this.isLoaded || this.mayCreate || (await storage.stamp(this.name + OUTBOX)) !== undefined || this.mayCreate;
     if (!isThere) throw new ProglogError(REMOVED.kind, REMOVED.message);
-    // The server has the confirmed records.
+    // A damaged confirmed log can be replaced, because the server has its records.
     return [openOrReplace(storage, this.name + CONFIRMED), storage.open(this.name + OUTBOX)];
   }
 
@@ -309,7 +309,7 @@ export class Session {
     const aside = this.isLoaded ? copy.state.aside.filter(({ reason }) => reason).at(-1)?.reason : undefined;
     for (const handle of this.handles.values()) {
       if (handle.view) continue;
-      // A closed replica would end at the error of its pull.
+      // Hide the pull's error from a closed replica that is still pushing, or it would stop.
       const own = handle.isClosed ? (this.#online?.syncing.isPushingAhead ? undefined : error) : (error ?? aside ?? mismatchOf(handle.type, copy.state?.type));
       const status = { ...state, ...counted, error: own };
       const told = JSON.stringify(status);
@@ -341,7 +341,7 @@ export class Session {
 }
 
 /**
- * Returns an error if a replica takes the stream's values for another kind.
+ * Returns an error if the replica and the stream disagree on the kind of values: JSON, text or bytes.
  *
  * @param {string | undefined} expected
  * @param {string | null | undefined} type of the stream

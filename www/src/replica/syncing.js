@@ -20,7 +20,7 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  */
 
 /**
- * What one connection has brought for the stream: notices to handle, and frames that are not stored yet.
+ * The data received for the stream on one connection: unhandled notices, and frames that are not stored yet.
  *
  * @typedef {{ notices: Notice[], carried: Bytes[], storedMs: number }} Feed
  */
@@ -30,8 +30,8 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  * - `call` calls a function of the application, and gives its result, or undefined if no tab has one.
  * - `open` must come before the logs are used. It holds until `rest`, which waits for a change or a notice, or `recover`.
  * - `wait` waits like `rest`, but at most `ms`. Gives whether the time ran out. `pause` waits `ms`.
- * - `follow` has the stream followed anew, within `ms`.
- * - `report` tells the tabs what has changed. `recover` first opens the logs again, if the error is theirs.
+ * - `follow` reconnects to the stream within `ms`.
+ * - `report` tells the tabs what has changed. `recover` first opens the logs again, if they caused the error.
  *
  * @typedef {{ do: "request", request: import("../sending.js").Request } | { do: "fetch", route: string, query?: string, request?: object, bytes?: number }
  *   | { do: "call", name: "rebase" | "resend", args: unknown[] } | { do: "wait" | "pause" | "follow", ms: number }
@@ -39,7 +39,7 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
  */
 
 /**
- * What the application wants. `isAwaited` says that the replica is closed, and that the application deals with losses.
+ * The application's settings. `isAwaited` means that the replica is closed, and a loss must wait for the application to handle it.
  *
  * @typedef {Pick<import("./catalogue.js").Settings, "create" | "revive"> & { isAwaited: boolean }} Wishes
  */
@@ -51,7 +51,7 @@ import { NO_BYTES, cursorOf, join, numberOf, partsOf, recordsIn, textOf } from "
 
 /** The size of a push. */
 const BATCH_BYTES = 4 << 20;
-/** While more frames are coming, they share a sync for this long. */
+/** While more frames are coming, they are collected for this long and stored with one sync. */
 const GATHERED_MS = 100;
 /** If acknowledged records are not pulled within this time, the server is asked whether it still has them. */
 const PULLED_WITHIN_MS = 5000;
@@ -59,7 +59,7 @@ const PULLED_WITHIN_MS = 5000;
 const CLOSED_MS = 60_000;
 /** The kinds of errors after which the server would never take the same records. */
 const FOR_GOOD = ["bad_request", "invalid_argument", "content_type", "too_large", "closed"];
-/** Those of a stream that the server does not have. */
+/** The kinds of errors that mean the stream does not exist. */
 const GONE = ["not_found", "deleted"];
 const [OPEN, REST, REPORT] = /** @type {const} */ ([{ do: "open" }, { do: "rest" }, { do: "report" }]);
 
@@ -76,9 +76,9 @@ export class Syncing {
    * @type {{ cursor: string, common: number, from?: number, isLastOnly?: boolean } | undefined}
    */
   #comparison;
-  /** What the server has of this device, if that is known. @type {Last | undefined} */
+  /** This device's last record on the server, if known. @type {Last | undefined} */
   #last;
-  /** Limits a push after the server has not taken one. It doubles with each success. */
+  /** Limits the size of pushes after a rejected push. Doubles with each success. */
   #pushBytes = Infinity;
   #isLive = false;
   /** Whether the pull has much to read, or waits at a limit of the server. Records are then pushed ahead of it. */
@@ -129,11 +129,11 @@ export class Syncing {
     return this.#copy.recovery.phase === "doubting";
   }
 
-  /** Copies, and records that a `rebase` may replace, go only on top of all that the server has. */
+  /** Whether pushing is allowed now. Copies, and records that `rebase` may replace, must wait until the pull has caught up. */
   get #mayPush() {
     const { state, pending, recovery } = this.#copy;
     const isPlain = state.basis === undefined && Number(pending[0]?.offset) >= state.guarded && !recovery.isUnsure && !this.#comparison;
-    // Only the pull finds what the server has under an earlier source.
+    // If the device has had other sources, only the pull can find the records that it sent under them.
     return this.#isLive || (this.#isDelayed && isPlain && state.sources.length <= 1);
   }
 
@@ -145,7 +145,7 @@ export class Syncing {
     this.#drop();
     this.#feed = { notices, carried: [], storedMs: -Infinity };
     this.#last = undefined;
-    // Life 0 matches any, so only the last frame tells whether the server still has this history.
+    // The server accepts life 0 for any history, so compare the last frame to detect a divergence.
     if (!Number(partsOf(cursor).life) && next > state.lowest) this.#comparison ??= { cursor: cursorOf(next - 1), common: 0, isLastOnly: true };
     return { notices, cursor: this.#comparison?.cursor ?? (next > 0 ? cursor : "-1") };
   }
@@ -170,7 +170,7 @@ export class Syncing {
     this.#pullError = reasonOf(error);
   }
 
-  /** Forgets what it knew of the logs, because they were opened again. */
+  /** Resets the sync state after the logs were reopened. */
   reload() {
     this.#drop();
     this.#isLive = false;
@@ -186,7 +186,7 @@ export class Syncing {
         if (!feed || !notice) yield REST;
         else if (!(yield* this.#handle(feed, notice))) {
           this.#drop();
-          // A few new connections in a row are usual.
+          // A few reconnects in a row are normal, so back off only after four.
           yield { do: "follow", ms: ++this.#pullFailures > 4 ? retryMs(this.#pullFailures - 5) : 0 };
           yield REPORT;
         }
@@ -221,7 +221,7 @@ export class Syncing {
   }
 
   /**
-   * Handles a notice. Returns false if the stream has to be followed anew.
+   * Handles a notice. Returns false if the replica must reconnect.
    *
    * @param {Feed} feed
    * @param {Notice} notice
@@ -252,7 +252,7 @@ export class Syncing {
     return upToDate && isEmpty && offset === next && life === state.life && revision === state.revision && lowestOffset <= state.lowest;
   }
 
-  /** Leaves a loss or a redaction alone until the application has seen what the device had before. */
+  /** Throws if a loss or a redaction must wait for the application to open the replica and see the old records. */
   #checkAttended() {
     if (this.#wishes().isAwaited) throw refusal("the server has lost or redacted records; open the replica, so that it can deal with that");
   }
@@ -333,7 +333,7 @@ export class Syncing {
     this.#comparison = undefined;
     copy.clear(removal === "deleted" ? removedLife : -1);
     const [wasSeen, { lastLife }] = [copy.recovery.phase === "missing", copy.state];
-    // An earlier version of the package has not noted the life. The stream is then lost if the server has never removed one.
+    // Earlier versions did not store the life. Without it, the stream counts as lost only if the server has never removed a stream.
     const isLost = wasSeen && (lastLife ? numberOf(lastLife) : 1) > removedLife;
     const expires = Boolean(headers?.["stream-ttl"]);
     const isWanted = revive ?? (!wasSeen || expires);
@@ -355,7 +355,7 @@ export class Syncing {
   }
 
   /**
-   * Begins to compare all records, because the server may have others.
+   * Starts comparing all confirmed records with the server's, which may differ.
    *
    * @param {number} lowest the server's offsets
    * @param {number} next
@@ -370,7 +370,8 @@ export class Syncing {
   }
 
   /**
-   * Compares a notice's records with the confirmed ones. Once that is known, returns the offset after the last equal one.
+   * Compares a notice's records with the confirmed log. Returns the offset after the last matching record, or undefined if more notices are
+   * needed.
    *
    * @param {{ cursor: string, common: number }} comparison
    * @param {Notice} notice
@@ -395,7 +396,7 @@ export class Syncing {
   /**
    * Fetches and applies the server's removals and its summary. Returns false if the connection has to be made again.
    *
-   * @param {string} revision of a notice that has shown the confirmed log to be of the server's history
+   * @param {string} revision the revision at which the confirmed log was found to match the server
    * @returns {Steps<boolean>}
    */
   *#remove(revision) {
@@ -411,7 +412,7 @@ export class Syncing {
       gaps = gaps.concat(removals.gaps);
       redacted ??= removals.redacted;
     }
-    // The stream is new to the device, or may be another one.
+    // Fetch the content type if the stream is new to the device, or may have been recreated.
     if (!copy.state.revision || copy.next === 0) copy.state.type = (yield { do: "fetch", route: "stream", request: { method: "HEAD" } }).type;
     const [{ summary }, allRedacted] = [removals, redactedIn({ gaps, redacted })];
     if (copy.next > 0 && countOf(allRedacted) > countOf(copy.state.redacted ?? [])) this.#checkAttended();
@@ -441,7 +442,7 @@ export class Syncing {
   }
 
   /**
-   * Returns whether the server still has this revision. The answer to a push does not say of which history it is.
+   * Returns whether the server is still at this revision. The answer to a push does not include the revision.
    *
    * @param {string | undefined} revision
    * @returns {Steps<boolean>}
@@ -478,7 +479,7 @@ export class Syncing {
     const isAhead = last !== undefined && last.sequence >= first;
     const hasConflict = copy.conflict() !== undefined;
     if (!last || this.#isDoubting || hasConflict || (isAhead && last.offset < next)) return yield* (this.#isLive ? this.#settle(hasConflict) : this.#askAhead());
-    // A copy goes only on top of all that was pulled, so that it is dropped if its original has arrived.
+    // Send copies only if the stream still ends at our cursor. An original that arrived late is then pulled first, and its copy dropped.
     const cursor = state.basis !== undefined || first < state.guarded ? copy.cursor : undefined;
     const shipment = copy.shipment(last.sequence + 1, Math.min(this.#sending.bytesMax, this.#pushBytes));
     if (shipment.batches === 0 || (cursor && isAhead)) return yield* this.#waitForPull(next);
@@ -497,7 +498,7 @@ export class Syncing {
       // Only the first pending records can be set aside.
       if (copy.pending[0] !== shipment.records[0]) return yield* this.#waitForPull(next);
       copy.refuse(shipment.records.length, errorIn(answer).reason ?? failure(answer).message);
-      // More refusals may follow, and each would be narrowed down from the whole outbox.
+      // Keep pushes small, or each further refusal would need a search through the whole outbox.
       if (kind !== "closed") this.#pushBytes = shipment.frames.length;
       this.#sending = new Sending(BATCH_BYTES);
       yield* this.#succeed();
@@ -511,7 +512,11 @@ export class Syncing {
     }
   }
 
-  /** Asks what the server has before the pull is up to date. Leaves anything unexpected to the pull. @returns {Steps} */
+  /**
+   * Asks for this device's last record on the server without waiting for the pull. Leaves anything unexpected to the pull.
+   *
+   * @returns {Steps}
+   */
   *#askAhead() {
     const [copy, { create, revive }] = [this.#copy, this.#wishes()];
     const { epoch } = copy.state;
@@ -532,7 +537,7 @@ export class Syncing {
   }
 
   /**
-   * Asks what the server has, so that no earlier request is left open. Then deals with lost records and conflicts.
+   * Asks for this device's last record, to learn the outcome of earlier pushes. Then handles lost records and conflicts.
    *
    * @param {boolean} hasConflict
    * @returns {Steps}
@@ -553,7 +558,7 @@ export class Syncing {
     const isStale = isOther || ((hasLoss || isPassed) && !(yield* this.#isCurrent(revision)));
     if (!isSame()) return;
     if (isStale) {
-      // The confirmed log has other records or gaps, so the pull has yet to notice that the server's history is another.
+      // The confirmed log disagrees with the answer. Reconnect, so that the pull detects the server's changed history.
       yield { do: "follow", ms: 0 };
       this.#last = undefined;
       return yield* this.#waitForPull(next);
@@ -580,9 +585,9 @@ export class Syncing {
   }
 
   /**
-   * Has the application replace the pending records. Sets them aside if it cannot see what came first.
+   * Calls `rebase` to replace the pending records. Sets them aside if the callback cannot be shown the conflicting records.
    *
-   * @param {() => boolean} isSame whether the confirmed log has at most grown meanwhile
+   * @param {() => boolean} isSame whether the confirmed log is unchanged, apart from appends
    * @returns {Steps}
    */
   *#rebase(isSame) {
@@ -602,7 +607,7 @@ export class Syncing {
   /**
    * Returns the last record that the server has of this device.
    *
-   * @param {boolean} [mayGuess] whether a device that may only read now goes by what it has seen
+   * @param {boolean} [mayGuess] whether to fall back on local knowledge if the device may no longer append
    * @returns {Steps<Last>}
    */
   *#ask(mayGuess = false) {
@@ -614,7 +619,7 @@ export class Syncing {
     return answer.status === 403 && (mayGuess || copy.pending.length === 0) ? receipt : this.#lastIn(answer);
   }
 
-  /** Returns the part of a request that makes the server refuse it if it has lost this record. @param {Last} last */
+  /** Returns the request fields that make the server reject a push if it has lost the record `last`. @param {Last} last */
   #receipt(last) {
     const id = Uint8Array.from(this.#copy.state.id);
     return { id, after: last.sequence < 0 ? undefined : { id, ...last } };
@@ -652,7 +657,7 @@ export function checked(answer) {
 }
 
 /**
- * Returns the error for an answer. All are worth another try: a stream, a right or space may come.
+ * Converts an answer to an error. All are retryable: a missing stream, permission or disk space may appear later.
  *
  * @param {Answer} answer
  * @param {string} [reason] by default the server's

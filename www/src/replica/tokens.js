@@ -6,16 +6,16 @@ import { within } from "../waiting.js";
 /** @typedef {() => Promise<string | undefined>} Giver calls a function of the application */
 /** @typedef {{ text: string | undefined, source: Source, asker: Signer, hasWorked: boolean, delays: number }} Token */
 
-/** If a function has given no token after this time, the next replica that needs one calls its own. */
+/** If a `token` callback takes longer than this, the next replica that needs a token calls its own callback. */
 const PATIENCE_MS = 500;
-/** The server takes no longer token. */
+/** The maximum token size that the server accepts. */
 const TOKEN_BYTES_MAX = 32 << 10;
 
 /** Keeps a token until it is refused. */
 export class Source {
   /** @type {Token | undefined} */
   token;
-  /** Resolves when the latest call of a function has ended, or is late. @type {Promise<unknown> | undefined} */
+  /** Resolves when the latest `token` callback finishes or times out. @type {Promise<unknown> | undefined} */
   #asking;
 
   /** @param {() => Promise<Token>} ask */
@@ -39,8 +39,8 @@ export class Signer {
 
   /**
    * @param {Source} shared
-   * @param {() => Giver[]} givers those of this replica
-   * @param {() => Giver[]} borrowed those of the server's other replicas, for one that has none
+   * @param {() => Giver[]} givers this replica's `token` callbacks
+   * @param {() => Giver[]} borrowed the callbacks of the server's other replicas, used if this replica has none
    */
   constructor(shared, givers, borrowed) {
     this.#source = shared;
@@ -56,7 +56,7 @@ export class Signer {
       const givers = own.length > 0 ? own : this.#borrowed();
       try {
         const text = await givers[this.#turn % givers.length]?.();
-        // Such a token would fail the requests of all replicas, and the error of `Headers` would repeat it.
+        // An invalid token would fail the requests of all replicas, and `Headers` would leak it in its error message.
         if (text && (text.length > TOKEN_BYTES_MAX || /[^\t -~\x80-\xff]/.test(text.trim()))) throw new Error("HTTP does not allow its result; check the token for line breaks, and its length");
         return { text: text?.trim(), source, asker: this, hasWorked: false, delays: 0 };
       } catch (error) {

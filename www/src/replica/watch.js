@@ -7,7 +7,7 @@ import { attempt } from "./status.js";
 
 /** @typedef {import("./entries.js").Entry} Entry */
 
-/** Of the appends that are made without a pause, this many are rendered one by one, and the others together. */
+/** In a burst of appends, this many are rendered one by one. The rest are rendered together. */
 const RENDERED_SINGLY_MAX = 64;
 
 /** @template S */
@@ -19,7 +19,7 @@ export class Watch {
   #render;
   #fromSummary;
   #copy;
-  /** The states after the confirmed entries, after the pending ones, and as it was last rendered. */
+  /** Three states: after the confirmed entries, after the pending entries, and the one last rendered. */
   #confirmed;
   #stored;
   #shown;
@@ -27,7 +27,7 @@ export class Watch {
   #count;
   /** The appends that the subscription has not brought yet, by id and in order. @type {Map<string, Entry>} */
   #unsaved = new Map();
-  /** Those of them that `#shown` lacks; undefined if it has some that were taken back. @type {Entry[] | undefined} */
+  /** The unsaved entries that are not yet in `#shown`. Undefined if `#shown` must be recomputed. @type {Entry[] | undefined} */
   #unshown = [];
   #burst = 0;
 
@@ -38,7 +38,7 @@ export class Watch {
    * @param {{ fromSummary?: (bytes: import("../../frame.js").Bytes) => S, copy?: (state: S) => S }} options
    */
   constructor(reduce, initial, render, { fromSummary, copy }) {
-    // Without `this`, which a function such as `structuredClone` refuses.
+    // Call the callbacks without `this`: functions such as `structuredClone` throw on a foreign one.
     this.#reduce = reduce.bind(undefined);
     this.#initial = this.#confirmed = this.#stored = this.#shown = initial;
     this.#render = render.bind(undefined);
@@ -80,7 +80,7 @@ export class Watch {
     if (this.#burst <= RENDERED_SINGLY_MAX) attempt(() => this.#show());
   }
 
-  /** Takes back an append that has its answer, unless the subscription has brought it. @param {string[]} ids */
+  /** Removes a finished append from the unsaved entries, unless the subscription has already delivered it. @param {string[]} ids */
   drop(ids) {
     if (ids.filter((id) => this.#unsaved.delete(id)).length === 0) return;
     this.#unshown = undefined;
@@ -107,8 +107,8 @@ export class Watch {
   }
 
   /**
-   * Reduces entries that will be reduced again. A reducer that may change its state may keep an entry's value there, and
-   * change that too, so it gets a copy each time.
+   * Applies unconfirmed entries on top of a state. They will be reduced again later, so a mutating reducer gets copies: it might store an
+   * entry's value in its state and then modify it.
    *
    * @param {S} below stays as it is
    * @param {Entry[]} entries

@@ -38,7 +38,11 @@ export class Checks {
     return new Promise((resolve) => (this.#onHang = resolve));
   }
 
-  /** A replica takes a report back if its record arrives after all, so the last reports are not enough. @param {{ value: Value | undefined, reason: Error }[]} refused */
+  /**
+   * Collects refusals during the run, because a replica withdraws a report if the record arrives after all.
+   *
+   * @param {{ value: Value | undefined, reason: Error }[]} refused
+   */
   note(refused) {
     for (const { value, reason } of refused) if (value && reason.message.startsWith("unwanted")) this.#reported.set(value.name, reason.message);
   }

@@ -9,7 +9,7 @@ const STUCK_MS_MAX = 5000;
 const DEAD_MS_MAX = 20_000;
 
 export class Liveness {
-  /** `sinceMs` is when the replica was last seen to be not live, to have nothing pending, or to have less. */
+  /** `sinceMs` is the last time that the replica was not live, had nothing pending, or made progress. */
   #watched = /** @type {{ replica: import("../../src/replica/base.js").ReplicaBase, page: Page, stream: string, sinceMs: number }[]} */ ([]);
   /** When each device last had a network. @type {number[]} */
   #upMs = [];

@@ -10,7 +10,7 @@ import { STREAMS } from "./world.js";
 /** @typedef {{ stream: string, page: Page, isSaved: boolean }} Written */
 
 const NOTES = STREAMS.filter((name) => name.startsWith("notes/"));
-/** It is only ever opened disconnected. */
+/** The note that is always opened disconnected. */
 const HELD = /** @type {string} */ (NOTES.at(-1));
 
 export class Notes {
@@ -19,9 +19,9 @@ export class Notes {
   #open;
   /** By value. @type {Map<string, Written>} */
   #written = new Map();
-  /** The values that a restore has taken from the server. @type {Set<string>} */
+  /** The values that the server lost in a restore. @type {Set<string>} */
   #lost = new Set();
-  /** The notes that a restore has taken as a whole. @type {Set<string>} */
+  /** The notes whose entire stream was lost in a restore. @type {Set<string>} */
   #lostStreams = new Set();
   /** @type {Map<Page, Map<string, Promise<Replica>>>} */
   #opened = new Map();
@@ -37,7 +37,7 @@ export class Notes {
     this.#open = open;
   }
 
-  /** Appends to a note, which it opens if necessary, and mostly closes at once. @param {Page} page */
+  /** Appends to a random note, opening it if necessary. Usually closes it right after. @param {Page} page */
   edit(page) {
     const below = this.#below;
     const opened = this.#opened.get(page) ?? new Map();
@@ -73,8 +73,8 @@ export class Notes {
   }
 
   /**
-   * Creates the lost notes without `revive` if the server cannot rule out their deletion, as their owner would have to.
-   * That is so after it was killed before it had stored which stream was deleted.
+   * Recreates lost notes that lack `revive`, as their owner would have to if the server cannot rule out a deletion. This happens when the
+   * server is killed before it records which stream was deleted.
    */
   async createDoubtful() {
     for (const stream of await this.#absent()) {
@@ -89,14 +89,15 @@ export class Notes {
     return (await this.#missing()).find(([value, { page }]) => !this.#lost.has(value) && (pages.has(page) || page.hasDevice))?.[0];
   }
 
-  /** Returns at least and at most how many records wait in a device's disconnected note. @param {number} device */
+  /** Returns lower and upper bounds on the number of pending records in a device's disconnected note. @param {number} device */
   held(device) {
     const all = [...this.#written.values()].filter(({ stream, page }) => stream === HELD && page.device === device);
     return { min: all.filter(({ isSaved }) => isSaved).length, max: all.length };
   }
 
   /**
-   * Opens the notes whose records a restore has taken, or a closed tab has left. Each must then arrive, or be reported as lost.
+   * Opens the notes whose records were lost in a restore or left unsent by a closed tab. Each record must then arrive, or be reported as
+   * lost.
    *
    * @param {Set<Page>} pages
    * @param {<T>(result: Promise<T>) => Promise<T>} awaited lets the world run until there is a result

@@ -15,15 +15,15 @@ import { Clock, Device, Host, Network } from "./world.js";
 
 /** @typedef {{ name: string, on: number, padding?: string, refusal?: "always" | "sometimes" | undefined }} Value `on` is the confirmed end that its tab had seen */
 /** @typedef {import("../../src/replica/base.js").ReplicaBase<Value>} Replica */
-/** @typedef {{ device: number, page: Page, batch: string[], ids?: string[] }} Written it has ids once it is acknowledged */
+/** @typedef {{ device: number, page: Page, batch: string[], ids?: string[] }} Written an appended batch; `ids` is set once it is acknowledged */
 
 /**
- * An open replica, and what its subscriber has got.
+ * An open replica, and the records that its subscriber has received.
  *
  * @typedef {object} Page
  * @property {number} device
  * @property {Replica} [replica]
- * @property {boolean} hasDevice whether the device's tabs open it, so that it sends what closed replicas have saved
+ * @property {boolean} hasDevice whether the device's tabs open a `Device`, which sends the records of closed replicas
  * @property {import("../../src/replica/device.js").DeviceBase} [opened]
  * @property {() => Promise<import("../../src/replica/options.js").Home>} homeOf
  * @property {() => boolean} isInformed
@@ -39,7 +39,7 @@ const DEVICES = 5;
 const STEPS = 85;
 /** How often the clock advances, by up to 10 s, while only notes are unsent and no message is on its way. */
 const WAITS_MAX = 200;
-/** Real time, which only a run that fails uses up. */
+/** A timeout in real time. Only a failing run reaches it. */
 const CONVERGED_WITHIN_MS = Number(process.env["PROGLOG_CONVERGED_WITHIN_MS"] ?? 120_000);
 
 export class Run {
@@ -55,7 +55,7 @@ export class Run {
   #liveness = new Liveness();
   /** @type {Device[]} */
   #devices;
-  /** For each device, whether it rebases, whether it sends lost records again, and whether its tabs open it. */
+  /** For each device, whether it rebases, whether it sends lost records again, and whether its tabs open a `Device`. */
   #modes;
   /** @type {Set<Page>} */
   #pages = new Set();
@@ -65,7 +65,7 @@ export class Run {
   #removed = new Set();
   /** Lost by the server, at least for a while. @type {Set<string>} */
   #lost = new Set();
-  /** Gone from the subscribers for a good reason, at least for a while. @type {Set<string>} */
+  /** The values that subscribers are allowed to lack, at least temporarily. @type {Set<string>} */
   #excused = new Set();
   /** The offsets of the redacted records, until the server may have lost their redaction. @type {Map<string, number>} */
   #redacted = new Map();
@@ -322,7 +322,7 @@ export class Run {
   async #createAgain() {
     this.#redacted.clear();
     await this.#host.ask("stream/s", { method: "DELETE" });
-    // Until it is created, the devices have to do without all records.
+    // Until the stream is recreated, any record may be missing from the devices.
     for (const name of this.#written.keys()) this.#excused.add(name);
     for (let rounds = this.#below(6); rounds > 0; rounds--) await this.#round();
     await this.#create("s");
@@ -340,7 +340,7 @@ export class Run {
     await change(before.next);
     const after = await this.#contents();
     const missing = before.names.filter((name) => !after.names.includes(name));
-    // A cut that withdraws a summary also takes the records below it that only the summary had.
+    // A truncation that withdraws a summary also loses the records that survived only in that summary.
     const isCut = gone === this.#lost && before.summary && !after.summary;
     for (const name of missing) (isCut && before.summarized.includes(name) ? this.#removed : gone).add(name);
     // A device that began at a summary has to download its records again.

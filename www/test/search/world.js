@@ -25,7 +25,7 @@ import { PROGRAM, Server } from "../program.js";
 
 export const STREAMS = ["s", ...Array.from({ length: 20 }, (_, n) => `notes/${n}`)];
 
-/** @typedef {{ file: string, secrets: Record<string, string> }} Tokens for each stream one that has no right to another, and one for "*" */
+/** @typedef {{ file: string, secrets: Record<string, string> }} Tokens one token limited to each stream, and one for all streams ("*") */
 
 /** @param {string} file @returns {Tokens} */
 export function makeTokens(file) {
@@ -279,7 +279,7 @@ export class Network {
     const user = this.#host.users[Number(number)];
     /** @type {Record<string, string>} */
     const secrets = { ...this.#host.tokens.secrets, ...(user && { s: user }) };
-    /** Returns the server's token for one of a device, which has a number that expires and a stream. @param {string} token */
+    /** Maps a device's fake token ("NUMBER STREAM") to a real one. Returns undefined if the number has expired. @param {string} token */
     const secretOf = (token = "") => (token.split(" ")[0] === `${device.token}` ? secrets[token.split(" ")[1] ?? ""] : undefined);
     const withSecrets = (/** @type {string} */ key, /** @type {any} */ value) => (key === "token" ? (secretOf(value) ?? "expired") : value);
     return new Promise((resolve, reject) => {
@@ -361,13 +361,13 @@ export class Device {
   /** @type {"up" | "down" | "silent"} */
   network = "up";
   token = 0;
-  /** What happens after this many more changes of files. @type {{ after: number, is: "kill" | "full" } | undefined} */
+  /** The fault to inject, after `after` more file changes. @type {{ after: number, is: "kill" | "full" } | undefined} */
   fault;
-  /** Whether the worker is dead, and only its JavaScript has not noticed. */
+  /** Whether the worker counts as killed. Its JavaScript still runs, but all file changes fail. */
   isDying = false;
   /** Whether the worker is about to close its files, as when its tab is hidden. */
   isYielding = false;
-  /** For each closed tab, the appends that it has kept, as the calls that bring them. @type {Set<{ appends: object[], stored: () => void, isSent?: boolean }>} */
+  /** The appends that each closed tab saved for retrying. @type {Set<{ appends: object[], stored: () => void, isSent?: boolean }>} */
   #kept = new Set();
 
   /**
@@ -406,7 +406,7 @@ export class Device {
     return this.isDying ? EIO : ENOSPC;
   }
 
-  /** Returns where a new tab finds its hub, and functions that kill it, close it, and say whether it has all news of a working hub. */
+  /** Creates a tab. Returns its `homeOf`, and functions to kill it, close it, and check that it is up to date with a working hub. */
   newTab() {
     const tab = new Tab(this);
     this.#tabs.add(tab);
@@ -425,7 +425,7 @@ export class Device {
     return { homeOf: async () => home, kill, close, isInformed: () => tab.inbox.length === 0 && !this.isDying };
   }
 
-  /** Carries the messages between the tabs and the worker, which it replaces if it is dead. Returns whether there were any. */
+  /** Delivers messages between the tabs and the worker, first replacing a dead worker. Returns whether there were any messages. */
   async deliver() {
     if (this.isDying || this.isYielding || !this.#worker) await this.#replaceWorker();
     let isBusy = this.#kept.size > 0;

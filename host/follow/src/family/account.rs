@@ -1,4 +1,4 @@
-//! Finds the traces of a part that lies between two others and is not read. They do not depend on its name.
+//! Detects that a part between two others was skipped, without relying on that part's name.
 
 use std::path::PathBuf;
 
@@ -14,8 +14,8 @@ use crate::{
 const RECREATED_NS: u64 = 1_000_000_000;
 
 impl Family {
-    /// Returns whether a counter between two parts is unused, or no dated part was set aside just before `next` was
-    /// created.
+    /// Returns whether a part seems to be missing: a counter is skipped, or no dated part was rotated just before
+    /// `next` was created.
     pub(crate) fn lacks_part_between(&self, last: &Part, next: &Part) -> bool {
         let is_current = next.rotation.is_none();
         let is_dated = |it: &Part| {
@@ -34,14 +34,15 @@ impl Family {
             || is_dated(last) && is_original && !self.parts.iter().any(makes_way)
     }
 
-    /// Returns whether the marked file, of which nothing was read, has given way to another and left no part.
+    /// Returns whether the marked file was replaced before any of it was read, and left no rotated part.
     pub(crate) fn lacks_empty_part(&self) -> bool {
         let mut parts = self.parts.iter();
         self.mark.inode != 0 && !self.is_unmoved() && !parts.any(|it| self.mark.may_precede(it))
     }
 
-    /// Returns the files of no known naming scheme that were written after the marked lines, and either begin like the
-    /// followed file's name or had its path between the two parts. `read` are the parts that are accounted for.
+    /// Returns files that may be parts under an unknown naming scheme. They were written after the marked lines, and
+    /// either share the followed file's name prefix or were at its path between the two parts. Excludes the parts in
+    /// `read`.
     pub(crate) fn strays(
         &self,
         name: &str,
@@ -83,7 +84,7 @@ impl Family {
         strays
     }
 
-    /// Returns whether [`Family::after`] has judged a file, or will after `next`.
+    /// Returns whether [`Family::after`] has considered this file, or will consider it after `next`.
     fn is_placed(&self, file: &Part, next: &Part) -> bool {
         self.parts.iter().any(|part| match &part.rotation {
             Some(rotation) if part.plain_path() == file.plain_path() => {

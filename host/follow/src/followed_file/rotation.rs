@@ -18,12 +18,12 @@ use crate::{
     paths::in_real_directory,
 };
 
-/// For how many times [`Context::quiet`] a deleted part stays open.
+/// How long a deleted part stays open, as a multiple of [`Context::quiet`].
 const DELETED_QUIETS: u32 = 5;
 
 impl FollowedFile {
-    /// Finds the marked part, and if that is read, the next one. `rest` is set if the open part is read, and says
-    /// whether it ends with an unfinished line.
+    /// Finds the marked part, or the next part if the marked one is fully read. `rest` is `Some` if the open part is
+    /// fully read, and `Some(true)` if it ends with an unfinished line.
     pub(super) fn move_on(
         &mut self,
         log: &dyn Engine,
@@ -99,7 +99,7 @@ impl FollowedFile {
                     .map(Some);
             };
             let part = next.open()?;
-            // The old part is complete, unless all that it has is the start of a line that its replacement continues.
+            // Treat the old part as complete, unless it holds only a partial line that its replacement continues.
             if let (Some(true), Some(old)) = (rest, &self.part)
                 && (self.mark.position > 0 || !part.begins_with(old)?)
             {
@@ -111,7 +111,7 @@ impl FollowedFile {
                         return Ok(Some(Step::Batch(batch)));
                     }
                     Read::Changed => return Ok(None),
-                    // A blank rest is no record in a stream of JSON.
+                    // In a JSON stream, trailing whitespace does not become a record.
                     Read::End(_) => {}
                 }
             }

@@ -17,7 +17,7 @@ use crate::{
     paths::real_path,
 };
 
-/// For how many times [`Context::quiet`] a shortened part is expected to grow back.
+/// How long to wait for a shortened part to grow back, as a multiple of [`Context::quiet`].
 const REWRITTEN_QUIETS: u32 = 30;
 
 impl FollowedFile {

@@ -88,7 +88,7 @@ impl FollowedFile {
                     self.switch_to(copy, false);
                     return Ok(None);
                 }
-                // The truncation may yet follow a fresh copy.
+                // Ignore a recent copy: the original may be about to be truncated.
                 let doubtful = doubtful.filter(|it| it.is_quiet_for(context.quiet));
                 if let (Read::Batch(batch), Some(copy)) = (&mut read, doubtful) {
                     batch
@@ -109,7 +109,7 @@ impl FollowedFile {
         self.move_on(log, context, rest, stamp)
     }
 
-    /// Returns whether a copy of the file may have been made since the mark. Spares most batches a listing.
+    /// Returns whether the file may have been copied since the mark. Lets most batches skip listing the directory.
     fn may_have_copy(&self) -> bool {
         let has_changed = |path: &PathBuf| {
             let time = path

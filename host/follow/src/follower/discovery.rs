@@ -27,7 +27,7 @@ use crate::{
 
 /// A path that is not followed yet, and whether only a pattern names it.
 type Candidate = (PathBuf, bool);
-/// The file that another one is named after, with the rotation, or `None` for a backup.
+/// The original of a rotated part or a backup, and the rotation (`None` for a backup).
 type Whole = (PathBuf, Option<Rotation>);
 
 const BACKUP_ENDS: [&str; 3] = ["~", ".bak", ".orig"];
@@ -83,7 +83,7 @@ impl Follower<'_> {
 
     /// Brings the set of files up to date, and gives each a turn. Returns the directory entries that lead to them.
     pub(crate) fn discover(&mut self, to: &Destination, is_first: bool) -> Result<Trail> {
-        // A name such as `app[1].log` stays a name while its file is rotated away.
+        // Do not treat a known name such as `app[1].log` as a pattern just because its file is rotated away.
         for argument in &mut self.arguments {
             if is_first && argument.is_pattern() && !self.stored.at_path(&argument.path).is_empty()
             {
@@ -140,7 +140,7 @@ impl Follower<'_> {
         Ok(trail)
     }
 
-    /// Returns the file of which a pattern's match is a rotated part or a backup, going by its name.
+    /// If a matched path is named like a rotated part or a backup, returns the original file.
     fn whole_by_name(&self, path: &Path, named: &HashSet<PathBuf>) -> Option<Whole> {
         // During a rotation, the file itself may be missing.
         let is_known =
@@ -184,8 +184,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Reports a file that would grow with its own lines: a log's file, or the output of this process. Returns whether
-    /// the path leads to one.
+    /// Reports a file that would feed the follower its own output: a log's file, or this process's output. Returns
+    /// whether the path is such a file.
     fn refuse_output(&mut self, path: &Path, is_matched: bool) -> bool {
         let is_output = |it: fs::Metadata| self.settings.outputs.contains(&identity(&it));
         let note = match path.parent() {
@@ -299,7 +299,7 @@ impl Follower<'_> {
                 schemes.extend(original.map(|(path, it)| (path, it.scheme())));
             }
         }
-        // So does a copy of a file that was then truncated.
+        // A copy of a file that was then truncated also reveals the naming scheme.
         let started = self.files.iter().filter(|it| it.file.mark.position > 0);
         let marks: HashMap<_, _> = started.map(|it| (&it.file.path, it.file.mark)).collect();
         let (delimiter, mut doubts) = (self.context.format.delimiter, HashMap::new());

@@ -198,7 +198,7 @@ impl Writer {
             self.position = 0;
         }
         if self.has_banner {
-            // More than a mark covers. Then only their times tell compressed parts apart.
+            // A long banner exceeds the bytes that a mark hashes, so only file times can tell compressed parts apart.
             let has_times = self.keeps_times || self.compression_delay.is_none();
             let is_long = self.scheme == Scheme::Copied && has_times;
             let banner = BANNER.repeat(if is_long { 300 } else { 1 });
@@ -305,7 +305,7 @@ impl Writer {
         fs::remove_file(path).unwrap();
     }
 
-    /// Returns whether only the marked content can prove that the parts are not the files of other programs.
+    /// Returns whether the parts are named like other programs' files, so that only their content identifies them.
     fn is_named_like_workers(&self) -> bool {
         matches!(self.scheme, Scheme::Window | Scheme::Rising) && self.compression_delay != Some(0)
     }
@@ -381,7 +381,8 @@ impl Writer {
 
     /// Compares the appended lines with the written ones.
     pub(super) fn check(&self, may_repeat: bool, is_loss_noted: bool) {
-        // Each reading of the lines so far: the index of the next written line, and of the first that never came.
+        // All ways to match the lines so far. Each holds the index of the next written line, and of the first line not
+        // yet seen.
         let mut readings = BTreeSet::from([(0, 0)]);
         let is_destroyed = |at: usize| self.destroyed.contains(&at);
         // The loss of a part needs a note if the follower has read from it.

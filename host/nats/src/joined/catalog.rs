@@ -19,11 +19,11 @@ use crate::{CONFIG_FILE, DISCARDED, HomeBackend, Result, lock};
 const TAKEN_MAX: usize = 32;
 /// The pause between checks that would all be due at once. Each opens a log.
 const SPACING: Duration = Duration::from_millis(50);
-/// How long a new server leaves NATS to its first requests, which all open logs.
+/// How long a new server delays its checks, so that its first requests can open their logs quickly.
 const WARM_UP: Duration = Duration::from_secs(30);
 /// How late a running server may learn of a configuration.
 const LAG: Duration = Duration::from_secs(2);
-/// How often erased streams are dropped from the copy: in any case, and while an owner is at a limit.
+/// How often erased streams are dropped from the copy: normally, and while an owner is at a limit.
 const PRUNE_EVERY: Duration = Duration::from_secs(60);
 const PRUNE_AT_LIMIT_EVERY: Duration = Duration::from_secs(1);
 /// How many of an owner's largest streams are measured again at a limit.
@@ -42,7 +42,7 @@ pub(super) struct Index {
 struct Progress {
     /// The configurations up to this sequence were read.
     sequence: u64,
-    /// When the last update began that dropped erased streams. `None` until they are first read.
+    /// The start time of the last update that dropped erased streams. `None` before the first read.
     pruned: Option<Instant>,
     /// A log that NATS listed then, and that the copy lacked.
     missing: Option<String>,

@@ -16,7 +16,7 @@ use tokio::{sync::Notify, time::timeout};
 use super::{LogName, Right, Rights, rules::UnmetRule};
 use crate::{Outcome, ServerError, quota::is_token};
 
-/// The longest sleep of a wait for an expiry. Timers do not follow a change of the system's clock.
+/// The longest single sleep while waiting for an expiry, because timers ignore changes to the system clock.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// A verified token: its owner, its rights, and when it ends.
@@ -27,11 +27,10 @@ pub(crate) struct Caller {
     pub(super) rights: Rights,
     /// Why a provider's token lacks rights that the rules could give.
     pub(super) unmet_rules: Vec<UnmetRule>,
-    /// The key under which limits count the token's use. It is the same after a restart, and is no secret. Each line of
-    /// the tokens file has one, and so has each subject of an identity provider. A short-lived token has its maker's.
+    /// The key that the token's usage is counted under. It is stable across restarts, and not secret. Each line of the
+    /// tokens file and each subject of an identity provider has a key. A short-lived token uses its maker's.
     pub(crate) tenant: Arc<str>,
-    /// The key of the token's user, which no user of any tenant shares. One tenant may have many users. The tokens of
-    /// the file have no user.
+    /// The key of the token's user, unique across all tenants. `None` for tokens from the tokens file.
     pub(crate) user: Option<Arc<str>>,
     /// When the token expires, in milliseconds since 1970.
     pub(super) expires_ms: Option<u64>,
@@ -40,7 +39,7 @@ pub(crate) struct Caller {
     pub(super) anchor: Arc<Anchor>,
 }
 
-/// A line of the tokens file, or a key of an identity provider. The tokens that rest on it end when it is revoked.
+/// A line of the tokens file, or a key of an identity provider. Revoking it invalidates all tokens derived from it.
 pub(super) struct Anchor {
     /// Identifies the anchor across restarts. Must not be shown, because it would help to guess a weak token.
     pub(super) fingerprint: [u8; 32],
@@ -145,7 +144,8 @@ impl Caller {
         (self.rights.read.iter().chain(&self.rights.admin)).map(String::as_str)
     }
 
-    /// Returns the key of the user if a token of the file has named her. She has limits of her own within its limits.
+    /// Returns the user's key if a token from the tokens file named this user. Such users have their own limits within
+    /// that token's.
     pub(crate) fn named_user(&self) -> Option<&Arc<str>> {
         (self.user.as_ref()).filter(|_| !self.name.is_empty() && is_token(&self.tenant))
     }

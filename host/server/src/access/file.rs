@@ -49,7 +49,7 @@ impl Token {
     }
 }
 
-/// A [`Token`] with all rights. That type cannot gain a field, because programs build it.
+/// Like [`Token`], with a field for every right. Adding fields to that public type would break its users.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Line {

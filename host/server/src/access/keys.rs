@@ -140,7 +140,7 @@ fn standard_jwk(key: &Value) -> Option<Jwk> {
     serde_json::from_value(key.into()).ok()
 }
 
-/// Lets the tokens of the keys that stay go on, and revokes those of the other keys in `before`.
+/// Keeps the tokens of unchanged keys valid, and revokes the tokens of keys that are only in `before`.
 fn replace(
     before: &[ProviderKey],
     mut keys: Vec<ProviderKey>,

@@ -9,7 +9,7 @@ pub(crate) enum Right {
     Read,
     Append,
     Create,
-    /// Allows storing and withdrawing summaries, which lets history go.
+    /// Allows storing and withdrawing summaries. Storing one can remove the records that it covers.
     Summarize,
     /// Includes the other rights, and allows deletion.
     Admin,
@@ -56,7 +56,7 @@ impl Right {
         Self::Admin,
     ];
 
-    /// Returns what the right allows, as it stands before a log's name in a message.
+    /// Returns the allowed action, worded to precede a log's name in a message.
     pub(crate) fn action(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -67,7 +67,7 @@ impl Right {
         }
     }
 
-    /// Returns the right's name, as it stands in a message.
+    /// Returns the right's name, quoted for a message.
     pub(super) fn quoted(self) -> &'static str {
         match self {
             Self::Read => "`read`",

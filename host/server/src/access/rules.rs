@@ -87,7 +87,7 @@ fn parse(rule: &str) -> Result<Vec<Term>, &'static str> {
     Ok(parts)
 }
 
-/// Returns the values of a claim that are safe in a pattern, and the reason if it has others, or none.
+/// Returns a claim's values that are safe in a pattern. Also returns a reason if any value was rejected or none exists.
 ///
 /// A rule must ask for paths with `{/name}`, and for an object's keys with `{name.*}`. Otherwise the user `/al` would get
 /// the streams of `al`, and all users whose team is `{"id": …}` would share the team `id`.

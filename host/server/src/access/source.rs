@@ -48,7 +48,7 @@ pub(super) struct Reloaded<T> {
     pace: Arc<tokio::sync::Mutex<Pace>>,
 }
 
-/// Parses new bytes, and revokes what they have dropped from the content before. After an error that content stays.
+/// Parses new content, and revokes the entries that it no longer has. On an error, the old content stays in use.
 type Parse<T> = dyn Fn(&[u8], &T) -> Result<Parsed<T>, String> + Send + Sync;
 
 pub(super) struct Parsed<T> {
@@ -270,7 +270,8 @@ impl fmt::Display for Address {
             Self::Url(url, _) => url.split('?').next().unwrap_or_default(),
         };
         let (scheme, rest) = url.split_once("://").unwrap_or_default();
-        // A path may have an `@`. But if the text before the first `/` is no host, that `/` is in a password.
+        // A path may contain `@`. But if the text before the first `/` is not a valid host, the `/` is part of a
+        // password.
         let authority = rest.split('/').next().unwrap_or_default();
         let host_end = authority.rsplit(['@', ']']).next().unwrap_or_default();
         let login = match host_end.split_once(':') {

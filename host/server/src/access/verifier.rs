@@ -150,7 +150,8 @@ impl Verifier {
 
     /// Tries a token with the lines or keys in memory, and then with the newest. Returns `None` if it is invalid.
     ///
-    /// Without the newest, fails with status 503, unless the token was revoked or the source `has_key` that it names.
+    /// If the source cannot be refreshed, fails with status 503, unless the token was revoked or `has_key` finds its
+    /// key.
     async fn search<T: Default + Send + Sync + 'static, F: Future<Output = Attempt>>(
         &self,
         source: &Arc<Reloaded<T>>,

@@ -97,7 +97,7 @@ pub(crate) trait Disk: Send + Sync {
     fn file_system(&self, path: &Path) -> Option<SyncAll>;
     /// Returns whether a directory is a symbolic link, or is on another file system than its parent.
     fn is_mounted_apart(&self, path: &Path) -> bool;
-    /// Admits this process to the logs in `streams` although their journal exists.
+    /// Lets this process open the logs in `streams` even though their journal exists.
     fn own_journal(&self, streams: &Path) -> io::Result<Guard>;
     fn lock_directory(&self, path: &Path) -> Result<Guard>;
 }
@@ -277,7 +277,8 @@ impl Disk for FileSystem {
             return Err(io::Error::other("another program has changed the file"));
         }
         file.write_all(content)?;
-        // If all files of a checkpoint reached the disk at its sync, the journal's commits would queue behind them.
+        // Start writing back now. If all data waited for the checkpoint's sync, the journal's commits would queue
+        // behind it.
         FsFile::begin_write_back(&file, position..position + content.len() as u64);
         Ok(())
     }
@@ -347,7 +348,7 @@ fn create(file: &Path) -> io::Result<File> {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
         created => return created,
     }
-    // An empty file may still be root's, if its command was killed before it gave the file away.
+    // An empty file may still belong to root, if a command was killed before changing its owner.
     let is_empty = fs::symlink_metadata(file).is_ok_and(|it| it.is_file() && it.len() == 0);
     match open_to_change(file, File::options().write(true).truncate(true)) {
         Ok(opened) if !is_empty => Ok(opened),

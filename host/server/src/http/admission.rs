@@ -25,7 +25,7 @@ use crate::{
     tenant::{self, Room},
 };
 
-/// After a part of a response of this size, the response keeps to its tenant's rate. Small events are never delayed.
+/// A response is throttled to its tenant's rate after each piece of this size or more. Small events are never delayed.
 const PACED_BYTES: usize = 16 << 10;
 
 /// Calls `handler`, unless the request's tenant is at a limit.

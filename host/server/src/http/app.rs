@@ -98,7 +98,7 @@ impl App {
         }
     }
 
-    /// Answers a request. `lender` is that of the connection, if it has HTTP/1 without encryption.
+    /// Answers a request. `lender` is set only for unencrypted HTTP/1 connections.
     pub(super) fn answer(
         &self,
         #[cfg_attr(not(feature = "tls"), expect(unused_mut))] mut request: Request,

@@ -174,7 +174,7 @@ impl Call {
         Err(ServerError::protocol(431, "too_large", message))
     }
 
-    /// Brings the count of bytes of the stream's owner up to date, before an append of this size is checked against it.
+    /// Refreshes the storage usage of the stream's owner before the quota check of an append.
     /// Borrows mutably only because a `Call` is not `Sync`.
     pub(super) async fn review(&mut self, stream: &Stream, bytes: usize) -> Outcome<()> {
         let (streams, calls) = (self.server.streams()?, &self.server.calls);
@@ -196,7 +196,7 @@ impl Call {
             .await
     }
 
-    /// Runs `work`, which goes through this many bytes: on another thread if they are many.
+    /// Runs `work`, which processes this many bytes. Large work runs on another thread.
     pub(super) async fn compute<T: Send + 'static>(
         &mut self,
         bytes: usize,

@@ -1,4 +1,4 @@
-//! Asks the application's backend about a user's request, between its parsing and its queue.
+//! Asks the application's backend to check a user's request, after parsing and before queueing it.
 
 mod question;
 
@@ -15,11 +15,11 @@ use crate::{
     served::{Appended, Judged, Messages, ServedLog, Verdict},
 };
 
-/// How often the backend is asked about one request, while other appends outdate its verdicts.
+/// The maximum number of checks for one request, when concurrent appends keep invalidating the verdict.
 const ROUNDS_MAX: usize = 8;
 /// The memory of a check besides its records.
 const CHECK_BYTES: usize = 16 << 10;
-/// An answer may have the size of its check's memory, and this much more for each batch.
+/// The size limit of a backend's answer is the check's reserved memory plus this much per batch.
 const VERDICT_BYTES_MAX: usize = 1 << 10;
 const CROWDED: &str = "too many requests wait for the application's backend; try again in a second";
 
@@ -56,7 +56,8 @@ impl Call {
         Err(ServerError::Outdated(known))
     }
 
-    /// Fails unless the backend accepts a checked request that goes through no queue. `about` has its `action`.
+    /// Fails unless the backend accepts the request. For requests that bypass the append queue. `about` contains the
+    /// `action`.
     pub(super) async fn approve(
         &mut self,
         about: Value,

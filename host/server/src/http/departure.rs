@@ -20,7 +20,7 @@ use tokio::{
 /// The time between two checks for a reset. Most requests are answered sooner.
 const CHECK_EVERY: Duration = Duration::from_millis(250);
 
-/// Has a timer once the client's bytes have ended.
+/// Holds a polling timer once the client has closed its sending side.
 #[derive(Default)]
 pub(super) struct Departure(Option<Pin<Box<Sleep>>>);
 

@@ -170,7 +170,7 @@ fn check_reserved(call: &Call) -> Outcome<()> {
 
 pub(super) async fn delete(call: Call) -> Outcome<Response> {
     check_reserved(&call)?;
-    // A missing stream comes before an invalid condition.
+    // Report a missing stream in preference to an invalid condition.
     let ends = expected_ends(&call.head.headers).or_else(|error| call.stream().and(Err(error)))?;
     let name = call.name().to_owned();
     let streams = Arc::clone(call.server.streams()?);

@@ -17,7 +17,7 @@ impl ServerError {
                 (status_of(error.kind()), kind_name(error.kind()))
             }
             Self::Invalid(_) => (400, "bad_request"),
-            // Released replicas set records aside only for the kinds that they know.
+            // Use an existing kind: older replicas set records aside only for kinds that they know.
             Self::Refused { .. } => (400, "invalid_argument"),
             Self::OldEpoch { .. } => (403, "old_epoch"),
             Self::NoSuchStream => (404, "not_found"),

@@ -102,7 +102,7 @@ pub(super) async fn serve(
     }
 }
 
-/// The state of a connection that outlasts hyper's.
+/// Connection state that is kept while hyper's connection is dropped and recreated.
 struct Session {
     lender: Option<Lender>,
     app: App,
@@ -160,7 +160,7 @@ impl Session {
                 if requests != progress.requests.load(Relaxed) {
                     (requests, self.idle_since) = (progress.requests.load(Relaxed), Instant::now());
                 }
-                // The first bytes of the next request do not keep a grown buffer.
+                // Free a grown buffer even if the first bytes of the next request have arrived.
                 let has_grown = progress.has_grown.load(Relaxed);
                 let bytes_max = if has_grown { BUFFER_BYTES - 1 } else { 0 };
                 let is_idle = is_flushed && progress.bytes_read.load(Relaxed) <= bytes_max;
@@ -217,8 +217,8 @@ fn placeholder_for(request: &Request) -> Vec<u8> {
     head
 }
 
-/// Notes that hyper begins to wait for a request's headers, which is its only use of a timer. Never expires, because
-/// [`Session::run`] keeps the time.
+/// Detects when hyper starts waiting for headers, the only time that it uses a timer. Never fires: [`Session::run`]
+/// enforces the timeout.
 struct HeadTimer(Arc<Progress>);
 
 struct Never;

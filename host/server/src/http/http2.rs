@@ -43,7 +43,7 @@ use crate::{ServerError, budget::BUDGET, tenant};
 
 /// The most requests on a connection at the same time. Chromium sends no more.
 const REQUESTS_MAX: u32 = 256;
-/// This many requests of a connection need no place in [`PLACES`], like those on a browser's six HTTP/1.1 connections.
+/// This many requests per connection are exempt from [`PLACES`], matching a browser's six HTTP/1.1 connections.
 const OWN_REQUESTS: usize = 6;
 /// The bytes of request bodies that a client may send before they are read, and so charged to the budget. An HTTP/1.1
 /// connection buffers about as much.
@@ -57,7 +57,7 @@ const PIECE_BYTES: usize = 16 << 10;
 /// A piece of up to this size is copied.
 const COPIED_BYTES: usize = 1 << 10;
 
-/// Places for the further requests of all connections.
+/// Limits the requests beyond `OWN_REQUESTS`, across all connections.
 static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(BUDGET.http2_requests_max));
 
 tokio::task_local! {

@@ -18,7 +18,7 @@ use crate::{
 pub(super) enum Fresh {
     /// The route names no log, or its handler confirms that itself.
     Any,
-    /// A stream must be confirmed, to know that it exists. The log at `/` always does.
+    /// Only confirms that the stream exists. The log at `/` needs no check.
     Stream,
     /// The end of the log.
     Log,
@@ -87,7 +87,7 @@ pub(super) fn confirm(
                 .await;
         }
         let streams = Arc::clone(server.streams()?);
-        // Use the stream's own thread, so that one without a leader cannot take those of all others.
+        // Use the stream's own thread, so that a stream without a leader cannot exhaust the shared threads.
         match streams.get(&name) {
             Ok(stream) => {
                 let confirm = move |_: &_, need| streams.confirm(&name, need);

@@ -41,7 +41,7 @@ pub(super) fn files() -> impl Iterator<Item = (&'static str, &'static File)> {
     })
 }
 
-/// Returns whether a request for `/` is a browser's for the page. That needs no token, because the page asks for one.
+/// Returns whether a browser is requesting the web page at `/`. This needs no token, because the page prompts for one.
 pub(super) fn is_wanted(call: &Call) -> bool {
     call.head.method.is_safe()
         && call.head.uri.query().is_none_or(str::is_empty)

@@ -1,4 +1,4 @@
-//! A read that has one answer, and whose token may end before that.
+//! A read with a single response, during which the token may expire.
 
 use std::{pin::pin, sync::Arc};
 

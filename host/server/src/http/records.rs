@@ -34,7 +34,7 @@ use crate::{
 pub(super) const NEXT_OFFSET: HeaderName = HeaderName::from_static("next-offset");
 /// How many offsets were removed before a named reader read them.
 pub(super) const SKIPPED: HeaderName = HeaderName::from_static("stream-skipped");
-/// Tells a stream from earlier and later ones of its name.
+/// Distinguishes a stream from earlier and later streams with the same name.
 pub(super) const LOG_ID: HeaderName = HeaderName::from_static("log-id");
 /// The longest time that a read waits for new records. It is shorter than the grace period at shutdown.
 const WAIT_MAX: Duration = Duration::from_secs(5);

@@ -219,7 +219,7 @@ impl Request for Push {
             let is_known = |it: &Record| last.is_some_and(|last| it.offset().0 <= last.sequence);
             known += records.drain(..records.partition_point(is_known)).len();
             let (verdict, count) = (commit.verdict.as_deref(), group.len() + records.len());
-            // A backend that takes stored records for new ones may misjudge those after them.
+            // If the backend was shown stored records as new, its verdict on the later records may be wrong.
             if verdict.is_some_and(|it| count > 0 && it.known != known) {
                 return Err(ServerError::Outdated(known));
             }

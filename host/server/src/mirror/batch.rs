@@ -25,7 +25,7 @@ use crate::{
 
 /// How many streams share a sync. An interrupted mirror copies these again.
 const STREAMS_PER_SYNC: usize = 4096;
-/// How many streams are created in parallel, how many between two reports of progress, and up to which size.
+/// Limits for creating small streams: the number in parallel, the number per progress report, and their size.
 const CREATED_AT_ONCE: usize = 8;
 const CREATED_PER_REPORT: usize = 16;
 const CREATED_BYTES_MAX: u64 = 1 << 20;
@@ -33,8 +33,8 @@ const CREATED_BYTES_MAX: u64 = 1 << 20;
 /// A stream that the copy lacks: its id, its pair, and the metadata files that are still to be written.
 pub(super) type NewStream<'a> = (u64, &'a mut Pair, &'a mut ChangedFiles);
 
-/// Copies those of the streams that are small, if the copy's file system can share a sync. Leaves the others to the
-/// caller, in a directory also one that fails.
+/// Copies the small streams, if the destination can share a sync. The caller must copy the rest, including any that
+/// failed in a directory.
 pub(super) fn create_small(
     server: &Home,
     streams: &mut [NewStream<'_>],
@@ -92,7 +92,7 @@ pub(super) fn create_small(
             if flow.is_break() {
                 break;
             }
-            // Never the name that `Pair::create_whole` continues: these files may not be durable.
+            // These files may not be durable, so use a name that `Pair::create_whole` will never resume from.
             let hidden = all.join(format!("{UNFINISHED}{:016x}", !stream.0));
             match write(disk, &hidden, stream) {
                 Ok(Some(records)) => written.push((stream, hidden, records)),

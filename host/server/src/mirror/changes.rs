@@ -11,7 +11,7 @@ use proglog_engine::home::{STREAMS, Watching};
 
 use crate::{Home, lock};
 
-/// Announcements can be lost, so one log after the other is examined without one, at this interval.
+/// Announcements can be lost, so the logs are also polled in turn, one per interval.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many sweeps over the logs' records, their metadata and the list of streams are examined too.
 const SWEEPS_MAX: usize = 10;
@@ -53,7 +53,7 @@ impl Changes {
         })
     }
 
-    /// Begins a round. Returns which of these homes to examine, or `None` for all, and for the list of streams.
+    /// Begins a round. Returns the homes to examine. `None` means all of them, plus the list of streams.
     pub(super) fn begin<'a>(
         &mut self,
         mut homes: impl ExactSizeIterator<Item = &'a Home>,

@@ -1,4 +1,4 @@
-//! An append as a commit and a policy see it, and its answer.
+//! An append and its answer, in the form that commits and policies use.
 
 use std::ops::Range;
 

@@ -23,7 +23,7 @@ use crate::{
 pub(super) struct Attempt<'a> {
     commit: Commit<'a>,
     turn: Outcome<Turn>,
-    /// The own outcomes of the jobs that have run.
+    /// The outcome of each job that has run, before the commit's outcome is applied.
     answers: Vec<Outcome<Appended>>,
     had_failed: bool,
     began: Instant,

@@ -12,7 +12,7 @@ use crate::{
     lock,
 };
 
-/// The size of the buffers that are reused, and so of a usual chunk.
+/// The size of a reusable buffer, which is also the usual size of a chunk.
 pub(super) const LARGE_BYTES: usize = 1 << 20;
 const SPARE_MAX: usize = 16;
 

@@ -43,7 +43,7 @@ pub(crate) trait Format: Copy + Send + Sync + 'static {
     fn name(self) -> &'static str;
     fn add_record(self, record: &Record<&[u8]>, bounds: &Bounds, body: &mut Vec<u8>)
     -> Outcome<()>;
-    /// Whether the body is read before a connection is ready for it, so that its readers may never fetch it.
+    /// Whether the body is rendered ahead of time, in which case no reader may ever fetch it.
     fn is_early(self) -> bool {
         false
     }

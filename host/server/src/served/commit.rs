@@ -1,4 +1,4 @@
-//! The one way of an append: check, store, apply, publish, answer.
+//! The steps that every append takes: check, store, apply, publish, answer.
 //!
 //! A commit is a group of requests that share a sync. Only *store* differs among logs: the records go to the log's engine,
 //! which may be shared with other servers, or to the journal.
@@ -43,7 +43,7 @@ pub(crate) struct Job {
 pub(super) enum Way {
     /// In the log's engine.
     Direct,
-    /// In the journal, which has passed it back this many times because the log was not prepared.
+    /// In the journal. Counts how often the journal has returned the request because the log was not prepared.
     Journal(u8),
     /// In the journal, together with the description of a log that has no files.
     Creation,
@@ -109,7 +109,7 @@ impl<'a> Commit<'a> {
         let usable = engine.filter(|_| !self.is_grouped);
         let checked = (self.writer.policy).check(usable, append, self.verdict.as_deref());
         if let Some(answer) = checked.transpose() {
-            // The answer rests on earlier records, which may have asked for weaker durability.
+            // The answer depends on earlier records, so they must become as durable as this request demands.
             let is_known = |it: &ServerError| it.log_kind() == Some(ErrorKind::SequenceConflict);
             if let Some(engine) = engine.filter(|_| answer.as_ref().err().is_none_or(is_known)) {
                 self.owe_earlier(self.durability(append, engine), engine)?;
@@ -130,7 +130,7 @@ impl<'a> Commit<'a> {
         })
     }
 
-    /// Has the commit make all earlier records durable.
+    /// Requires this commit to make all earlier records durable.
     pub(crate) fn confirm(&mut self) -> Outcome<()> {
         if let Some(open) = self.open()? {
             self.owe_earlier(Durability::Synced, open.engine())?;
@@ -154,7 +154,7 @@ impl<'a> Commit<'a> {
 
     /// Returns the open log, or `None` in the journal.
     fn open(&mut self) -> Outcome<Option<Arc<OpenLog>>> {
-        // A recovery may follow the log, and so hide a race that this commit has lost.
+        // Fail instead of recovering: recovery may catch up with other servers and hide that this commit lost a race.
         if self.log.is_joined() && self.writer.generation.is_none() {
             return Err(self.writer.failure.clone().unwrap_or_else(reopened).into());
         }
@@ -205,8 +205,8 @@ impl<'a> Commit<'a> {
         }
     }
 
-    /// Like [`Commit::owe`], for a request that has appended nothing. A storage that cannot sync must refuse that request
-    /// now: at the end of the commit, its refusal would also answer the requests whose records it has stored.
+    /// Like [`Commit::owe`], for a request that has appended nothing. If the storage cannot sync, fails now. Failing at
+    /// the end of the commit would also fail requests whose records are stored.
     fn owe_earlier(&mut self, durability: Durability, engine: &dyn Engine) -> Outcome<()> {
         if durability == Durability::Synced && engine.durability() == Durability::Written {
             engine.append_batch_with(&[], Durability::Buffered.into())?;
@@ -245,8 +245,8 @@ impl<'a> Commit<'a> {
     }
 }
 
-/// Returns the answer to a request, from its `own` outcome and that of its commit. Even a commit that has lost a race has
-/// stored the records below `stored_below`.
+/// Combines a request's `own` outcome with the outcome of its commit. Records below `stored_below` are stored even if
+/// the commit lost a race.
 pub(super) fn answer(
     own: Outcome<Appended>,
     committed: &Outcome<()>,
@@ -328,7 +328,8 @@ impl ServedLog {
         } else if let Some(group) = self.group_for(&*job.request) {
             submit(group, (Arc::clone(self), job), false);
         } else {
-            // A joined commit waits for the network, and the runtime must bring other requests to share that wait.
+            // A joined commit waits for the network. Keep the runtime thread free, so that more requests can queue
+            // meanwhile.
             submit(self, job, may_block && !self.is_joined());
         }
         async { answered.await.unwrap_or(Err(ServerError::Bug)) }

@@ -35,7 +35,7 @@ use crate::{
     tenant::Work,
 };
 
-/// How often the end is confirmed for waiting readers, because a notice may be lost. Likewise for the metadata.
+/// How often to poll the log's end for waiting readers, in case a notice was lost. Metadata is polled less often.
 const RECHECK_EVERY: Duration = Duration::from_secs(10);
 const RECHECKS_PER_METADATA: u32 = 6;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -47,13 +47,13 @@ const METADATA: u8 = 2;
 pub(crate) struct Peers {
     /// `None` for the log at `/`, whose gRPC streams need their requests to stay in order.
     pub(super) group: Option<Arc<Group>>,
-    /// When the last look at the leader began, and its result. Held during a look.
+    /// The start time and result of the last query to the leader. Locked during a query.
     looked: Mutex<Option<(Instant, Result<Tip>)>>,
     /// The last [shared confirmation](ServedLog::share_confirmation). Held while one runs.
     confirmed: Arc<AsyncMutex<Option<Confirmation>>>,
-    /// For a log with a time to live: how often joined servers share that they use it.
+    /// For a log with a time to live: how often a server tells the others that the log is in use.
     use_step: Option<Duration>,
-    /// The [`Tip::reloads`] that readers have seen the effects of.
+    /// The last value of [`Tip::reloads`] whose changes are visible to readers.
     reloads: AtomicU16,
     has_keeper: AtomicBool,
     news: Arc<News>,
@@ -62,7 +62,7 @@ pub(crate) struct Peers {
 /// A server's turn to change a log, with the engine and its generation at the start. Empty on a single server.
 pub(super) struct Turn(Option<(Arc<OpenLog>, u64)>);
 
-/// A need that was met, or that has failed.
+/// A freshness requirement, and the outcome of the attempt to meet it.
 type Confirmation = (Need, Outcome<()>);
 
 /// A request's demands on the freshness of its log.
@@ -118,7 +118,8 @@ impl Peers {
         joined
     }
 
-    /// Returns an answer of the leader to a question that was sent after `since`. Concurrent callers share one.
+    /// Asks the leader for the log's tip, or reuses a query that began after `since`. Concurrent callers share one
+    /// query.
     fn look(&self, log: &dyn JoinedLog, since: Instant) -> Result<Tip> {
         let looked = &mut *lock(&self.looked);
         looked.take_if(|it| it.0 <= since);
@@ -137,8 +138,8 @@ impl ServedLog {
         self.joined.is_some()
     }
 
-    /// Runs `confirm` on another thread, or takes the outcome of a call that covers the need. So a log takes one thread,
-    /// however many requests wait for its leader.
+    /// Runs `confirm` on another thread, or reuses the outcome of a call that satisfies `need`. A log thus uses one
+    /// thread, however many requests wait for its leader.
     pub(crate) async fn share_confirmation(
         self: Arc<Self>,
         mut need: Need,
@@ -154,7 +155,7 @@ impl ServedLog {
             let _turn = turn;
             need.since = Instant::now();
             let outcome = self.finish_call(confirm(&self, need));
-            // All who have waited for an outage fail with it, instead of each waiting for a timeout of its own.
+            // Share an outage with all waiting requests, so that each does not wait for its own timeout.
             if matches!(&outcome, Err(it) if it.log_kind() == Some(ErrorKind::Unavailable)) {
                 (need.since, need.is_use, need.with_metadata) = (Instant::now(), true, true);
             }
@@ -164,8 +165,8 @@ impl ServedLog {
         confirmed.await.unwrap_or(Err(ServerError::Bug))
     }
 
-    /// Shows readers all that any server has acknowledged before `since`. The summary and the revision are included
-    /// only `with_metadata`. Fails with `NoSuchStream` if the log was erased.
+    /// Publishes to readers everything that any server acknowledged before `since`. The summary and the revision are
+    /// included only `with_metadata`. Fails with `NoSuchStream` if the log was erased.
     pub(crate) fn confirm(&self, mut since: Instant, with_metadata: bool) -> Outcome<Tip> {
         let joined = self.joined.as_ref().ok_or(ServerError::Bug)?;
         let mut confirm = || {
@@ -284,7 +285,8 @@ impl ServedLog {
         })
     }
 
-    /// Fails as a lost race if offsets of `open` may have got other records between `seen` and `since`.
+    /// Fails as a lost race if offsets of `open` may have been reused after the edition `seen` and before the time
+    /// `since`.
     pub(super) fn check_history(
         &self,
         open: &OpenLog,
@@ -319,8 +321,8 @@ impl ServedLog {
         Ok(Turn(Some((open, generation))))
     }
 
-    /// Ends a turn with its outcome. Fails as a lost race if its answers may rest on an outdated end. The appends below the
-    /// log's published offset are stored even then.
+    /// Ends a turn with its outcome. Fails as a lost race if its answers may be based on an outdated end. The appends
+    /// below the log's published offset are stored even then.
     pub(super) fn end_turn(
         &self,
         writer: &mut Writer,
@@ -342,7 +344,7 @@ impl ServedLog {
         done.map_err(|error| self.unless_erased(error))
     }
 
-    /// Stores a mark in the log. With a `version`, fails as a lost race unless that is still the log's.
+    /// Stores a mark in the log. Fails as a lost race if `version` is given and is no longer current.
     pub(crate) fn mark(&self, mark: Mark, version: Option<u64>) -> Outcome<()> {
         self.change_at(None, |log| log.mark(mark, version))
     }
@@ -374,7 +376,7 @@ impl ServedLog {
         self.end_turn(writer, turn, changed)
     }
 
-    /// Lets other servers know that a log which expires was in use `ago`, unless `tip` shows nearly that.
+    /// Tells other servers that an expiring log was last used `ago`, unless `tip` already shows about the same time.
     pub(crate) fn share_use(&self, tip: &Tip, ago: Duration) -> Outcome<()> {
         let Some(step) = self.joined.as_ref().and_then(|it| it.use_step) else {
             return Ok(());
@@ -386,7 +388,7 @@ impl ServedLog {
         }
     }
 
-    /// Makes sure that a task wakes this log's readers, and shares its use.
+    /// Starts the task that wakes this log's readers and reports its use to other servers, unless it is running.
     pub(super) fn keep(&self) {
         let Some(joined) = &self.joined else { return };
         if !joined.has_keeper.load(SeqCst)
@@ -409,7 +411,7 @@ impl ServedLog {
         self.home()?.backend.watch(false, Box::new(wake))
     }
 
-    /// Returns the result of the last look, as it would be now if the log had not changed.
+    /// Returns the last known tip, with its times advanced to now.
     pub(crate) fn aged_tip(&self) -> Option<Tip> {
         let (began, tip) = self.joined.as_ref()?.looked.try_lock().ok()?.clone()?;
         let (mut tip, age) = (tip.ok()?, began.elapsed());
@@ -418,7 +420,7 @@ impl ServedLog {
         Some(tip)
     }
 
-    /// Like a retried append, makes sure that all that this server has seen of the log is durable.
+    /// Ensures that every record this server has seen is durable, as a retried append does.
     pub(crate) fn confirm_durable(&self) -> Outcome<()> {
         self.change_at(None, |_| Ok(()))
     }
@@ -463,7 +465,7 @@ fn catch_up(engine: &dyn Engine) -> Result<()> {
     Ok(())
 }
 
-/// Follows a log while readers wait for it, and shares its use, until it rests or is deleted.
+/// Follows a log while readers wait for it, and reports its use to other servers. Ends when the log is idle or deleted.
 async fn keep(log: Weak<ServedLog>, news: Arc<News>, use_step: Option<Duration>) {
     let (mut watching, mut rechecked, mut rechecks) = (None, Instant::now(), 0_u32);
     while let Some(log) = log.upgrade().filter(|it| !it.is_deleted()) {

@@ -53,7 +53,7 @@ use crate::{
 
 /// How many zeros a part writes ahead. Larger steps delay more than one commit in a hundred.
 const PREPARE_BYTES: u64 = 256 << 10;
-/// Ends the name of a part whose files are being removed.
+/// The suffix of a part whose files are being removed.
 const REMOVED: &str = ".removed";
 /// Lists the logs that the last checkpoint has carried forward, for readers outside the server. Missing if there are
 /// none.
@@ -76,7 +76,7 @@ pub(crate) struct JournalLimits {
     pub(crate) logs_per_sync: usize,
     /// Up to this many logs are synced file by file. Syncing the file system also waits for other programs' data.
     pub(crate) synced_singly_max: usize,
-    /// The empty directory is kept for this long after its last use, and so is what is known about the closed logs.
+    /// How long the empty directory, and the cached state of closed logs, are kept after the last use.
     pub(crate) linger: Duration,
 }
 
@@ -120,8 +120,8 @@ pub(crate) struct Journal {
     progress: Steps,
     /// Held during a commit. Its holder never waits for a log's `writer`.
     parts: Mutex<Parts>,
-    /// A number that identifies this existence of the directory, or 0 if there is no directory. What is known about a
-    /// closed log holds only within one opening, because other programs may write between two. Set under `parts`.
+    /// Changes each time the directory is created, and is 0 while it does not exist. The cached state of a closed log
+    /// is valid for one value only, because other programs may write to the log in between. Set under `parts`.
     opening: AtomicU64,
     is_closed: AtomicBool,
     /// Whether a thread runs the checkpoints. Changed under `parts`.
@@ -144,7 +144,7 @@ struct Parts {
     round: u64,
     /// How many of the `dirty` logs are new.
     created: usize,
-    /// When the first entry since the last checkpoint began was appended.
+    /// The time of the first append since the last checkpoint began.
     appended: Option<Instant>,
     /// When the journal was last opened or appended to.
     used: Option<Instant>,
@@ -154,7 +154,7 @@ struct Parts {
     is_in_doubt: bool,
     /// Whether the last checkpoint has kept the old parts, because the disk is full.
     lacks_space: bool,
-    /// The logs that only an entry has deleted so far.
+    /// The logs whose deletion is so far recorded only in the journal.
     deleting: Vec<Arc<ServedLog>>,
     /// Whether a part that cannot be removed is moved out of the journal.
     moves_remains: bool,
@@ -247,7 +247,7 @@ impl Journal {
         }
     }
 
-    /// Keeps the deletion of a log whose directory a replay could not remove, for the next start.
+    /// Keeps a deletion in the journal until the next start, because the replay could not remove the log's directory.
     pub(crate) fn keep_deletion(&self, log: Arc<ServedLog>) {
         lock(&self.parts).deleting.push(log);
     }
@@ -312,7 +312,7 @@ impl Journal {
             return Ok(());
         }
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
-        // This entry would tell a replay that such a deletion is finished.
+        // Skip logs that are being deleted: a void entry would tell a replay that their deletion is finished.
         let deleting = BTreeSet::from_iter(parts.deleting().iter().map(|it| it.name().to_owned()));
         (names.iter().filter(|it| !deleting.contains(**it))).for_each(|name| entries.void(name));
         // A removal must work on a disk without room for a new part.
@@ -431,7 +431,7 @@ impl Journal {
         self.path.join(format!("{number}{REMOVED}"))
     }
 
-    /// Durably takes a part out of the journal, at one rename. Safe to retry.
+    /// Durably removes a part from the journal with a single rename. Safe to retry.
     fn retire_part(&self, number: u64) -> io::Result<()> {
         let (disk, path) = (&*self.disk, self.part_path(number));
         if disk.exists(&path)? {

@@ -39,7 +39,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 const ROUNDS_MAX: usize = 2;
 /// The longest time that a round lingers. Its body holds a share of the budget meanwhile.
 const LINGER: Duration = Duration::from_secs(1);
-/// How long an early body waits for its readers. It counts for no tenant until they fetch it.
+/// How long a body rendered ahead of time is kept. It is charged to no tenant until a reader fetches it.
 const EARLY_WAIT: Duration = Duration::from_millis(100);
 
 /// The tasks of the lingering rounds, oldest first, and the sizes of their bodies.
@@ -76,7 +76,8 @@ struct RoundKey {
 }
 
 impl RoundKey {
-    /// Returns whether later appends change nothing in the answer. Answers with records also give the log's end.
+    /// Returns whether later appends leave the answer unchanged. Never true for record reads, which report the log's
+    /// end.
     fn is_final(self, chunk: &Chunk) -> bool {
         self.scope == Scope::Messages && !chunk.is_at_end()
     }
@@ -105,7 +106,7 @@ impl Drop for Round {
 }
 
 impl Round {
-    /// Keeps the round until [`LINGER`] has passed, or newer ones displace it from a sixth of the budget for responses.
+    /// Keeps the round for up to [`LINGER`]. Older rounds are evicted when all exceed a sixth of the response budget.
     async fn linger(self: Arc<Self>, bytes: usize, mut stopping: watch::Receiver<bool>) {
         let displaced = {
             let (mut tasks, mut room) = (lock(&LINGERING), BUDGET.responses(bytes).size / 6);
@@ -166,7 +167,7 @@ impl ServedLog {
         }
     }
 
-    /// Waits for the records after a chunk at the log's end, together with all other readers that do. Returns `None` if
+    /// Waits for the records after `seen`, sharing one read with all readers at the log's end. Returns `None` if
     /// records are removed first, or the reader must read by itself. The future holds no place in any queue, so its
     /// caller may stop polling it.
     pub(crate) async fn read_after(
@@ -193,9 +194,9 @@ impl ServedLog {
         drop(view.wait_for(|it| mark(&it.bounds) != mark(seen)).await);
     }
 
-    /// Reads the records at `from`, together with all other readers that do. A read with a `timer` waits for them.
-    /// Returns `None` if that ends first, or the reader must read by itself. A chunk that claims to be at the end is
-    /// read from a log that reaches at least to `next_min`.
+    /// Reads the records at `from`, sharing one read with all readers at that cursor. With a `timer`, waits for
+    /// records. Returns `None` on timeout, or if the reader must read by itself. A chunk is marked as the end only if
+    /// the log had reached `next_min` when it was read.
     pub(super) async fn read_shared(
         self: &Arc<Self>,
         read: &Read,
@@ -234,7 +235,7 @@ impl ServedLog {
                     };
                     drop(turn);
                     let result = result.ok().flatten();
-                    // A whole stream is the same for later readers too, until the next append.
+                    // A read of a whole stream can be reused until the next append.
                     let is_whole = !key.is_live && key.bytes_max > Read::BYTES_MAX;
                     let is_final =
                         is_whole || result.as_ref().is_some_and(|it| key.is_final(&it.0));
@@ -288,12 +289,13 @@ impl ServedLog {
         (round, true)
     }
 
-    /// Returns whether a round's chunk is a right answer for a reader that has seen the log reach to `next_min`.
+    /// Returns whether a round's chunk is fresh enough for a reader that has seen the log reach `next_min`.
     fn answers(&self, key: RoundKey, chunk: &Chunk, next_min: Offset) -> bool {
         self.is_current(chunk, Offset(0)) && (key.is_final(chunk) || chunk.bounds.next >= next_min)
     }
 
-    /// Returns whether no record of a chunk was removed since it was read, and the log then reached to `next_min`.
+    /// Returns whether a chunk is still valid: no record was removed since, and the log had reached `next_min` when it
+    /// was read.
     pub(crate) fn is_current(&self, chunk: &Chunk, next_min: Offset) -> bool {
         let (then, now) = (&chunk.bounds, &self.view.borrow().bounds);
         (then.cuts, then.revision) == (now.cuts, now.revision)

@@ -46,7 +46,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Returns whether the summary may have been made of the record at this offset.
+    /// Returns whether the summary may include the record at this offset.
     pub(crate) fn covers(&self, offset: Offset) -> bool {
         self.offset.is_none_or(|end| offset < end)
     }
@@ -55,7 +55,7 @@ impl Summary {
 /// Decides which appends a log accepts, and derives state from the log's records. All methods are called under the
 /// writer's lock. The default methods implement a log without state. In the journal, a commit has no engine.
 pub(crate) trait Policy: Send {
-    // The state.
+    // Methods that build and describe the state.
 
     /// Rebuilds the state from the log. Called after the log is opened or cut, and after a failure.
     fn recover(&mut self, _engine: &dyn Engine) -> Outcome<()> {
@@ -75,7 +75,7 @@ pub(crate) trait Policy: Send {
     /// Fills in the fields of `bounds` that depend on the policy. The caller has already set `lowest` and `next`.
     fn describe(&self, _bounds: &mut Bounds) {}
 
-    // A commit.
+    // Methods called during a commit.
 
     /// Called once per commit with an engine, before any of its appends is checked.
     fn begin_commit(&mut self) {}

@@ -290,7 +290,7 @@ impl ServedLog {
     }
 
     /// Returns the offsets that a read may return, and the number of offsets that its named reader has missed. `files`
-    /// and the result `None` are those of [`ServedLog::start_of_last`].
+    /// and a result of `None` mean the same as in [`ServedLog::start_of_last`].
     fn offsets_of(
         &self,
         files: Option<(&dyn Engine, Offset)>,

@@ -37,7 +37,7 @@ impl Request for Posted {
     }
 }
 
-/// The messages of a stream, as parts of the body that has brought them.
+/// The messages of a stream, stored as ranges of the request body.
 #[derive(Clone, Default)]
 pub(crate) struct Messages {
     body: Vec<u8>,
@@ -65,7 +65,7 @@ impl Messages {
         self.body.extend_from_slice(message);
     }
 
-    /// Gives the request an effect. One that only closes the stream gets an empty record for that.
+    /// Attaches an effect to the request. A close-only request gets an empty record to carry it.
     pub(crate) fn with_effect(mut self, effect: Effect) -> Self {
         if self.parts.is_empty() && effect.closes {
             self.push(&[]);

@@ -29,8 +29,8 @@ impl Resting {
 }
 
 impl ServedLog {
-    /// Returns what must be kept if the log is dropped now, or `None` if it must not be dropped. The caller must prevent
-    /// that its reference is cloned meanwhile.
+    /// Returns what must be kept if the log is dropped now, or `None` if it must not be dropped. The caller must ensure
+    /// that the `Arc` is not cloned meanwhile.
     pub(crate) fn resting(self: &Arc<Self>) -> Option<Resting> {
         if Arc::strong_count(self) > 1 {
             return None;

@@ -132,8 +132,8 @@ impl Tail {
         Ok(())
     }
 
-    /// Returns the records that the log lacks, of the pieces that begin below `end`. Records that were removed on purpose
-    /// do not count.
+    /// Returns the tail's records that the log lacks. Checks only pieces that begin below `end`, and ignores records
+    /// removed on purpose.
     pub(super) fn differing(&self, engine: &dyn Engine, end: Offset) -> Result<Self> {
         let (mut differing, lowest) = (Self::default(), engine.lowest_offset()?);
         let pieces = self.pieces.iter().take_while(|it| it.offsets.start < end);

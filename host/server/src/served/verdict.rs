@@ -7,11 +7,11 @@ use crate::{Outcome, ServerError};
 
 #[derive(Clone, Default)]
 pub(crate) struct Verdict {
-    /// How many of the request's first records the backend was not asked about, because the log has them.
+    /// How many leading records were not sent to the backend, because the log already has them.
     pub(crate) known: usize,
     /// How many of the next records may be appended, if there is an objection.
     pub(crate) accepted: usize,
-    /// The answer to the batch after those: its refusal, or why it was not checked.
+    /// The error for the first batch that was not accepted: a refusal, or the reason why it was not checked.
     pub(crate) objection: Option<ServerError>,
     /// The verdict holds only while the stream ends here.
     pub(crate) end: Option<Cursor>,

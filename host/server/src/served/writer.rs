@@ -27,13 +27,14 @@ pub(super) struct Writer {
     pub(super) staging: Option<Staging>,
 }
 
-/// The end of a log whose policy's state includes the tail. All records before the tail are durable.
+/// The state of a log that is appending to its tail. The policy's state includes the tail, and all earlier records are
+/// durable.
 pub(super) struct Staging {
     pub(super) lowest: Offset,
     pub(super) next: Offset,
     pub(super) latest_ms: u64,
     pub(super) files: Files,
-    /// The journal's opening in which `files` was found.
+    /// The value of `Journal::opening` when `files` was determined.
     pub(super) opening: u64,
     /// Whether the journal has the tail's description.
     pub(super) is_described: bool,
@@ -72,7 +73,7 @@ impl Writer {
 }
 
 impl ServedLog {
-    /// Returns what `look` finds in the policy's state, between two commits.
+    /// Calls `look` on the policy's state between two commits, and returns its result.
     pub(crate) fn with_state<T>(&self, look: impl Fn(&State) -> T) -> Outcome<T> {
         until_won(|| {
             let writer = &mut *lock(&self.writer);
@@ -111,7 +112,7 @@ impl ServedLog {
         change: Change,
         apply: impl FnOnce(&dyn Engine) -> Result<T>,
     ) -> Outcome<Option<T>> {
-        // A change that publishes nothing cannot lose a race against appends that this server has missed.
+        // Catch up first: a change that writes nothing would not detect appends that this server has missed.
         self.confirm_now(false)?;
         let mut writer = lock(&self.writer);
         self.follow(&mut writer)?;

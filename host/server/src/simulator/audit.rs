@@ -14,12 +14,12 @@ use super::{
     simulation::{Checked, Simulation, violation},
 };
 
-/// More than the records of one request take.
+/// An upper bound on the size of one request's records.
 const REQUEST_BYTES_MAX: u64 = 300;
 /// The longest time between two rounds of retention, because the simulator calls `tidy` only every eleven minutes.
 const RETENTION_ROUND_MS: u64 = 21 * 60 * SECOND_MS;
 
-/// How much of a log is compared. Looking opens a stream and syncs it, which may hide a fault: look only if in doubt.
+/// How much of a log to compare. Reading opens and syncs a stream, which may hide a fault, so read only when necessary.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Depth {
     Nothing,
@@ -33,7 +33,7 @@ pub(super) enum Depth {
 /// Returns how many slots of a log are sure to have survived.
 pub(super) type Safe = fn(&Log) -> usize;
 
-/// Asks each question once, however many models are compared with the answer.
+/// Caches the server's answers, so that each request is sent once for all models.
 struct Audit<'a> {
     simulation: &'a Simulation,
     answers: Vec<(Call, Answer)>,
@@ -156,7 +156,7 @@ impl Audit<'_> {
         Ok(model)
     }
 
-    /// Deletes the streams that may have expired, and have. Returns whether there are any.
+    /// Deletes from the model the streams that the server has legitimately expired. Returns whether there were any.
     fn expire(&mut self, model: &mut Model) -> Checked<bool> {
         let mut has_expired = false;
         for name in 0..NAMES {
@@ -412,7 +412,7 @@ impl Audit<'_> {
             files["files"][0]["sequence"].as_u64().unwrap_or(0),
             log.numbered(0).map_or(0, |it| it.0),
         );
-        // `positions.json` may still know what damage has taken from the state.
+        // `positions.json` may still have a sequence that the state lost through damage.
         require(
             found == sequence || may_forget && found > sequence,
             || "a followed file's sequence is wrong",

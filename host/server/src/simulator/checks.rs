@@ -41,7 +41,7 @@ use crate::{IdentityProvider, ProviderKeys, Rights, Tokens, WriteRules, http::Gu
 
 const SECRET: &str = "dGhlIHNlY3JldCBvZiB0aGUgc2ltdWxhdG9y";
 const STREAMS: usize = 2;
-/// Each stream has a `Producer-Id`, a producer of records and a source. Each is another user's.
+/// Three senders per stream, each a different user: a `Producer-Id`, a producer of records and a source.
 const SENDERS: usize = 3 * STREAMS;
 
 /// A sender, and the number of one of its messages. A record has this as its value.

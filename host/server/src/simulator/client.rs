@@ -75,7 +75,7 @@ impl Answer {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// Returns the number in a header, or the last one of an offset.
+    /// Parses a header as a number. For a stream offset, returns its last component.
     pub(super) fn number(&self, name: &str) -> Option<usize> {
         offset_of(self.header(name)?)
     }

@@ -65,7 +65,7 @@ impl Time {
     }
 
     pub(super) fn jump(&mut self, ms: i64) {
-        // A jump that follows one back may end at a time which the server believes already.
+        // After a backward jump, a forward jump may land on a time that the server already trusts.
         let is_doubted = ms.unsigned_abs() > DAY_MS && self.jumps.iter().all(|it| it.ms > 0);
         self.jumps.push(Jump {
             at_ms: self.now_ms,
@@ -76,7 +76,8 @@ impl Time {
         self.pass(0);
     }
 
-    /// Notes a start of the server. It cannot tell a jump from the time that it was down, so a jump confirms earlier ones.
+    /// Records a server start. The server cannot tell a forward jump from downtime, so it then trusts all earlier
+    /// jumps.
     pub(super) fn restart(&mut self) {
         self.undisturbed_ms = self.now_ms;
         let last = self.jumps.iter().rposition(|jump| jump.ms > 0);
@@ -95,7 +96,7 @@ impl Time {
         (self.jumps.iter()).any(|jump| born_ms <= jump.at_ms && jump.ms < -DAY_MS.cast_signed())
     }
 
-    /// Returns the highest age that the server may believe of something from this true time.
+    /// Returns the highest age that the server may compute for something created at the true time `born_ms`.
     pub(super) fn age_max_ms(&self, born_ms: u64) -> u64 {
         let counts = |jump: &&Jump| {
             born_ms <= jump.at_ms && (self.is_unguarded || jump.believed_ms <= self.now_ms)

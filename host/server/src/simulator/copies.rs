@@ -16,7 +16,7 @@ use super::{
 use crate::{DirectoryCopy, Result, home::disk::Disk};
 
 const SNAPSHOT: &str = "/snapshot";
-/// A second copy of the same moment, which meets a fault.
+/// The directory of a second snapshot of the same state, taken with an injected fault.
 const STRUCK: &str = "/struck";
 
 impl Simulation {

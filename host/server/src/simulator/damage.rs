@@ -98,8 +98,7 @@ impl Simulation {
         file.sync().unwrap();
     }
 
-    /// Adds the model in which the server has noticed that a file is damaged. In the other, the flip has changed nothing
-    /// that matters.
+    /// Adds a model in which the server has noticed the damage. In the existing model, the bit flip was harmless.
     fn doubt_file(&mut self, name: Name, file: &str) {
         let (mut model, number) = (self.model().clone(), self.next_number());
         let log = model.log(name);
@@ -108,7 +107,7 @@ impl Simulation {
             "clock.json" => (self.time.is_unguarded, self.time.has_jumped) = (true, true),
             "readers.json" => log.has_damaged_readers = true,
             "stream.json" => {
-                // The server cannot read the stream's lives, so only the time keeps those of a successor apart.
+                // The stream's life numbers are unreadable, so advance the clock to give its successor different ones.
                 self.time.pass(self.time.until_tick_ms(1));
                 // Nobody knows any more how the stream is related to others.
                 (log.has_damaged_config, log.source) = (true, None);

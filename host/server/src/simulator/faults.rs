@@ -116,7 +116,7 @@ impl Simulation {
         }
     }
 
-    /// Ends a fault that was injected. Returns whether it has struck; then the model is settled.
+    /// Clears an injected fault. If it was triggered, settles the model and returns `true`.
     pub(super) fn recover(
         &mut self,
         random: &mut Rng,
@@ -153,7 +153,7 @@ impl Simulation {
         self.crash(fault.outage, again).map(|()| true)
     }
 
-    /// Sends a few requests while it is still open what a fault has done. Returns those that fail.
+    /// Sends a few requests while the effects of a fault are still unknown. Returns those that fail.
     pub(super) fn send_meanwhile(&mut self, random: &mut Rng, name: Name) -> Checked<Vec<Request>> {
         let mut failed = Vec::new();
         for _ in 0..random.usize(..3) {
@@ -184,7 +184,7 @@ impl Simulation {
                 // The server cannot finish deleting a stream that it does not know.
                 Change::Delete => logs.any(|log| log.has_damaged_config) || random.bool(),
                 Change::Create(create) => {
-                    // The first attempt may have left files, which are no copies of this stream's records.
+                    // Renumber the messages, so that files left by the first attempt are not mistaken for copies.
                     (create.slots.iter_mut()).for_each(|slot| slot.message = self.next_number());
                     random.bool()
                 }
@@ -250,7 +250,7 @@ impl Simulation {
             self.stream(random, true),
             pick(random, &[Action::RemoveBefore, Action::Delete]),
         );
-        // The space is set aside with the first stream, so one that this step has created may have none.
+        // Spare space is reserved with the first stream, so it may be missing if this step created that stream.
         let is_older = |log: &Log| log.created_ms + 1 < self.time.now_ms;
         if !self
             .models

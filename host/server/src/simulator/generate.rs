@@ -16,7 +16,7 @@ use super::{
     simulation::Simulation,
 };
 
-/// The most states, and the most unsynced records, that count as few.
+/// The limit on models, and on unsynced records, in `has_few_losses`.
 const FEW: usize = 3;
 
 impl Simulation {
@@ -25,7 +25,7 @@ impl Simulation {
         self.number
     }
 
-    /// Returns the name of a stream, most often of one that exists or that does not, as wanted.
+    /// Picks a stream name. Usually, the stream exists if `exists` is true, and is missing otherwise.
     pub(super) fn stream(&self, random: &mut Rng, exists: bool) -> Name {
         let (first, streams) = (random.usize(..self.plan.streams), self.plan.streams);
         let mut names = (first..first + streams).map(|at| at % streams + 1);
@@ -33,7 +33,8 @@ impl Simulation {
         found.filter(|_| !one_in(random, 12)).unwrap_or(first + 1)
     }
 
-    /// Returns whether a log can get a request beside other logs. After a fault their possible losses multiply.
+    /// Returns whether a log has few enough possible states to join concurrent requests. A fault multiplies the states
+    /// of all logs involved.
     pub(super) fn has_few_losses(&self, name: Name) -> bool {
         let mut logs = self.models.iter().flat_map(|it| &it.logs[name]);
         self.models.len() <= FEW && logs.all(|log| log.slots.len() <= log.synced + FEW)
@@ -71,7 +72,7 @@ impl Simulation {
         given.unwrap_or_else(|| Bookmark::plain(self.offset(random, name)))
     }
 
-    /// Returns the records of a request. Without messages, that is the one which closes the stream.
+    /// Returns the records of a request. A request without messages has only the close marker.
     pub(super) fn slots(
         &mut self,
         messages: usize,
@@ -99,7 +100,7 @@ impl Simulation {
         (0..messages.max(marks.closes.into())).map(slot).collect()
     }
 
-    /// Returns how many messages a request of the protocol has.
+    /// Picks the number of messages for a Durable Streams request.
     fn messages(&self, random: &mut Rng) -> usize {
         match self.plan.format {
             Format::Json => pick(random, &[1, 1, 2, 3]),
@@ -107,7 +108,7 @@ impl Simulation {
         }
     }
 
-    /// Returns a request for this action, or an append if the action is none.
+    /// Returns a request for this action. Falls back to an append if the action is not a request.
     pub(super) fn request(&mut self, random: &mut Rng, action: Action, name: Name) -> Request {
         let (action, name) = match action {
             Action::Create | Action::Fork => (action, self.stream(random, false)),
@@ -283,7 +284,7 @@ impl Simulation {
         }
     }
 
-    /// Starts a read. One that `races` with other requests cannot know where the log begins or ends for it.
+    /// Starts a read. If it `races` with other requests, the bounds that it will see are unknown.
     pub(super) fn begin_read(&mut self, random: &mut Rng, name: Name, waits: bool, races: bool) {
         let route = match random.u8(..5) {
             _ if name == ROOT => Route::Records { waits },
@@ -337,7 +338,7 @@ impl Simulation {
         let call = Call::new("GET", format!("{}?{start}{rest}", path(base, name)));
         let call = call.header("accept", is_of_records.then_some(LINES));
         let is_slow = route == Route::Events && random.bool();
-        // A followed stream is first read when its response is, so only an offset says where it begins.
+        // `/v1/follow` starts reading only when its response is polled, so it needs an explicit offset.
         let (route, call) = match route {
             Route::Events if !is_slow && start.starts_with("offset=0") && random.bool() => {
                 let uri = format!("/v1/follow?stream={}&{start}", super::request::letter(name));

@@ -24,7 +24,7 @@ pub(super) const JOURNAL: &str = "/server/streams/.journal";
 const REQUESTS_BETWEEN_MAX: usize = 3;
 
 impl Simulation {
-    /// Runs a checkpoint. As beside a real one, requests may come between any two of its steps.
+    /// Runs a checkpoint. As in production, requests may arrive between any two of its steps.
     pub(super) fn checkpoint(&mut self, random: &mut Rng, name: Name) -> Checked {
         // Most logs of a busy server are closed, and a checkpoint writes those in its own way.
         if random.bool() {

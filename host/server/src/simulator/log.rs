@@ -25,7 +25,7 @@ pub(super) struct Slot {
     pub(super) value_bytes: usize,
     pub(super) key: Option<u8>,
     pub(super) condition: Condition,
-    /// Only the last record of a request has any, unless the request was shipped or its records have a producer.
+    /// Set only on a request's last record, unless the request was shipped or its records have a producer.
     pub(super) marks: Marks,
     /// Whether damage allows the server to forget the marks.
     pub(super) is_forgettable: bool,
@@ -87,7 +87,8 @@ pub(super) struct Summary {
 pub(super) struct Bookmark {
     pub(super) text: String,
     pub(super) offset: usize,
-    /// The [`Log::id`] of the log that gave it, and the message before it there. `None` if it has no life.
+    /// The [`Log::id`] of the log that issued the offset, and the preceding message. `None` for an offset without a
+    /// life.
     pub(super) origin: Option<(u32, Option<u32>)>,
 }
 
@@ -95,7 +96,7 @@ pub(super) struct Bookmark {
 pub(super) struct Log {
     /// Unique in a run. 0 for the log at `/`.
     pub(super) id: u32,
-    /// Offsets that were given before the message with this number may be refused: after a restore or damage.
+    /// After a restore or damage, the server may reject offsets issued before the message with this number.
     pub(super) vouches_from: u32,
     /// The id of the stream that this one was forked from.
     pub(super) source: Option<u32>,
@@ -166,7 +167,7 @@ impl Settings {
 }
 
 impl Log {
-    /// Returns the offset after the last message. A record that only closes the stream is none.
+    /// Returns the offset after the last message. A close marker does not count as a message.
     pub(super) fn end(&self) -> usize {
         let only_closes = |slot: &Slot| slot.marks.closes && slot.value_bytes == 0;
         self.slots.len() - usize::from(self.slots.last().is_some_and(only_closes))
@@ -267,8 +268,8 @@ impl Log {
         states
     }
 
-    /// Leaves open whether removed records had marks, where another model that explains the answers has a gap instead.
-    /// No read can decide that any more.
+    /// Makes the marks of removed records optional where the equally valid model `other` disagrees. No read can tell
+    /// which model is right.
     pub(super) fn doubt_removed(&mut self, other: &Self) {
         for (slot, other) in self.slots[..self.lowest].iter_mut().zip(&other.slots) {
             if slot.message == other.message && slot.marks != other.marks {
@@ -277,7 +278,7 @@ impl Log {
         }
     }
 
-    /// Returns whether a record is damaged, but the first one of its request has its marks too.
+    /// Returns whether a damaged record's marks survive in the first record of its request.
     fn is_announced(&self, offset: usize) -> bool {
         let slot = self.slots[offset];
         let first = self.slots.iter().position(|it| it.request == slot.request);
@@ -288,7 +289,7 @@ impl Log {
             && first.is_some_and(is_kept)
     }
 
-    /// Returns how many slots are synced once readers get them all.
+    /// Returns how many slots must be synced if readers can see the whole log.
     pub(super) fn synced_if_served(&self) -> usize {
         let is_synced = |it: &Slot| it.durability == Durability::Synced && it.is_sound();
         self.slots
@@ -317,7 +318,7 @@ impl Log {
         self.summary.as_ref().is_some_and(|it| offset < it.offset)
     }
 
-    /// Returns whether the log has a summary that no removal can have passed, unknown to the model.
+    /// Returns whether the log has a summary that no unobserved removal can have invalidated.
     pub(super) fn has_sure_summary(&self) -> bool {
         (self.summary.as_ref()).is_some_and(|it| !self.may_lack(it.offset))
     }
@@ -411,7 +412,8 @@ impl Log {
         }
     }
 
-    /// Returns whether the log may accept an offset, and whether it must. It may if no reader is misled by that.
+    /// Returns whether the log may accept an offset, and whether it must. Accepting is allowed if it misleads no
+    /// reader.
     pub(super) fn accepts(&self, bookmark: &Bookmark) -> (bool, bool) {
         let is_within = bookmark.offset <= self.end();
         let Some((id, before)) = bookmark.origin.filter(|_| is_within) else {

@@ -7,7 +7,7 @@ use super::{
     request::{Append, Change, Create, Name, ROOT, Request, Summarize},
 };
 
-/// The names of streams, and the log at `/`.
+/// The number of logs in the model: the streams, plus the log at `/`.
 pub(super) const NAMES: usize = 5;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -21,7 +21,7 @@ pub(super) struct Expected {
     pub(super) statuses: &'static [u16],
     /// The kind of an error, if it matters.
     pub(super) kind: Option<&'static str>,
-    /// Numbers by the name of their header. Of an offset only the number counts.
+    /// Expected numeric headers, by name. For offsets, the life is ignored.
     pub(super) numbers: Vec<(&'static str, u64)>,
 }
 
@@ -123,7 +123,7 @@ impl Model {
         model
     }
 
-    /// Returns all that a request may answer and do on a disk without faults. New records are not durable yet: only an
+    /// Returns every possible outcome of a request on a disk without faults. New records are not durable yet: only an
     /// answer [confirms](Log::confirm) them.
     pub(super) fn outcomes(&self, request: &Request) -> Vec<Outcome> {
         let name = request.name;
@@ -247,7 +247,7 @@ impl Model {
     fn summarize(&self, name: Name, log: &Log, request: &Summarize) -> Vec<Outcome> {
         let refused = |expected| (expected, self.clone());
         let (at, offset) = (&request.at, request.at.offset);
-        // The model does not know the revision, but only when it must have changed.
+        // The model does not track the revision's value, only when it must have changed.
         let mut outcomes = vec![refused(error(&[412], "conflict"))];
         let (may, must) = log.accepts(at);
         outcomes.extend((!must).then(|| refused(error(&[409], "offset_out_of_range"))));
@@ -479,8 +479,8 @@ fn is_at_end(log: &Log, append: &Append) -> (bool, bool) {
     }
 }
 
-/// Returns the possible answers to records whose producer has passed them. A retry of its last batch must get the first
-/// attempt's offsets as long as the log has that batch.
+/// Returns the possible answers to records with sequences that their producer has already used. A retry of its last
+/// batch must get the first attempt's offsets as long as the log has that batch.
 fn repeated(log: &Log, append: &Append) -> Vec<Expected> {
     let wanted = Vec::from_iter(append.slots.iter().map(|it| it.marks.numbered));
     let count = wanted.len();
@@ -506,7 +506,7 @@ fn repeated(log: &Log, append: &Append) -> Vec<Expected> {
     retry.into_iter().chain(conflict).collect()
 }
 
-/// Returns the answer to an append that is refused or repeats an earlier one, by the protocol Durable Streams.
+/// Returns the answer that Durable Streams requires for a refused or repeated append.
 fn verdict(log: &Log, append: &Append) -> Option<Expected> {
     let marks = append.marks();
     let repeated = || status(&[204]).with(NEXT, log.end());

@@ -1,4 +1,4 @@
-//! The plan of one run. Each plan omits about half of the features, so that the others meet more often.
+//! The plan of one run. Each plan omits about half of the features, so that the others interact more often.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ pub(super) enum Action {
     Withdraw,
     /// Looks at a stream's revision.
     Sight,
-    /// Looks at it before and after a restart.
+    /// Compares a stream's revision before and after a restart.
     Reconnect,
     /// Streams come and go while few inodes are free.
     Churn,
@@ -88,7 +88,7 @@ const WEIGHTS: [(Action, usize); 26] = [
     (Action::Import, 2),
     (Action::Audit, 1),
 ];
-/// Every run has the first actions.
+/// The number of leading actions in a table of weights that every run includes.
 const ALWAYS: usize = 3;
 /// The further actions of a run that uses the journal. It has the first [`ALWAYS`] of these, too.
 const JOURNAL_WEIGHTS: [(Action, usize); 10] = [
@@ -230,7 +230,7 @@ pub(super) fn pick<T: Copy>(random: &mut Rng, choices: &[T]) -> T {
     choices[random.usize(..choices.len())]
 }
 
-/// Returns `true` once in so many calls.
+/// Returns `true` with a probability of 1 in `calls`.
 pub(super) fn one_in(random: &mut Rng, calls: u8) -> bool {
     random.u8(..calls) == 0
 }

@@ -29,7 +29,7 @@ pub(super) enum Route {
     CatchUp,
     LongPoll,
     Events,
-    /// Its client leaves after a minute.
+    /// `/v1/follow`. The client disconnects after a minute.
     Follow,
     Records {
         waits: bool,
@@ -57,7 +57,7 @@ pub(super) struct Reader {
     pub(super) from: Vec<Bookmark>,
     /// For a named reader, the offsets that were removed before it came.
     pub(super) named: Option<usize>,
-    /// Whether it takes its events only in a step of their own.
+    /// Whether the reader consumes events only in the steps that serve slow readers.
     pub(super) is_slow: bool,
     pub(super) began_ms: u64,
     /// Each state that its log had since then. An answer must be right for one of them.
@@ -244,7 +244,7 @@ impl Reader {
         if let Some(kind) = error {
             return self.check_error(log, from, kind, chunk).map(|()| None);
         }
-        // Only a read that nothing has overlapped is sure to have seen the end and the beginning of this state.
+        // The bounds must match exactly only if the log did not change during the read.
         let (end, is_exact) = (self.end(log), self.states.len() == 1);
         require(
             self.named.is_none() || !log.has_damaged_readers,
@@ -351,7 +351,7 @@ impl Reader {
 }
 
 impl Simulation {
-    /// Tells the reads that have begun of a state that they may see.
+    /// Adds this model's state to the states that running reads may observe.
     pub(super) fn show_to_readers(&mut self, model: &Model) {
         let is_failing = self.is_failing();
         for reader in &mut self.readers {

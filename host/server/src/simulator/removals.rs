@@ -53,7 +53,7 @@ pub(super) fn content_of<'a>(slots: impl IntoIterator<Item = &'a Slot>) -> Strin
 }
 
 impl Sight {
-    /// Returns whether a replica that has seen this must be told that something has changed.
+    /// Returns whether `log` has changed since this observation in a way that replicas must learn of.
     fn differs_from(&self, log: &Log) -> bool {
         let both = self.log.slots.iter().zip(&log.slots);
         let is_removed = |it: &Slot| it.condition == Condition::Removed;
@@ -66,7 +66,7 @@ impl Sight {
 }
 
 impl Simulation {
-    /// Looks at a stream as a replica does, and checks that no revision has stood for two states. Returns the revision.
+    /// Reads a stream's revision as a replica does, and checks that it was never used for a different state.
     pub(super) fn sight(&mut self, name: Name) -> Checked<Option<String>> {
         if name == ROOT || self.model().live(name).is_none() {
             return Ok(None);
@@ -112,7 +112,7 @@ impl Simulation {
         }
     }
 
-    /// Returns a summary of what a replica has seen, most often just now.
+    /// Builds a summary from a state that a replica has seen, usually the latest.
     pub(super) fn summarize(&mut self, random: &mut Rng, name: Name, at: Bookmark) -> Summarize {
         let back = if one_in(random, 4) {
             random.usize(..3)

@@ -41,7 +41,7 @@ impl Simulation {
 
     /// Stops the server before its background work has seen that streams have expired.
     pub(super) fn stop_after_expiry(&mut self, random: &mut Rng) -> Checked {
-        // A reader uses its stream, and the name of a source is free only once its forks are removed.
+        // Skip if expiry could be delayed: a reader keeps its stream alive, and a fork keeps its source's name in use.
         let has_forks = (self.model().logs.iter().flatten()).any(|it| it.source.is_some());
         if has_forks || !self.readers.is_empty() {
             return Ok(());

@@ -16,7 +16,7 @@ use super::{
 pub(super) type Name = usize;
 /// The log at `/`.
 pub(super) const ROOT: Name = 0;
-/// The route for the records of the one source of a run.
+/// The route for shipping records. Each run has a single source.
 pub(super) const SHIP: &str = "producers/YQ";
 
 #[derive(Clone, Debug)]

@@ -31,7 +31,7 @@ pub(super) const DIRECTORY: &str = "/server";
 pub(super) const RECORD_BYTES_MAX: u64 = 10_000;
 /// The status of a request that has panicked, or was not answered within a minute.
 const NO_ANSWER: u16 = 999;
-/// More turns than a read takes.
+/// Enough scheduler turns for any read to finish.
 const TURNS: usize = 6;
 
 /// Dropping it ends all its tasks, as a kill does.
@@ -156,7 +156,7 @@ impl Server {
         });
     }
 
-    /// Returns the result of a future, unless it still waits when the server has had some turns.
+    /// Returns a future's result, or `None` if it is still pending after a few scheduler turns.
     pub(super) fn poll<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let mut future = pin!(future);
         self.runtime.block_on(async {

@@ -1,4 +1,4 @@
-//! A server beside its model: sends requests to the one, and keeps the states of the other that explain the answers.
+//! Sends requests to a server, and keeps the model states that are consistent with its answers.
 
 use std::{collections::BTreeMap, fmt::Display, path::PathBuf};
 
@@ -21,7 +21,7 @@ use super::{
 /// The server has broken a rule.
 #[derive(Debug)]
 pub(super) struct Violation {
-    /// The same for the same kind of failure, so that shrinking does not drift to another.
+    /// Identifies the kind of failure, so that shrinking does not drift to a different one.
     pub(super) rule: String,
     pub(super) detail: String,
 }
@@ -149,7 +149,7 @@ impl Simulation {
         Ok(answers)
     }
 
-    /// Returns the models after each order of these requests that explains their answers.
+    /// Tries every order of these requests, and returns the resulting models that match the answers.
     fn explain(&mut self, models: &[Model], pairs: &[(&Request, &Answer)]) -> Vec<Model> {
         if pairs.is_empty() {
             return models.to_vec();
@@ -292,7 +292,7 @@ impl Simulation {
         }
     }
 
-    /// Searches all files of streams for a record of which a redaction says that no copy is left.
+    /// If a redaction reports that no copy is left, checks this by searching all stream files.
     fn check_copies(&mut self, request: &Request, answer: &Answer, is_alone: bool) -> Checked {
         let Change::Redact(offset) = request.change else {
             return Ok(());

@@ -319,7 +319,7 @@ impl Simulation {
         self.models[0].logs[to] = Some(copy);
         self.look_at(from, Depth::Records)?;
         self.look_at(to, Depth::Records)?;
-        // Of the requests below its lowest offset the source knows only the latest. A cut of the copy can undo those.
+        // For removed records, the source keeps only the latest effects. Truncating the copy can undo those.
         self.update(to, |log| {
             (log.slots[..source.lowest].iter_mut()).for_each(|slot| slot.is_forgettable = true);
         });

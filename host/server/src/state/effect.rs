@@ -30,8 +30,8 @@ pub(crate) const HEADERS: [&str; 7] = [
 /// The header with a follower's fingerprint of its file. Only the follower interprets its value.
 pub const MARK_HEADER: &str = "file-mark";
 const MARK_BYTES_MAX: usize = 128;
-/// Among the ids of senders, these precede a source's name, and the id of a record's producer in base64. No
-/// `Producer-Id` can have these characters.
+/// Prefixes of sender ids: for a source's name, and for a record producer's id in base64. A `Producer-Id` cannot
+/// contain these characters.
 const SOURCE_PREFIX: char = '\0';
 const RECORD_PREFIX: char = '\x01';
 
@@ -202,7 +202,8 @@ impl Effect {
         self.producer.is_none() && self.stream_seq.is_none() && !self.closes
     }
 
-    /// Returns whether the record may have a key: only those of sources and of records' producers have both.
+    /// Returns whether compaction may remove the record. Only records from sources and record producers can have both a
+    /// key and an effect.
     pub(crate) fn may_be_compacted(&self) -> bool {
         (self.producer.as_ref()).is_some_and(ProducerSeq::numbers_records)
             && self.stream_seq.is_none()

@@ -1,4 +1,5 @@
-//! The sequences that a backend has refused. They stay refused, because another attempt may still be in its check.
+//! The sequences that a backend has refused. Refusals are remembered, because a concurrent retry may still be awaiting
+//! its verdict.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +14,8 @@ const SENDERS_PER_USER_MAX: usize = 16;
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Refusals(pub(crate) Vec<Refusal>);
 
-/// Covers all that a sender has numbered after its last stored request. The refused records may be copies, whose originals
-/// have lower sequences and are still on their way.
+/// A refusal covers all of a sender's sequences since its last stored request, because the refused records may be
+/// copies whose originals, with lower sequences, are still in flight.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Refusal {
     user: String,

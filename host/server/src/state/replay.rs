@@ -7,7 +7,8 @@ use proglog::{Offset, Record};
 use super::effect::{ANNOUNCED, Effect, HEADERS};
 use crate::{Engine, Error, Result, sound::sound_records};
 
-/// Passes the effects of records to `visit`, in the order of their offsets. A batch has at least one, if only an empty one.
+/// Passes the effects of records to `visit`, in offset order. Each batch yields at least one effect, which may be
+/// empty.
 pub(crate) struct Replay<'a, F> {
     engine: &'a dyn Engine,
     /// Reserved headers count only from this offset on.
@@ -28,7 +29,7 @@ pub(crate) struct Replay<'a, F> {
 pub(crate) struct Replayed {
     /// The size of the records' frames.
     pub(crate) bytes: u64,
-    /// The end of the last offsets that had no sound record.
+    /// The offset after the last missing or damaged record.
     pub(crate) absent_below: Option<Offset>,
     pub(crate) damage: Option<Error>,
 }

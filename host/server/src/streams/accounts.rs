@@ -173,7 +173,8 @@ impl Account {
         if self.copy.is_none() {
             (self.bytes).fetch_add(counted(new).wrapping_sub(counted(old)), SeqCst);
         } else if let Some(freed) = counted(old).checked_sub(new) {
-            // The copied totals may include any growth already. But retention must make room for the append that runs it.
+            // Apply only decreases: the copied totals may already include growth, but space freed by retention is
+            // needed at once.
             let _ = (self.bytes).fetch_update(SeqCst, SeqCst, |it| Some(it.saturating_sub(freed)));
         }
         if old == UNMEASURED {

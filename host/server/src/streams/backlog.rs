@@ -167,7 +167,7 @@ impl Backlog {
 
     /// Returns the names of the streams whose records the last checkpoint has left in the journal.
     pub(crate) fn carried(&self) -> Result<Vec<String>> {
-        // A part outlasts the wait only if it has nothing of these streams.
+        // A part is still pending after the wait only if it has no entries for these streams.
         if self.is_pending() {
             return Ok(Vec::new());
         }

@@ -54,7 +54,7 @@ pub(crate) struct Checkpoint {
     /// The [cut](proglog_engine::joined::Edition::cut) of joined servers that the metadata files have been adjusted to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     cut: Option<NonZero<u64>>,
-    /// No record has these, so no replay can restore them.
+    /// Refusals are not stored in records, so a replay cannot restore them.
     #[serde(default, skip_serializing_if = "Refusals::is_empty")]
     pub(super) refusals: Refusals,
     #[serde(rename = "memory")]
@@ -196,7 +196,7 @@ impl Checkpoint {
         // The file of an earlier version must get the producers that were found below its end.
         this.is_stale |= seen_below < this.end && !home.is_joined();
         this.advance(next, found, home);
-        // The log at `/` is never closed, which is when a stream stores what it has replayed.
+        // A stream checkpoints its replayed records on close. The log at `/` never closes, so count them as unstored.
         this.unstored_bytes = if own == NO_HEADERS {
             inherited.bytes
         } else {
@@ -233,8 +233,8 @@ impl Checkpoint {
         self.advance(next, found, home)
     }
 
-    /// Returns the offset from which the reserved headers of new records count. They do in all of a stream, even in a fork
-    /// that has lost inherited records.
+    /// Returns the offset from which reserved headers of new records take effect. In a stream they always do, even in a
+    /// fork that has lost inherited records.
     fn own_of_new(&self) -> Offset {
         if self.own == NO_HEADERS {
             NO_HEADERS
@@ -249,7 +249,7 @@ impl Checkpoint {
         found.bytes
     }
 
-    /// Applies an append that has got these offsets. Only in a copy may other records than the last have effects.
+    /// Applies an append stored at these offsets. Only its last record can have effects, unless the records are copies.
     pub(super) fn apply(&mut self, append: &Append<'_>, offsets: Range<Offset>) {
         let batch =
             (append.records.first()).and_then(|it| Some((it.producer?.sequence, offsets.start)));
@@ -360,8 +360,8 @@ impl Checkpoint {
         }
     }
 
-    /// Saves the last effect of each sender whose records may have keys, in place of its earlier ones. After a cut, it may
-    /// therefore send compacted records again, but no redacted one.
+    /// Keeps only the last effect of each sender whose records may be compacted. After a cut, the sender can therefore
+    /// resend compacted records, but not redacted ones.
     fn note_compaction(&mut self, engine: &dyn Engine, lowest: Offset) -> bool {
         let mut last = self.state.effects(self.end);
         last.retain(Effect::may_be_compacted);
@@ -404,8 +404,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Stores a refusal durably. On a joined server it holds only if this wins its race: an append of the refused records
-    /// then loses its own, and its server reads the file before it tries again.
+    /// Stores a refusal durably. On joined servers, this races with any append of the refused records. If the refusal
+    /// wins, the appending server reads it from the file before retrying.
     pub(super) fn refuse(
         &mut self,
         refusal: &Refusal,

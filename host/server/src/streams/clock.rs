@@ -44,7 +44,7 @@ struct Readings {
 pub(crate) struct ClockFile {
     #[serde(flatten)]
     times: Times,
-    /// Earlier versions and joined servers keep none.
+    /// `None` if the file was written by an earlier version or by joined servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) trace: Option<Trace>,
 }

@@ -19,7 +19,7 @@ const EMPTY_SEGMENTS_KEPT: usize = 32;
 const MEMORY_BYTES: u64 = 32 << 20;
 
 impl Stream {
-    /// Compacts the stream. One that compacts itself includes its active segment.
+    /// Compacts the stream. If it has automatic compaction, the active segment is included.
     pub(crate) fn compact(&self, compaction: &Compaction) -> Outcome<Option<Compacted>> {
         let (log, home) = (self.log(), &self.file.home);
         let alone = log.pause_maintenance();
@@ -51,7 +51,7 @@ impl Stream {
         })
     }
 
-    /// Compacts a stream that compacts itself, if it has grown enough. A stream that rests has not.
+    /// Runs automatic compaction if the stream has grown enough. A resting stream is never due.
     pub(super) fn compact_if_due(&self) -> Outcome<()> {
         let Some(seconds) = self.config.retention.compact_tombstone_seconds else {
             return Ok(());
@@ -82,7 +82,7 @@ impl Stream {
     }
 }
 
-/// Returns the offset below which a log has more segments without records than it should keep, all of them below `end`.
+/// Returns the offset below which surplus empty segments can be removed. Considers only segments below `end`.
 fn first_kept(engine: &dyn Engine, end: Offset) -> Result<Option<Offset>> {
     let segments = engine.segments()?;
     let first = past_gaps(engine, engine.lowest_offset()?);

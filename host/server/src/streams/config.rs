@@ -96,7 +96,7 @@ pub(crate) struct Expiry {
     pub(crate) expires_at: Option<String>,
 }
 
-/// Which of its records a stream removes by itself.
+/// The stream's settings for retention and automatic compaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StreamRetention {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -203,8 +203,8 @@ impl Config {
         Ok(all)
     }
 
-    /// Returns the content for a copy of the stream, if that differs. Joined servers must see that they have not used
-    /// the copy: it lacks the original's reads, so its time to live has to begin again.
+    /// Returns the file's content for a copy of the stream, or `None` if it is unchanged. Clears the binding, so that
+    /// joined servers restart the copy's time to live.
     pub(crate) fn content_for_copy(content: &[u8], home: &Home) -> Option<Vec<u8>> {
         let mut config = Self::parse(content, home).ok()??;
         config.binding.take()?;

@@ -24,7 +24,7 @@ pub(super) struct ConfigFile {
     /// The stream in its owner's account.
     pub(super) usage: Option<Usage>,
     stored: Mutex<Arc<Config>>,
-    /// Whether the file may lack `stored`, or be missing, because only the journal has that. Changed under `stored`.
+    /// Whether `stored` may be only in the journal, with the file outdated or missing. Changed under `stored`.
     is_behind: AtomicBool,
     /// Whether the last write failed. If so, the file may contain a change that is not in `stored`.
     is_in_doubt: AtomicBool,

@@ -37,7 +37,7 @@ use crate::{
 };
 
 const ANY_BYTES: &str = "application/octet-stream";
-/// A creation with more bytes is not even copied to try the journal.
+/// A larger creation bypasses the journal, which avoids copying its messages.
 const COPIED_BYTES_MAX: u64 = 64 << 10;
 /// A fork with up to this many inherited records reads them when it is first used, to find their producers.
 const SEARCHED_RECORDS_MAX: u64 = 1000;
@@ -53,7 +53,7 @@ pub(crate) struct Create {
     pub(crate) messages: Messages,
     pub(crate) is_closed: bool,
     pub(crate) owner: Option<OwnerKey>,
-    /// The answer if the stream does not exist yet, because its check has not accepted the request.
+    /// Set if the backend's check did not accept the request. Returned unless the stream already exists.
     pub(crate) objection: Option<ServerError>,
 }
 
@@ -89,7 +89,7 @@ impl Streams {
         memory: Share,
         threads: Arc<Semaphore>,
     ) -> Outcome<Created> {
-        // Take turns first, so that a creation holds no name while it waits for its tenant's other ones.
+        // Wait for the tenant's turn before claiming names, so that no name stays locked during the wait.
         let turn = blocking::turn(Work::Creation).await?;
         let mut reviewed = None;
         if let Some(owner) = &mut create.owner {
@@ -194,7 +194,7 @@ impl Streams {
         Ok((stream, bounds, is_new))
     }
 
-    /// Creates a stream beside other servers. Only the lease on its name decides, so nothing is asked beforehand.
+    /// Creates a stream on a joined server. The lease on the name resolves conflicts, so no prior check is needed.
     fn create_joined(&self, name: &str, home: &Home, create: &Create) -> Outcome<Created> {
         let _pins = (
             self.pin(name),

@@ -1,7 +1,7 @@
 //! The table of the metadata files that a server keeps beside its logs. Copies, `verify` and `repair` follow it.
 //!
-//! It leaves out what no copy gets: `gaps.json` and the spare space, which the server makes again, and `signing-key.json`,
-//! so that a backup cannot sign tokens.
+//! It omits the files that are never copied: `gaps.json` and the spare space, which the server makes again, and
+//! `signing-key.json`, so that a backup cannot sign tokens.
 
 use std::collections::BTreeMap;
 

@@ -24,7 +24,8 @@ pub(crate) struct Gaps {
     pub(super) revision: u64,
 }
 
-/// Identifies the content of a segment: its offsets, the life of the last one, and the size, which a removal lowers.
+/// Identifies a segment's content by its offsets, the life of its last offset, and its size. A removal reduces the
+/// size.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct SegmentVersion {
     start: Offset,
@@ -82,7 +83,7 @@ pub(crate) fn find_redacted(
     Ok(gaps.iter().map(|it| (it.0, it.1)).collect())
 }
 
-/// Reads the gaps within a range of offsets. Damage is no gap.
+/// Reads the gaps within a range of offsets. Damage does not count as a gap.
 fn find(engine: &dyn Engine, offsets: Range<Offset>) -> Result<Vec<Gap>> {
     let (mut next, end) = (offsets.start, offsets.end);
     let (mut gaps, mut frames, mut ahead) = (Vec::new(), Frames::default(), None);

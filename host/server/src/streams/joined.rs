@@ -41,7 +41,8 @@ use crate::{
 /// How long a stream's log must be absent to count as lost. NATS may list a new log late, and a concurrent request may
 /// put an erased stream back into the cache.
 const MISSING_AFTER: Duration = Duration::from_secs(2);
-/// The most time to live that a recovery of the storage gives, so that regular restarts keep no stream for ever.
+/// Caps the extra time to live granted after a storage recovery, so that regular restarts cannot keep a stream for
+/// ever.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 const FAR_FROM_EXPIRY: Duration = Duration::from_secs(30);
 
@@ -110,7 +111,7 @@ impl Streams {
             // An append or a use that comes first keeps the stream alive.
             let version = Some(tip.version).filter(|_| !by_time.is_zero());
             match log.mark(Mark::End, version) {
-                // A full log cannot show its uses either, so it stays.
+                // A full log cannot record its uses either, so do not expire it.
                 Err(error) if error.log_kind() == Some(ErrorKind::Full) => return Ok(()),
                 Err(ServerError::NoSuchStream) => return Err(lost_race().into()),
                 marked => marked?,
@@ -147,8 +148,8 @@ impl Streams {
         })
     }
 
-    /// Erases a stream whose log has ended, and then fails with `NoSuchStream`. Only records the deletion while the
-    /// stream has forks. Then, or to `recount` it later, reads the forks to see whether it still counts for its owner.
+    /// Erases a stream whose log has ended, and then fails with `NoSuchStream`. A stream with forks is only marked as
+    /// deleted. When marking it, or if `recount` is set, also checks whether it still counts toward its owner's quota.
     fn finish_removal(&self, stream: &Arc<Stream>, recount: bool) -> Outcome<()> {
         let home = &stream.file.home;
         stream.log().mark_deleted();
@@ -164,7 +165,8 @@ impl Streams {
                 return Ok(false);
             }
             let mut config = stream.file.read_own()?;
-            // An owner cannot remove other tenants' forks, so a stream that is kept only for those counts no longer.
+            // An owner cannot remove other tenants' forks, so a stream kept only for them does not count toward its
+            // quota.
             let is_own = |fork: &Config| fork.owner == config.owner;
             is_released = (recount || !config.is_deleted)
                 && config.owner.is_some()
@@ -303,7 +305,7 @@ fn time_left(
     idle: Duration,
     now_ms: u64,
 ) -> (Duration, Duration) {
-    // A use is shared up to two steps late.
+    // Other servers may learn of a use up to two steps late.
     let lasts = |ttl| Duration::from_secs(ttl).saturating_add(2 * use_step(ttl));
     let until =
         |at_ms: u64| Duration::from_millis(at_ms.saturating_sub(clock.now_ms().min(now_ms)));

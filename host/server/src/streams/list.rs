@@ -17,13 +17,14 @@ use crate::{
 /// How many entries are read at once. With a delimiter most of them may be in one group.
 const READ_MAX: usize = 1000;
 const READ_MIN: usize = 32;
-/// How many logs a page opens to see whether they have expired. Further ones are listed until their checks.
+/// How many logs one page may open to check for expiry. Any further streams are listed unchecked.
 const OPENED_MAX: usize = 16;
 
 pub(crate) struct Selection {
     pub(crate) prefix: String,
     pub(crate) after: String,
-    /// Names that have this text after the prefix are listed as one *group*: their common start, up to its end.
+    /// Groups names that contain this text after the prefix. A *group* is listed once, as the name up to and including
+    /// the delimiter.
     pub(crate) delimiter: Option<String>,
     pub(crate) limit: usize,
     pub(crate) caller: Option<Arc<Caller>>,

@@ -109,7 +109,8 @@ pub fn remove_records<T>(
     Ok(removed)
 }
 
-/// Stores the senders of the records below `offset`, before they are removed from a server's log that is in no directory.
+/// Saves the senders' state before the records below `offset` are removed. For server logs that are not stored in a
+/// directory.
 pub fn keep_senders(home: &Home, log: &dyn Engine, offset: Offset) -> Result<()> {
     let Some(mut checkpoint) = load(home, log)? else {
         return Ok(());

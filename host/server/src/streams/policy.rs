@@ -438,7 +438,8 @@ impl Policy for StreamPolicy {
                 self.begin_cut(engine, offset.next())?
             }
             Change::ReplaceState => self.store_checkpoint(engine)?,
-            // No crash may bring back an earlier revision, in which a replica could store what is removed now.
+            // Store the new revision first. If a crash restored the old one, a replica could store the removed data
+            // again.
             Change::WithdrawSummary | Change::Redact(_) => {
                 self.checkpoint.note_change(engine, change)?;
                 if let Change::Redact(offset) = change {
@@ -598,7 +599,7 @@ impl StreamFiles for StreamPolicy {
     fn needs_compaction(&self) -> bool {
         let grown = self.store_bytes.saturating_sub(self.compacted_bytes);
         let step = self.compaction_step_bytes;
-        // A stream that would reach a limit first must not wait so long.
+        // Compact earlier if the stream would reach a size limit before the next full step.
         let is_short = || self.check_size(step).is_err() || self.check_owner(step).is_err();
         self.compacts_itself() && (grown >= step || grown >= step / 16 && is_short())
     }
@@ -649,7 +650,7 @@ pub(super) fn retain(
     Ok(engine.truncate_before(from)?)
 }
 
-/// Returns by how much a stream must grow until it compacts itself again. `bytes` is its size after the last time.
+/// Returns how much a stream must grow before its next automatic compaction. `bytes` is its size after the last one.
 fn step_bytes(bytes: u64, segments: usize, options: &Options) -> u64 {
     let least = STEP_BYTES_MIN.max(segments as u64 * STEP_BYTES_PER_SEGMENT);
     bytes.max(least.min(options.segment_bytes_max))
@@ -657,7 +658,8 @@ fn step_bytes(bytes: u64, segments: usize, options: &Options) -> u64 {
 
 /// Ends the active segment unless it is empty, so that its records can be compacted or removed.
 pub(super) fn begin_segment(engine: &dyn Engine) -> Result<()> {
-    // Retention begins a segment if the active one has a quarter of the maximum age. This one removes nothing.
+    // Retention starts a new segment when the active one reaches a quarter of the maximum age. These values trigger
+    // that without removing anything.
     let retention = Retention::new().age_max(Duration::from_millis(FOR_EVER_MS));
     engine.enforce_retention_with(&retention, Some(FOR_EVER_MS))
 }

@@ -189,7 +189,7 @@ impl Streams {
         Ok(is_copy.then_some(other))
     }
 
-    /// Returns the life in which a message was first appended. All its copies have the same.
+    /// Returns the life in which a message was first appended. It is the same for all copies of the message.
     fn life_of(&self, stream: &Arc<Stream>, offset: Offset) -> u64 {
         let line = self.lineage(stream);
         let parts = line.filter(|it| it.config.sub_offsets().contains(&offset));

@@ -50,7 +50,7 @@ pub(super) struct Remains {
 struct Remnant {
     removed_ms: u64,
     id: u64,
-    /// The stream's last life, whose number a new stream of its name must not get.
+    /// The stream's last life number. A new stream with the same name must not reuse it.
     life: u64,
     /// The id of the stream that it was forked from, 0 if it is no fork, or [`UNKNOWN`].
     source: u64,
@@ -83,7 +83,7 @@ impl Remains {
         config.map_or(0, |it| it.lives.latest())
     }
 
-    /// Takes a stream from its place. That is durable after [`Remains::sync`]. Safe to retry.
+    /// Moves a stream's files aside. The move is durable after [`Remains::sync`]. Safe to retry.
     pub(super) fn add(&self, home: &Home, config: Option<&Config>, now_ms: u64) -> Result<()> {
         let (Some(disk), Some(path)) = (&self.server.disk, home.backend.path()) else {
             let left = home.backend.discard(0)?;
@@ -123,7 +123,7 @@ impl Remains {
         outcome
     }
 
-    /// Returns whether a failed removal may have left a name free that a power cut would give back to its stream.
+    /// Returns whether a power cut could undo a failed removal, and bring back a stream whose name now looks free.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.covered_failures.load(SeqCst) < self.failures.load(SeqCst)
     }
@@ -177,7 +177,7 @@ impl Remains {
             }
             let batch = oldest(DELETED_PER_SYNC);
             prepare();
-            // A power cut must not give a name back to a directory that has lost files.
+            // Sync the renames first, or a power cut could bring back a partly deleted stream.
             self.sync()?;
             for remnant in batch.into_iter().take_while(|it| is_due(it.removed_ms)) {
                 if self.set_taken(remnant, true) == Some(false) {

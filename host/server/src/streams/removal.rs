@@ -24,11 +24,11 @@ use crate::{
     served::{Cursor, Queue, Worker, submit},
 };
 
-/// Lists the streams that had expired when the server stopped, since a start counts as a use of all others.
+/// Lists the streams that had expired when the server stopped. A start resets the time to live of all other streams.
 pub(crate) const FILE: &str = "expired.json";
 /// How many expired streams share their syncs. A stop waits for one batch.
 const BATCH_STREAMS: usize = 512;
-/// On NATS each takes several requests, and nothing is shared.
+/// On NATS, each removal takes several requests, and batching saves nothing.
 const BATCH_STREAMS_ON_NATS: usize = 8;
 /// How many of them are closed in parallel.
 const CLOSED_AT_ONCE: usize = 8;
@@ -36,7 +36,7 @@ const CLOSED_AT_ONCE: usize = 8;
 /// The content of [`FILE`].
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Expired {
-    /// The id and the last life of each stream. One that another program has appended to since has a later life.
+    /// The id and last life of each stream. If another program appends to the stream, its life no longer matches.
     streams: HashSet<(u64, u64)>,
 }
 
@@ -116,7 +116,8 @@ impl Streams {
         }
     }
 
-    /// Returns the error for a request that has met a removal, once that has ended. Returns any other error at once.
+    /// If the error was caused by a running removal, waits for the removal and returns the final error. Returns other
+    /// errors at once.
     pub(crate) async fn after_removal(&self, error: ServerError) -> ServerError {
         let ServerError::Leaving(log) = &error else {
             return error;
@@ -142,8 +143,8 @@ impl Streams {
         Ok(())
     }
 
-    /// Removes those of these streams that have expired, or whose deletion is unfinished, and then the deleted streams
-    /// that they were the last forks of. Waits for no other work on a stream, but leaves that stream for the next call.
+    /// Removes the given streams if they have expired or are partly deleted, and then any deleted sources left without
+    /// forks. Leaves busy streams for the next call.
     pub(super) fn remove_due(&self, mut streams: Vec<Arc<Stream>>) {
         streams.retain(|it| self.is_due(it));
         let count = (self.home().disk.as_ref()).map_or(BATCH_STREAMS_ON_NATS, |_| BATCH_STREAMS);
@@ -183,7 +184,7 @@ impl Streams {
     /// then only marked as deleted.
     fn begin_removal(&self, stream: &Arc<Stream>) -> Outcome<bool> {
         let log = stream.log();
-        // Note the removal before the stream leaves its name.
+        // Record the removal before the name becomes free.
         let (life, cause) = (stream.id_and_life().1, cause_of(stream));
         lock(&self.settings.clock.trace).add(&stream.config.name, life, cause);
         stream.is_leaving.store(true, SeqCst);
@@ -205,7 +206,7 @@ impl Streams {
         Ok(false)
     }
 
-    /// Takes streams whose removal has begun from their places, durably. Returns the result for each.
+    /// Durably moves aside the files of streams whose removal has begun. Returns the result for each.
     fn finish_removals(&self, streams: &[&Arc<Stream>]) -> Vec<Result<()>> {
         if streams.is_empty() {
             return Vec::new();

@@ -102,7 +102,7 @@ impl Remnants {
                 stream_seq: last.stream_seq,
                 ..Effect::default()
             };
-            // After a closure at the same offset, it would open the stream again.
+            // Insert it first: replayed after a closure at the same offset, it would reopen the stream.
             effects.insert(0, effect);
         }
         let is_left_out = |offset| offset < copied.start || engine.read(offset).is_err();

@@ -347,7 +347,7 @@ impl Serve {
             self.engine.name(&self.dir),
         );
         let print = spawn_blocking(move || {
-            // Whoever has seen this line can rely on having the messages of the start.
+            // Flush first, so that all startup messages are written before this line appears.
             stderr::flush();
             writeln!(io::stdout(), "{line}")
         });

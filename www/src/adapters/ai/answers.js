@@ -14,7 +14,7 @@ import { isTemporary, pause, timingOf } from "./timing.js";
 /** @typedef {(abortSignal: AbortSignal) => Chunks | PromiseLike<Chunks>} Generate */
 
 const TOKEN_SECONDS = 600;
-/** A chat's list is not used while an answer runs, so it must last longer than any answer takes. */
+/** A chat's list of answers is idle while an answer runs, so its time to live must exceed the longest answer. */
 const ANSWER_SECONDS_MAX = 86_400;
 const BATCH_CHARS_MAX = 32 << 10;
 const CLOSED = { "stream-closed": "true" };
@@ -78,7 +78,7 @@ export class Answers {
       this.#request("PUT", `stream/${list}`, { headers: { "stream-ttl": `${this.#ttlSeconds + ANSWER_SECONDS_MAX}` }, allowed: [409] }),
     ]);
     await this.#request("POST", `stream/${list}`, { body: JSON.stringify(answer), headers: producer(answer, 0) });
-    // Each answer stops its predecessor, so that of simultaneous ones only the last goes on.
+    // Each answer stops the previous one, so only the last of several concurrent answers continues.
     const latest = await this.#latest(list, 100);
     await this.#abort(latest[latest.indexOf(answer) - 1]);
 
@@ -189,7 +189,7 @@ export class Answers {
    *
    * @param {string} method
    * @param {string} route what follows `/v1/`
-   * @param {{ body?: string, headers?: Record<string, string>, allowed?: number[] }} request `allowed` statuses are no error
+   * @param {{ body?: string, headers?: Record<string, string>, allowed?: number[] }} request `allowed` statuses do not count as errors
    */
   async #request(method, route, { body, headers, allowed = [] }, retryingMs = timingOf(this.#timeoutSeconds).timeoutMs) {
     const { requestMs, retryMs } = timingOf(this.#timeoutSeconds);

@@ -5,7 +5,7 @@ import { within } from "../../waiting.js";
 /** Derives all limits from one, so that both sides agree. @param {number} timeoutSeconds */
 export function timingOf(timeoutSeconds) {
   const timeoutMs = timeoutSeconds * 1000;
-  // A silent connection must end before the server's comments, which come every 15 s, keep it open.
+  // Stay below the 15 s between the server's keep-alive comments, or an idle connection would never time out.
   const requestMs = Math.min(timeoutMs / 3, 10_000);
   return { timeoutMs, requestMs, heartbeatMs: requestMs / 5, retryMs: requestMs / 10, outageMs: timeoutMs * 10 };
 }

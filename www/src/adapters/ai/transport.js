@@ -23,7 +23,11 @@ export class ProglogChatTransport {
   #options;
   /** For each chat, resolves when the backend has responded to its latest question. @type {Map<string, Promise<unknown>>} */
   #sending = new Map();
-  /** The same for its latest stop, which would end the answer to a question that overtakes it. @type {Map<string, Promise<unknown>>} */
+  /**
+   * For each chat, resolves when its latest stop is done. A new question waits for it, or the stop could end the new answer.
+   *
+   * @type {Map<string, Promise<unknown>>}
+   */
   #stopping = new Map();
 
   /** @param {import("ai").HttpChatTransportInitOptions<Message>} [options] */
@@ -128,8 +132,8 @@ async function grantIn(body) {
 }
 
 /**
- * Passes on each message of an answer once, across connections and tokens. Fails when no more can come: a caller that has
- * seen the answer's last message ignores that.
+ * Delivers each message of an answer once, across reconnects and token renewals. Throws when no more can arrive; ignore that error after
+ * the answer's last message.
  *
  * @param {Grant} grant
  * @param {(signal: AbortSignal) => Promise<Grant | null>} renew
@@ -141,7 +145,7 @@ async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
   const remote = new Remote(url, () => ({ authorization: `Bearer ${token}` }), "token");
   const stream = STREAM_PATH.exec(url)?.[2] ?? "";
   let offset = "-1";
-  /** Since when the server has worked without new messages, and since when it has not worked. */
+  /** When the stream last became silent, and when requests began to fail. */
   let [silentSinceMs, failingSinceMs] = [Infinity, Infinity];
   for (; !ended.aborted; await pause(varied(retryMs), ended)) {
     let isHeard = false;
@@ -166,7 +170,7 @@ async function follow({ url, token, timeoutSeconds }, renew, deliver, ended) {
       const { message, statusCode = 503 } = /** @type {Error & { statusCode?: number }} */ (error);
       if (error instanceof ProglogError || !isTemporary(statusCode)) throw error;
       if (isHeard) continue;
-      // The writer may have lost the server too, so its time begins again.
+      // The outage may affect the writer too, so restart its timeout.
       silentSinceMs = Infinity;
       failingSinceMs = Math.min(failingSinceMs, performance.now());
       // The SDK takes this for a lost connection, and resumes when the tab becomes visible.

@@ -66,7 +66,7 @@ struct AnswerJson {
 #[serde(deny_unknown_fields, expecting = r#"a verdict like {"ok":true}"#)]
 struct VerdictJson {
     ok: bool,
-    /// Any JSON counts, such as a text that was cut within a character: the verdict is clear all the same.
+    /// Accepts any JSON, even a string cut inside a character, so that a bad reason cannot invalidate the verdict.
     reason: Option<Box<RawValue>>,
 }
 

@@ -47,8 +47,8 @@ pub(in crate::http) async fn append(mut call: Call) -> Outcome<Response> {
     }
 }
 
-/// Appends to the stream that this server has cached. That fails if the stream was deleted, so only a refusal needs a
-/// confirmation.
+/// Appends to the cached stream without confirming it first. An append to a deleted stream fails, so only refusals need
+/// confirming.
 async fn append_joined(mut call: Call, body: Charged) -> Outcome<Response> {
     use ServerError::{Closed, ContentType, Deleted, Invalid, NoSuchStream};
     let need = Need {

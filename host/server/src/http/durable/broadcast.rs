@@ -66,8 +66,8 @@ pub(super) enum Left {
 }
 
 impl Group {
-    /// Lends a reader's socket to the group until the reader must continue by itself. Dropping the future ends the
-    /// loan, but then nobody knows where the reader is. The same holds if this returns `None`.
+    /// Lends a reader's socket to the group until the reader must continue by itself. The reader's position is lost if
+    /// this returns `None` or the future is dropped.
     pub(super) async fn follow(self, lender: &Lender, client_cursor: Option<u64>) -> Option<Left> {
         let ((loan, _lent), (left, has_left)) = (lender.lend(), oneshot::channel());
         self.join(vec![IdleReader {

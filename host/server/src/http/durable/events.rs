@@ -134,7 +134,7 @@ impl Follower {
             if self.has_ended || *self.group.server.stopping.borrow() {
                 return None;
             }
-            // Moved instead of cloned: many readers may share its count of references.
+            // Move instead of cloning, to avoid contention on a reference count that many readers share.
             let caller = self.caller.take();
             let read = while_valid(caller.as_deref(), self.read()).await;
             self.caller = caller;

@@ -70,7 +70,7 @@ const NAME_BYTES_MAX: usize = 1024;
 /// In an event's id, stands for a stream that has ended.
 const ENDED: &str = "x";
 
-/// Places for the streams of all requests: one for each 4 KiB of the memory budget.
+/// Limits the streams followed by all requests to one per 4 KiB of the memory budget.
 static PLACES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(memory_bytes() >> 12));
 
 /// The parameter `format`.
@@ -235,7 +235,7 @@ async fn answer(
     if server.is_joined {
         confirm_all(server, caller, &mut streams).await?;
     }
-    // Fix each `now` before the answer begins, because the client may then append and expect its message.
+    // Resolve each `now` before responding, because the client may then append and expect to see its message.
     for followed in &mut streams {
         // Ignore errors: the stream's first turn reports them.
         if followed.start == Some(Start::End)
@@ -306,7 +306,7 @@ fn first_turns(streams: &mut [Followed], form: Form) -> Outcome<FuturesUnordered
         .filter(|it| it.1.start.is_some())
         .map(|(index, followed)| {
             followed.is_counted = !is_list || tenant::follow(1).is_ok();
-            // The request that this one replaces may count for another moment, so report a limit only if it lasts.
+            // A request that this one replaces may still be counted briefly, so wait before reporting a limit.
             let wait = if followed.is_counted {
                 Wait::No
             } else {
@@ -468,7 +468,7 @@ struct Turn {
 
 type Waiting = Pin<Box<dyn Future<Output = Turn> + Send>>;
 
-/// The wait also ends with the stream's own token.
+/// The wait also ends when the stream's token expires or is revoked.
 fn turn(index: usize, wait: Wait, caller: Option<Arc<Caller>>) -> Waiting {
     Box::pin(async move {
         let (is_live, mut early) = (matches!(wait, Wait::After(..)), None);
@@ -541,7 +541,8 @@ impl Turns {
                 self.unsent.push_back(Bytes::from_static(b":\n\n"));
                 return Ok(());
             }
-            // A device replaces its request whenever a stream is added. Find out soon whether this one's places are free.
+            // A device reconnects whenever it adds a stream. Probe soon, so that an abandoned request releases its
+            // slots.
             Some(()) = OptionFuture::from(self.lender.as_ref().map(Lender::sending_ends)) => {
                 self.keep_alive.as_mut().reset(Instant::now());
                 has_ended = true;

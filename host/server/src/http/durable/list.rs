@@ -20,7 +20,7 @@ use crate::{
     tenant::Work,
 };
 
-/// The longest page with details, which take a read of each log, and how many of those run in parallel.
+/// The maximum page size with details, which require reading each log, and the number of parallel reads.
 const DETAILED_MAX: usize = 100;
 const READ_AT_ONCE: usize = 4;
 

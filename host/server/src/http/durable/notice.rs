@@ -65,7 +65,8 @@ impl Payload {
 }
 
 impl Format for Notice {
-    /// Early notices have another `bytes_max`, so they need no other name. A stream has one kind of messages.
+    /// Early notices can share a name with the others, because their `bytes_max` differs. A stream has only one message
+    /// type.
     fn name(self) -> &'static str {
         match self.payload {
             Payload::Messages(_) => "notices of messages",

@@ -24,7 +24,7 @@ use crate::{
 
 /// How long a request waits for new messages. Proxies often end a request after a minute.
 const LONG_POLL: Duration = Duration::from_secs(20);
-/// How long a cache may repeat the answer to a long poll that has timed out: just long enough for those that wait in it.
+/// How long a timed-out long poll may be cached: just long enough to answer the requests waiting in the cache.
 const TIMEOUT_CACHE_SECONDS: u32 = 2;
 pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
     let stream = stream_of(&call)?;
@@ -45,7 +45,7 @@ pub(in crate::http) async fn read(mut call: Call) -> Outcome<Response> {
         crate::tenant::follow(1)?;
     }
     let is_now = start == Some(Start::End);
-    // Other starts move. A read without one may be a HEAD that a cache has turned into a GET.
+    // Only fixed starts can be cached. A read without a start may be a HEAD that a cache has turned into a GET.
     let is_fixed = matches!(start, Some(Start::Beginning | Start::At(_)));
     let mut read = Read {
         start: start.unwrap_or(Start::Beginning),

@@ -38,7 +38,7 @@ impl Source {
                 Producer::ID_BYTES_MAX
             )));
         }
-        // Readers see the id. Without its owner, one of them could raise the sequence of another's source.
+        // Scope the id to its owner. Readers can see ids, and could otherwise advance another user's sequence.
         let owner = call.owner();
         Ok(match call.log_name() {
             LogName::Root => Self::Producer(owner.producer_id(id)?),

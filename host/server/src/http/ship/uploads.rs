@@ -95,7 +95,7 @@ impl Part {
 }
 
 impl Uploads {
-    /// Adds a part if it is the next one. The first part of other frames replaces the upload.
+    /// Adds a part if it is next in order. The first part of a different upload replaces the current upload.
     pub(super) fn add(
         &self,
         call: &Call,

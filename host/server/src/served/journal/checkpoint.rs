@@ -27,12 +27,12 @@ use crate::{
 const POLL_EVERY: Duration = Duration::from_millis(20);
 /// A checkpoint begins after this time without an append to the journal.
 const QUIET: Duration = Duration::from_millis(50);
-/// Otherwise it begins a second after the first entry, later by this much for each log, so that it takes a small share
-/// of the time.
+/// Under load, a checkpoint begins a second after the first entry, plus this much per log. This keeps checkpoints to a
+/// small share of the time.
 const DELAY_PER_LOG: Duration = Duration::from_micros(300);
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const DELAY_MAX: Duration = Duration::from_secs(20);
-/// It also begins when this many logs wait for their directories, because waiting saves no work for those.
+/// A checkpoint also begins once this many new logs need directories, because delaying those saves no work.
 const CREATED_MAX: usize = 1024;
 /// The pause after a checkpoint that has failed, or has left a log behind.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -101,7 +101,7 @@ impl Journal {
             self.has_thread.store(false, SeqCst);
             return None;
         }
-        // An attempt would take the space that a removal has just freed for itself.
+        // A checkpoint now would use up the space that was just freed for a removal.
         if parts.lacks_space && self.is_out_of_space() {
             return Some(false);
         }
@@ -117,8 +117,8 @@ impl Journal {
         )
     }
 
-    /// On a full disk, waits until a running or overdue checkpoint has succeeded or found that it lacks space. It would
-    /// otherwise take the space that a removal frees for itself, as the first one after a start can.
+    /// On a full disk, waits until a running or overdue checkpoint succeeds or runs out of space. Otherwise that
+    /// checkpoint, such as the first after a start, could use up the space freed for a removal.
     pub(crate) fn wait_for_attempt(&self) {
         let began = Instant::now();
         let is_attempting = || {
@@ -180,7 +180,7 @@ impl Journal {
     /// simulator can send some.
     pub(crate) fn run_checkpoint(&self, between: &mut dyn FnMut()) -> Result<bool> {
         let _alone = lock(&self.checkpointing);
-        // On a full disk, deletions could not begin a new part after each attempt. So try the old parts first.
+        // Try the old parts first, without ending the active one: on a full disk, deletions could not start a new part.
         if lock(&self.parts).lacks_space {
             self.empty_parts(false, between)?;
         }
@@ -307,7 +307,7 @@ impl Journal {
             entries.tail(member, &log.view.borrow().tail);
             self.append(parts, &entries)?;
         }
-        // No new log can take such a name before this lock is free again.
+        // While this lock is held, no new log can reuse a deleted log's name.
         let (parts, mut entries) = (&mut *lock(&self.parts), Entries::default());
         (parts.deleting().into_iter()).for_each(|it| entries.deletion(it));
         self.append(parts, &entries)
@@ -318,7 +318,7 @@ impl Journal {
         let file = self.path.join(CARRIED_FILE);
         let members = logs.iter().filter_map(|it| it.member.as_ref());
         let mut names = Vec::from_iter(members.map(|it| it.name().to_owned()));
-        // A copy of such a directory would bring the deleted stream back.
+        // List deleted streams too: copying their directories would bring them back.
         names.extend((lock(&self.parts).deleting().iter()).map(|it| it.name().to_owned()));
         let listed = if !names.is_empty() {
             let (new, content) = (file.with_extension("json.new"), serde_json::json!(names));

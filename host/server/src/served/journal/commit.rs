@@ -111,7 +111,7 @@ impl Journal {
         }
         let appended = self.append(&mut parts, &entries);
         for (log, mut writer, is_created) in writers {
-            // Nobody will know a log whose creation has failed, so it must get no files.
+            // A log whose creation failed is never registered, so a checkpoint must not create its files.
             if log.finish_staging(&mut writer, &appended)
                 && is_created.is_none_or(|it| it && appended.is_ok())
             {

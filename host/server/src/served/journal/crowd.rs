@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::Membership;
 use crate::lock;
 
-/// For this many windows, the journal is used after a crowded one, and is avoided after a failure.
+/// For how many windows the journal stays on after a crowded window, or off after a failure.
 const WINDOWS_HELD: u64 = 10;
 
 /// Counts the busy logs. Races between threads only shift the moment at which the journal is first used.
@@ -49,7 +49,7 @@ impl Crowd {
             if mem::replace(window, now) != now {
                 names.clear();
             }
-            // Count names, because a creation tries the journal with another log than the one that it then makes.
+            // Count by name, because creating one stream may involve two log objects.
             if !names.iter().any(|it| **it == *log.name()) {
                 names.push(log.name().into());
             }

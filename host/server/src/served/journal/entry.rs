@@ -19,12 +19,12 @@ const FRAMES: u8 = b'F';
 const DESCRIPTION: u8 = b'D';
 /// All earlier entries with this name are obsolete. With an id other than 0, that log is deleted too.
 const VOID: u8 = b'V';
-/// A copy of an entry of the part before. The key goes on with that entry's offset, a colon, and its key.
+/// A copy of an entry in the previous part. The rest of the key is the original's offset, a colon, and its key.
 const COPY: u8 = b'C';
 const ID_DIGITS: usize = 16;
 /// The approximate size of a record without its key and value.
 const RECORD_BYTES: usize = 30;
-/// Less than any record of the journal takes.
+/// A lower bound on the size of a journal record.
 pub(super) const RECORD_BYTES_MIN: usize = 32;
 /// Marks an entry that has a copy in the part's twin.
 static COPIED: LazyLock<[Header; 1]> = LazyLock::new(|| [Header::new("copied", "")]);
@@ -48,7 +48,7 @@ pub(in crate::served) struct Entries {
 }
 
 impl Entries {
-    /// Adds an append. The one that comes with a creation `needs_copy`, because a crash must leave both or neither.
+    /// Adds an append. Set `needs_copy` if it is part of a creation: a crash must keep both or neither.
     pub(in crate::served) fn frames(&mut self, log: &Membership, frames: &[u8], needs_copy: bool) {
         self.push(FRAMES, &log.key, frames, needs_copy);
     }
@@ -57,7 +57,7 @@ impl Entries {
         self.push(DESCRIPTION, &log.key, description, true);
     }
 
-    /// Adds all that a log's files lack.
+    /// Adds entries for a log's whole tail.
     pub(super) fn tail(&mut self, log: &Membership, tail: &Tail) {
         (tail.description.iter()).for_each(|it| self.description(log, it));
         for piece in &tail.pieces {
@@ -84,7 +84,7 @@ impl Entries {
             .push((start..middle, middle..self.bytes.len(), needs_copy));
     }
 
-    /// Returns the entries for the twin of a part in which these begin at the offset `first`.
+    /// Returns the copies to write to a part's twin. `first` is the offset of these entries in the part itself.
     pub(super) fn copies(&self, first: Offset) -> Self {
         let mut copies = Self::default();
         for ((key, value, _), offset) in self.ranges.iter().zip(first.0..).filter(|(it, _)| it.2) {
@@ -125,7 +125,7 @@ pub(super) struct Entry<'a> {
     pub(super) offset: Offset,
     pub(super) is_copy: bool,
     pub(super) has_copy: bool,
-    /// `false` if only a search after bad bytes has found the record. It could then be a part of a client's message.
+    /// `false` if the record was found by scanning past damage. It could then be bytes inside a client's message.
     pub(super) is_certain: bool,
 }
 
@@ -137,7 +137,7 @@ pub(crate) struct ReplayedLog {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns `None` if the record is no entry.
+    /// Returns `None` if the record is not a journal entry.
     pub(super) fn of(record: &'a Record<&[u8]>, is_certain: bool) -> Option<Self> {
         let (mut key, mut offset) = (str::from_utf8(record.key()?).ok()?, record.offset());
         let copy = key.strip_prefix(char::from(COPY));
@@ -189,10 +189,10 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Applies the entry to the logs that the entries before it have given.
+    /// Applies the entry to the logs replayed so far.
     pub(super) fn replay(&self, logs: &mut HashMap<String, ReplayedLog>) {
         let name = &*self.name;
-        // An uncertain entry may only add records to a log whose id it has.
+        // An uncertain entry may only add records, and never to a log with a different id.
         let is_other = |log: &ReplayedLog| log.id != self.id;
         if !self.is_certain && (self.kind != FRAMES || logs.get(name).is_some_and(is_other)) {
             return;
@@ -207,7 +207,7 @@ impl<'a> Entry<'a> {
         };
         let log = match logs.get_mut(name) {
             Some(log) if log.id == self.id => log,
-            // Another id without a void entry between follows a creation that failed.
+            // If the id changes without a void entry, the earlier creation failed.
             Some(log) => {
                 *log = new;
                 log

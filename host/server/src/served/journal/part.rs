@@ -1,8 +1,8 @@
 //! Reads the records of one part of the journal, whatever is left of its files. Writes nothing.
 //!
-//! A log's own recovery would not do: it needs all files, and takes whatever follows a block of zeros for a torn tail
-//! unless the index confirms it, which a power cut prevents. In a part, each batch is synced before the next is
-//! written. So only the last batch can be torn, and bad bytes before it are damage.
+//! Normal log recovery is not enough. It needs all files, and after a power cut it may mistake everything after a block
+//! of zeros for a torn tail. In a part, each batch is synced before the next is written. So only the last batch can be
+//! torn, and bad bytes before it are damage.
 
 use std::{
     collections::BTreeSet,
@@ -20,7 +20,7 @@ use crate::{
 
 /// The size of an entry of an index.
 const INDEX_ENTRY_BYTES: usize = 12;
-/// More than any record of the journal takes. This limits the cost of a search.
+/// An upper bound on the size of a journal record. Limits the cost of a search.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// The condition of a part.
@@ -170,7 +170,7 @@ impl StoredSegment {
                 let skipped = record.offset().0.checked_sub(next.0)?;
                 let is_possible = record.is_checked()
                     && skipped <= ((at - position) / RECORD_BYTES_MIN) as u64
-                    // The records of streams, which lie within entries, have timestamps.
+                    // Reject stream records nested inside an entry. Unlike entries, they have timestamps.
                     && record.latest_ms().is_none()
                     && Entry::of(&record, false).is_some();
                 is_possible.then_some((at, record))

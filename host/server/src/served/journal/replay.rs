@@ -1,4 +1,4 @@
-//! Reads the entries of all parts in order, and fills in from each part's twin what the part has lost.
+//! Reads the entries of all parts in order, and restores lost entries from each part's twin.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -172,7 +172,7 @@ pub(super) fn read_parts(
                 .unreadable
                 .take_if(|_| !needs_twin && is_listed())
                 .is_some();
-            // The limit of the journal is one of memory, which a copy does not take.
+            // Copies take no memory, so they do not count toward the journal's limit.
             twin.bytes = 0;
             all.push((number + 1, twin));
         }

@@ -12,15 +12,14 @@ use std::{
 use super::Journal;
 use crate::{Error, ErrorKind, Outcome, lock, served::ServedLog};
 
-/// A checkpoint continues without the logs that it has waited for this long. Appends wait no longer for a checkpoint
-/// that makes no progress.
+/// How long a checkpoint waits for one log, and how long appends wait for a stalled checkpoint.
 pub(super) const HANG: Duration = Duration::from_secs(2);
 const HANGING: &str = "its files are slow, or its disk does not answer";
 /// Another thread starts whenever fewer than [`FAST_STEPS`] steps have ended within this time. On a fast disk
 /// more threads would only fill its queue, and delay commits.
 const TICK: Duration = Duration::from_millis(10);
 const FAST_STEPS: usize = 30;
-/// The most threads, unless they all hang.
+/// The maximum number of threads. Exceeded only if all of them hang.
 const THREADS_MAX: usize = 8;
 
 struct Pass<T, S> {

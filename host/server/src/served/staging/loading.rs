@@ -121,7 +121,7 @@ impl ServedLog {
             return Ok(false);
         }
         let mut staging = Staging::new(lowest..next, latest_ms, files, opening);
-        // Only a description from a replay is known to be in the journal, and no life has begun since then.
+        // A description is known to be in the journal only if it was replayed and no life has begun since.
         staging.is_described = !writer.is_settled || tail.description.is_none();
         writer.is_settled &= next >= self.view.borrow().bounds.next;
         writer.staging = Some(staging);

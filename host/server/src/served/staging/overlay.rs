@@ -65,8 +65,8 @@ impl ServedLog {
         let cut = writer.policy.files()?.unfinished_cut(&*stored)?;
         let overlay = Overlay::new(stored, &tail, cut)?;
         let (lowest, next) = (overlay.lowest_offset()?, overlay.next_offset()?);
-        // Records that readers have seen may be only in a failed engine, and so may records that they must not see.
-        // A cut has synced the log first, and nothing is appended until it is finished.
+        // A failed engine may differ from the files, both in visible and in hidden records. An unfinished cut is safe:
+        // it synced the log first, and blocks appends.
         let may_differ =
             next < self.view.borrow().bounds.next || !is_current && writer.open.is_some();
         if may_differ && (cut.is_none() || is_current) {
@@ -89,7 +89,7 @@ impl ServedLog {
     }
 }
 
-/// A read-only log, as it will be once a cut is finished, and its tail is stored in its last segment.
+/// A read-only view of a log as if any pending cut were finished and the tail were stored in the last segment.
 struct Overlay {
     stored: Box<dyn Engine>,
     /// The first offset that `stored` lacks, or that is being cut.

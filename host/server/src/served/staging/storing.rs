@@ -23,7 +23,7 @@ impl ServedLog {
     /// The first step of a checkpoint. Returns `true` if it has written the tail to the files of the closed log, and
     /// `false` if the tail is already durable there. Unless it `syncs`, the caller must sync the file system.
     pub(in crate::served) fn write_tail(&self, syncs: bool) -> Outcome<bool> {
-        // Look before waiting too: long work under the writer's lock, such as a cut, has stored the tail first.
+        // Check before locking too, to avoid waiting for slow work such as a cut, which has already stored the tail.
         let writer = self.has_tail().then(|| lock(&self.writer));
         let Some(mut writer) = writer.filter(|_| self.has_tail()) else {
             return Ok(false);
@@ -110,9 +110,8 @@ impl ServedLog {
         Ok(true)
     }
 
-    /// The second step of a checkpoint: writes the index entries of what [`ServedLog::write_tail`] has written, and
-    /// drops that from the tail. If the files could not be synced, stores the tail through the engine, whose recovery
-    /// writes them again.
+    /// The second step of a checkpoint: indexes the frames written by [`ServedLog::write_tail`], and drops them from
+    /// the tail. If the sync failed, stores the tail through the engine instead, whose recovery rewrites the files.
     pub(in crate::served) fn confirm_tail(&self, synced: &Result<()>, syncs: bool) -> Outcome<()> {
         let writer = &mut *lock(&self.writer);
         let synced = synced.clone();
@@ -196,7 +195,7 @@ impl ServedLog {
         if member.journal.is_out_of_space() || self.ready(writer).is_err() {
             member.journal.delete(self, member)?;
             writer.staging = None;
-            // Readers must not take the files for the whole log.
+            // The files lack the dropped tail, so stop serving reads from them.
             self.drop_engine(writer);
             writer.policy = Box::new(NoPolicy);
             self.unpublish(writer);

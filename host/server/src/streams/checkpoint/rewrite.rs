@@ -52,8 +52,8 @@ impl Checkpoint {
         Self::change_stored(home, |it| it.compacted_bytes = bytes).map(drop)
     }
 
-    /// Adjusts the files to the log's end, and the checkpoint last. Each write is conditional on a version that was read
-    /// before that end. So a slow server undoes nothing that others have stored since they finished the same cut.
+    /// Adjusts the metadata files to the log's end, the checkpoint last. Each write is conditional on a version read
+    /// before the end was read, so a slow server cannot overwrite newer data.
     pub(super) fn finish_cut(
         engine: &dyn Engine,
         log: &dyn Rewritable,

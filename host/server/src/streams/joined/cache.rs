@@ -23,8 +23,8 @@ pub(in crate::streams) struct Cache {
 pub(crate) struct Pin(Arc<Cache>, String);
 
 impl Streams {
-    /// Hold the result from before [`Streams::confirm`] until after [`Streams::get`], which takes an evicted stream for a
-    /// missing one. Returns `None` on a single server.
+    /// Hold the result from before [`Streams::confirm`] until after [`Streams::get`], which would report an evicted
+    /// stream as missing. Returns `None` on a single server.
     #[must_use]
     pub(crate) fn pin(&self, name: &str) -> Option<Pin> {
         let cache = self.cache.as_ref()?;
@@ -32,7 +32,8 @@ impl Streams {
         Some(Pin(Arc::clone(cache), name.to_owned()))
     }
 
-    /// Returns the cached stream of this name. One that is there already stays: only the storage knows which is newer.
+    /// Caches a stream and returns the cached value. An existing entry wins, because only the storage knows which is
+    /// newer.
     pub(in crate::streams) fn cache(&self, stream: Arc<Stream>) -> Arc<Stream> {
         let name = stream.config.name.clone();
         let cached = Arc::clone(self.named().get_or_insert(name, Arc::clone(&stream)));

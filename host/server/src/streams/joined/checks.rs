@@ -1,4 +1,4 @@
-//! The background work on streams that no request names. The storage's [`Catalog`] says whose checks are due.
+//! Background checks of streams, independent of requests. The storage's [`Catalog`] lists the streams that are due.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -18,8 +18,8 @@ use crate::{
 const OPENED_AT_ONCE: usize = 8;
 /// The least time between two checks of a stream.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
-/// How often a stream is checked for unlikely work: the erasure of a deleted source that the removal of its last fork has
-/// missed, and retention after old records were imported.
+/// How often to check a stream for rare work: erasing a deleted source that outlived its last fork, and enforcing
+/// retention on imported old records.
 const RARELY: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Streams {
@@ -174,7 +174,7 @@ fn next_check(time: Duration) -> Option<Duration> {
     (time < Duration::MAX).then(|| time.clamp(PAUSE_MIN, CHECK_WITHIN))
 }
 
-/// Logs an error that concerns one stream, and returns one that concerns all.
+/// Logs an error that affects only this stream. Returns an outage, which affects all streams.
 fn unless_outage<T>(outcome: Outcome<T>, name: &str) -> Outcome<Option<T>> {
     match outcome {
         Ok(value) => return Ok(Some(value)),

@@ -1,5 +1,5 @@
-//! `forks.json`: the forks of a stream, because a joined server does not know all streams. A fork is entered while it
-//! is being created, so an entry may name a fork that never came to be.
+//! `forks.json` lists a stream's forks, because a joined server does not know all streams. A fork is listed before its
+//! creation finishes, so an entry may name a fork that does not exist.
 
 use proglog_engine::catalog::{Catalog, FORKS_FILE as FILE};
 use serde::{Deserialize, Serialize};
@@ -17,8 +17,8 @@ struct ForkList {
     forks: Vec<(String, u64)>,
 }
 
-/// Enters a fork at its source. Fails with [`ErrorKind::NotFound`] if that is erased. Does nothing for other streams, and
-/// on a single server.
+/// Adds a fork to its source's list. Fails with [`ErrorKind::NotFound`] if the source is erased. Does nothing for other
+/// streams, and on a single server.
 pub(in crate::streams) fn add_fork(server: &Home, fork: &Config) -> Result<()> {
     set_listed(server, fork, true)
 }
@@ -46,7 +46,7 @@ pub(super) fn has_fork(
     let listed: ForkList = source.read_json(FILE)?.unwrap_or_default();
     for (name, id) in listed.forks {
         let home = home_of(server, &name)?;
-        // In this order, a creation that finishes meanwhile is seen by one of the two.
+        // Checking in this order cannot miss a creation that finishes between the two checks.
         if home.backend.is_discarded()?
             || Config::read(&home)?.is_some_and(|it| it.id == id && counts(&it))
         {
@@ -56,8 +56,8 @@ pub(super) fn has_fork(
     Ok(false)
 }
 
-/// Returns the names and the ids that are entered at `source`, once none of them is being created. Erases the records that
-/// a server has copied into a fork before it died.
+/// Waits until no fork of `source` is being created, then returns the forks' names and ids. Erases any partial fork
+/// left by a server that died.
 pub(in crate::streams) fn finished_forks(
     server: &Home,
     source: &Home,
@@ -73,7 +73,7 @@ pub(in crate::streams) fn finished_forks(
     Ok(listed.forks)
 }
 
-/// Enters the forks that a single server or a mirror has created.
+/// Adds the forks created by a single server or a mirror to their sources' lists.
 pub(super) fn add_all(server: &Home, catalog: &dyn Catalog) -> Result<()> {
     for home in catalog.forks()?.into_iter().map(Home::of) {
         let added =

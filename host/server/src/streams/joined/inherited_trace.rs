@@ -1,5 +1,5 @@
-//! `removed.json`: accounts for the streams that were removed before the others were copied to this storage, whose catalog
-//! knows only later removals.
+//! `removed.json` covers streams that were removed before the data was copied to this storage. The catalog knows only
+//! later removals.
 
 use proglog::Clock;
 use proglog_engine::catalog::Catalog;
@@ -17,7 +17,7 @@ struct Inherited {
     life: u64,
 }
 
-/// Returns an upper limit for the lives of those streams.
+/// Returns an upper bound on the life numbers of the streams removed before the copy.
 pub(in crate::streams) fn last_life(server: &Home) -> Result<u64> {
     Ok(server.read_json::<Inherited>(FILE)?.map_or(0, |it| it.life))
 }

@@ -10,12 +10,12 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
 
 use crate::{Outcome, ServerError, Streams, blocking, lock, streams::accounts::Account};
 
-/// The oldest copy that decides about an append: a second for each of these bytes that are left, within these seconds.
+/// For an append, cached totals may be one second old per this many bytes of remaining quota, clamped to `AGE_SECONDS`.
 const BYTES_PER_SECOND: u64 = 128 << 20;
 const AGE_SECONDS: (u64, u64) = (1, 30);
 /// The frames of tiny messages are up to this many times as large as their request.
 const GROWTH_MAX: u64 = 32;
-/// With room for fewer streams or forks, an owner's creations on this server take turns.
+/// If an owner's quota allows fewer further streams or forks than this, this server runs its creations one at a time.
 const FEW_STREAMS: u64 = 256;
 
 #[derive(Default)]
@@ -55,7 +55,8 @@ impl Streams {
         Ok(())
     }
 
-    /// Reads an account's totals again. Near a limit, first waits for a turn, which the creation must hold to its end.
+    /// Refreshes an account's totals. Near a limit, first takes the account's creation lock. The caller must hold the
+    /// returned guard until the stream is created.
     pub(in crate::streams) async fn read_totals_to_create(
         self: &Arc<Self>,
         account: &Arc<Account>,

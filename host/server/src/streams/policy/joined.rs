@@ -91,7 +91,7 @@ impl StreamPolicy {
     }
 }
 
-/// Returns how much older than its last use the shared last use of a stream may be, before a server shares it again.
+/// Returns how stale a stream's shared last-use time may become before a server updates it.
 pub(in crate::streams) fn use_step(ttl_seconds: u64) -> Duration {
     (Duration::from_secs(ttl_seconds) / 16).max(Duration::from_millis(100))
 }

@@ -1,4 +1,4 @@
-//! Applies a backend's verdict, and its earlier refusals, to an append that is no retry.
+//! Applies a backend's verdict, and its earlier refusals, to an append that is not a retry.
 
 use super::{StreamPolicy, last_effect};
 use crate::{
@@ -32,7 +32,7 @@ impl StreamPolicy {
             (checkpoint.refusals).find(first.as_ref().unwrap_or(last), last)
         });
         let refusal = match (earlier, verdict.objection_to(append.records.len()), sender) {
-            // Store it again: the first attempt may have failed, or lost its race.
+            // Store the refusal again: the first attempt may have failed, or lost its race.
             (Some(earlier), ..) => earlier.clone(),
             _ if verdict.end.is_some_and(|it| !self.is_end(it)) => {
                 return Err(ServerError::Outdated(verdict.known));

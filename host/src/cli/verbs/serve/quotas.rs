@@ -7,8 +7,8 @@ use crate::cli::options::parse_bytes;
 
 const NONE: &str = "none";
 
-/// Defines the options for one kind of tenant. Their defaults are those of the library. `$owner` is whom the limits on
-/// stored data apply to, and `$who` whom the others apply to.
+/// Defines the options for one kind of tenant, with the library's defaults. In the help texts, `$owner` names the
+/// subject of the storage limits, and `$who` the subject of the other limits.
 macro_rules! tenant_args {
     ($name:ident, $kind:ident, $owner:literal, $who:literal) => {
         tenant_args!($name, $kind, $who,
