@@ -107,13 +107,18 @@ impl NamedStream {
     }
 }
 
-/// Rewords `--engine`, of whose values only one matters here.
-pub(crate) fn with_direct_help(engine: Arg) -> Arg {
-    engine
-        .long_help("With `postgres`, give names in the database at --postgres-url instead of URLs")
-        .hide_short_help(true)
-        .hide_possible_values(true)
-        .hide_default_value(true)
+/// Leaves the other engines than PostgreSQL out of an option's help.
+pub(crate) fn with_direct_help(option: Arg) -> Arg {
+    let help = "With `postgres`, give names in the database at --postgres-url instead of URLs";
+    match option.get_long() {
+        Some("engine") => option
+            .long_help(help)
+            .hide_short_help(true)
+            .hide_possible_values(true)
+            .hide_default_value(true),
+        Some(name) if Cluster::of_option(name) == Some(Cluster::Nats) => option.hide(true),
+        _ => option,
+    }
 }
 
 /// Splits a log's URL before its `?`, and drops final slashes. A plain name has no parameters.

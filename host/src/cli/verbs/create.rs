@@ -25,7 +25,7 @@ use crate::cli::{
 /// changes nothing; with other settings, it fails. The token in PROGLOG_TOKEN needs the right to create the stream, and
 /// to read the source of a fork.
 #[derive(Debug, Args)]
-#[command(mut_arg("engine", with_direct_help))]
+#[command(mut_args(with_direct_help))]
 #[command(after_help = "\
 Examples:
   proglog create http://localhost:8080/v1/stream/orders --type application/json

@@ -17,7 +17,7 @@ use crate::cli::{
 /// Forks of a stream keep their records. The token in PROGLOG_TOKEN needs the right `admin`. The command stops
 /// at the first stream that it cannot delete.
 #[derive(Debug, Args)]
-#[command(mut_arg("engine", with_direct_help))]
+#[command(mut_args(with_direct_help))]
 #[command(after_help = "\
 Examples:
   proglog delete http://localhost:8080/v1/stream/orders

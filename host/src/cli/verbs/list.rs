@@ -24,7 +24,7 @@ const PAGE_STREAMS: u64 = 5000;
 /// Prints the names of the streams that the token in PROGLOG_TOKEN may read, one on each line, sorted by their bytes.
 /// Control characters are shown as escapes; --urls and --json have the exact names.
 #[derive(Debug, Args)]
-#[command(mut_arg("engine", with_direct_help))]
+#[command(mut_args(with_direct_help))]
 #[command(after_help = "\
 Examples:
   proglog list http://localhost:8080
